@@ -18,7 +18,7 @@ from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.controllers.runtime.reconcile_loop import MAX_RECONCILES_PER_TX, ReconcileLoop
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
-from rmctl.store import effects, nodes, pauses, queue, resources
+from rmctl.store import effects, listing, nodes, pauses, queue, resources
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.capacity import unheard
 from rmctl.store.cluster import servers
@@ -130,6 +130,9 @@ def _take_over(tx: Tx, *, dry: bool) -> None:
         retention.reschedule_after_clock_change(tx)
         nodes.restart_clocks(tx)
         unheard.mark(tx, [facts.node for facts in nodes.all_facts(tx)])
+    if pauses.find_restore_time(tx) is not None:  # until it is reconciled, a volume presents its old records as facts
+        for volume in listing.list_refs(tx, "volume"):
+            queue.enqueue(tx, volume)
     hold = pauses.find_hold(tx)
     if dry and hold is None:
         pauses.hold_effects(tx, "this server only records effects", by=SETTINGS)

@@ -104,6 +104,11 @@ def find_restore_time(tx: Tx) -> float | None:
     return hold.since if hold is not None and restored is not None and hold.since == restored["at"] else None
 
 
+def get_snapshot_time(tx: Tx) -> float:
+    """Return the time of the last write in the backup that was restored, or 0 if that is unknown."""
+    return float((meta.find(tx, RESTORED) or {}).get("snapshotAt") or 0)
+
+
 def hold_effects(tx: Tx, reason: str, by: str) -> EffectsHold:
     """Stop the server from starting effects. Repeating the call updates the reason, but keeps the start time."""
     earlier = find_hold(tx)

@@ -27,12 +27,13 @@ from rmctl.agent.volumes.completeness import Omissions
 from rmctl.agent.volumes.helper import Helper, Helpers, OperationFailed
 from rmctl.api.stream_calls import PULL_TICKET, AgentCall, Disconnected
 from rmctl.resources.records import copy_requests
-from rmctl.resources.records.copies import OPERATION_FAILED, RSYNC, CheckResult, Snapshot
+from rmctl.resources.records.copies import OPERATION_FAILED, RSYNC, CheckResult, LatestBackups, Snapshot
 from rmctl.resources.records.copy_requests import (
     BackUp,
     CheckCopy,
     CopyRequest,
     FillCopy,
+    ListBackups,
     RemoveCopy,
     Repository,
     SetCopy,
@@ -49,7 +50,7 @@ RESULT_WAIT_SECONDS = 5.0
 """How long a command waits for its operation, so that the server learns of the end without delay."""
 POLL_SECONDS = 0.1
 
-Result = Snapshot | CheckResult | None
+Result = Snapshot | LatestBackups | CheckResult | None
 Connect = Callable[[str], AbstractAsyncContextManager[AgentCall]]
 
 log = structlog.get_logger()
@@ -122,7 +123,7 @@ class CopyOperations:
             return CommandRejected(UNSUPPORTED, f"{error}; upgrade this agent")
         name = request.copy.name
         async with self._queues.setdefault(name, anyio.Lock(fast_acquire=True)):
-            if not isinstance(request, FillCopy | BackUp | CheckCopy):
+            if not isinstance(request, FillCopy | BackUp | ListBackups | CheckCopy):
                 return await _outcome(self._change(request))
             operation = self._operations.get(name)
             if operation is None or operation.effect != effect:
@@ -156,13 +157,15 @@ class CopyOperations:
             case _:
                 raise JobRejected(UNSUPPORTED, "this agent does not support the command: upgrade it")
 
-    async def _operate(self, operation: Operation, request: FillCopy | BackUp | CheckCopy) -> None:
+    async def _operate(self, operation: Operation, request: FillCopy | BackUp | ListBackups | CheckCopy) -> None:
         work: Awaitable[Result]
         match request:
             case FillCopy():
                 work = self._fill(operation.effect, request)
             case BackUp():
                 work = self._back_up(request)
+            case ListBackups():
+                work = self._list_backups(request)
             case CheckCopy():
                 work = self._check(request)
         operation.outcome = await _outcome(_without_retries(work))
@@ -188,6 +191,10 @@ class CopyOperations:
     async def _check(self, request: CheckCopy) -> CheckResult:
         async with self._using(request.copy.name):
             return await drill.check(self._supervisor.find(request.instance), request)
+
+    async def _list_backups(self, request: ListBackups) -> LatestBackups:
+        async with self._open_repository(request.repository) as helper:
+            return LatestBackups.of(await restic.list_snapshots(helper))
 
     async def _fill(self, effect: str, request: FillCopy) -> Snapshot | None:
         name, snapshot, size = request.copy.name, None, None if request.source else 0

@@ -23,7 +23,7 @@ from rmctl.cli.output.progress import LiveProgress, Progress, open_progress, tra
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out, out_lines, print_info, supports_color, warn
 from rmctl.cli.typer_app import command_group
-from rmctl.cli.views.wire import Document, name, namespace, spec, status
+from rmctl.cli.views.wire import Document, name, namespace, parse_timestamp, spec, status
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import job_display_name
@@ -138,7 +138,8 @@ def _split_by_backups(session: Session, bundle: Target) -> tuple[list[Target], l
 
 def _get_snapshot(session: Session, volume: Target, wanted: str, node: str | None) -> Snapshot:
     """Warn if the backup is incomplete or of other data, or if `latest` skips a backup of other data."""
-    snapshots, own = _snapshots(session, volume, node), _own_backups(fetch(session, volume))
+    snapshots, document = _snapshots(session, volume, node), fetch(session, volume)
+    own = _own_backups(document)
     if wanted == "latest":
         matching = list(filter(None, [find_latest(snapshots, own)]))
     else:
@@ -149,12 +150,28 @@ def _get_snapshot(session: Session, volume: Target, wanted: str, node: str | Non
     chosen, newest = matching[-1], find_latest(snapshots, ())
     if chosen.incomplete:
         warn(f"backup {chosen.id[:8]} is incomplete, so it may not bring back the data of {volume}")
+    if wanted == "latest" and newest is not None and _is_unknown_since_restore(document, newest, snapshots):
+        backup = f"{newest.id[:8]} of {rfc3339(int(newest.at))}"
+        problem = f"the restored server does not know the origin of the newest backup of {volume}, {backup}"
+        history = session.command("volume history", volume)
+        hint = f"use --from {newest.id[:8]} for this volume, unless another fleet has made it; see `{history}`"
+        raise ApiStatusError(CONFLICT, "Conflict", problem, hint=hint)
+    if _is_unknown_since_restore(document, chosen, snapshots):
+        return chosen
     if own and chosen.host not in list_origins(snapshots, own):
         warn(f"backup {chosen.id[:8]} is of other data (origin {chosen.host}), not of a copy that {volume} still has")
     elif wanted == "latest" and newest is not None and newest != chosen:
         skipped = f"skipping the newer backup {newest.id[:8]}, which is of other data (origin {newest.host})"
         warn(f"{skipped}; `{session.command('volume history', volume)}` lists the backups for --from")
     return chosen
+
+
+def _is_unknown_since_restore(volume: Document, snapshot: Snapshot, snapshots: list[Snapshot]) -> bool:
+    """Return True if the backup may be of a copy that the volume got after the server's own backup."""
+    catch_up, own = status(volume).get("catchUp"), _own_backups(volume)
+    if catch_up is None or not own or snapshot.host in list_origins(snapshots, own):
+        return False
+    return snapshot.at > (parse_timestamp(catch_up.get("since")) or 0)
 
 
 def _own_backups(volume: Document) -> list[str]:

@@ -46,7 +46,7 @@ from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.records.problem import ProblemCondition
 from rmctl.resources.records.task_rows import Slot, TaskCounts, TaskRow, TaskState
 from rmctl.resources.tier_catalog import TierCatalog
-from rmctl.store import effects, nodes, resources, tasks
+from rmctl.store import effects, nodes, pauses, resources, tasks
 from rmctl.store.auth import certificates
 from rmctl.store.capacity import (
     device_bookings,
@@ -133,6 +133,9 @@ class FleetReader(Reader):
 
     def epoch(self) -> int:
         return epochs.get_number(self._tx)
+
+    def snapshot_time(self) -> float:
+        return pauses.get_snapshot_time(self._tx)
 
     def facts(self, node: str) -> NodeFacts | None:
         return nodes.facts(self._tx, node)

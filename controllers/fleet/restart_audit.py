@@ -1,4 +1,4 @@
-"""Predicts which jobs a restored server will restart or remove when it is resumed."""
+"""Predicts what a restored server will repeat, remove or switch back when it is resumed."""
 
 from __future__ import annotations
 
@@ -6,9 +6,13 @@ from collections.abc import Collection, Iterator, Sequence
 
 from rmctl.controllers.fleet import refused_agents
 from rmctl.controllers.messages import counted
-from rmctl.resources.commands import quoted
+from rmctl.resources.commands import Name, quoted
+from rmctl.resources.kinds.failover import other_role
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, display_ref
-from rmctl.store import effects, nodes, pauses, resource_rows, resources, tasks
+from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.workflow_run import ACTIVE
+from rmctl.store import effects, nodes, pauses, resource_rows, resources, tasks, workflow_runs
 from rmctl.store.capacity.capacity_audit import CapacityFinding
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
@@ -19,17 +23,18 @@ LEFTOVERS = "restoreLeftovers/"
 WAITING_PHASES = ("pending", "backoff", "starting")
 
 
-def audit(tx: Tx) -> tuple[CapacityFinding, ...]:
+def audit(tx: Tx, strays: Sequence[Instance] = ()) -> tuple[CapacityFinding, ...]:
     """Return the jobs that resuming a restored server may start or remove, and the nodes that the backup lacks.
 
-    Only the nodes are listed once the server has been resumed.
+    Only the nodes are listed once the server has been resumed. `strays` are the instances that resuming stops.
     """
     since = pauses.find_restore_time(tx)
     if since is None:
         return tuple(_missing_nodes(tx))
     epoch = epochs.get_number(tx)
     unconnected = {facts.node for facts in nodes.all_facts(tx) if facts.epoch != epoch}
-    return (*_missing_nodes(tx), *_starts(tx, since, unconnected), *_removals(tx, unconnected))
+    starts = (*_starts(tx, since, unconnected, strays), *_runs(tx, since))
+    return (*_missing_nodes(tx), *starts, *_removals(tx, unconnected), *_active_replicas(tx, since))
 
 
 def record_leftovers(tx: Tx, node: str, jobs: Sequence[tuple[str, str]]) -> None:
@@ -51,10 +56,13 @@ def _missing_nodes(tx: Tx) -> Iterator[CapacityFinding]:
         )
 
 
-def _starts(tx: Tx, since: float, unconnected: Collection[str]) -> Iterator[CapacityFinding]:
+def _starts(
+    tx: Tx, since: float, unconnected: Collection[str], strays: Sequence[Instance]
+) -> Iterator[CapacityFinding]:
     instances = nodes.list_instances(tx)
     running = {instance.uid: instance.node for instance in instances if instance.alive}
     succeeded = {instance.id for instance in instances if instance.code == 0 and instance.cause in (None, "exited")}
+    moved = {instance.uid: instance.node for instance in strays}
     targets = effects.list_open_targets(tx, "StartJob")
     for job in resources.list_all(tx, "job"):
         waiting = job.uid in targets or (job.spec.active and job.status.phase in WAITING_PHASES)
@@ -72,7 +80,37 @@ def _starts(tx: Tx, since: float, unconnected: Collection[str]) -> Iterator[Capa
             yield CapacityFinding("start", node, f"{message}; its node has not connected yet")
         elif waiting and not completed and node is None and job.created_at <= since:
             message = f"{_name(job.ref)} starts when the server resumes, and may already have run since the backup"
+            if job.uid in moved and job.uid in targets:
+                stop = quoted("stop", Name(job.ref), "--now")
+                message = (
+                    f"{_name(job.ref)} starts when the server resumes, and runs twice until its instance on "
+                    f"{moved[job.uid]} has stopped. To prevent that, run {stop} first, and start it afterwards"
+                )
             yield CapacityFinding("start", targets.get(job.uid) or job.status.node or "", message)
+
+
+def _runs(tx: Tx, since: float) -> Iterator[CapacityFinding]:
+    runs, _ = workflow_runs.list_all(tx)
+    for run in runs:
+        if run.state in ACTIVE and run.created_at <= since:
+            name = f"workflow run {run.run_id} of {_name(run.owner)}"
+            yield CapacityFinding("start", "", f"{name} may repeat the steps that it has taken since the backup")
+
+
+def _active_replicas(tx: Tx, since: float) -> Iterator[CapacityFinding]:
+    """No node reports which replica is active, so only an operator can know of a switch."""
+    for bundle in resources.list_all(tx, "bundle"):
+        active = bundle.status.active
+        if active is None or bundle.spec.replica_count == 1 or active.since > since:
+            continue
+        jobs = (job for job in resources.children(tx, bundle.uid) if isinstance(job, Job))
+        if bundle.spec.failover is not None or any(job.spec.keeps_data for job in jobs):
+            switch = quoted("switch", Name(bundle.ref), "--to", other_role(active.role))
+            message = (
+                f"{_name(bundle.ref)} resumes with its {active.role} replica active. If the other one has taken over "
+                f"since the backup, it may have newer data: run {switch} first"
+            )
+            yield CapacityFinding("active", "", message)
 
 
 def _removals(tx: Tx, unconnected: Collection[str]) -> Iterator[CapacityFinding]:
@@ -88,5 +126,5 @@ def _removals(tx: Tx, unconnected: Collection[str]) -> Iterator[CapacityFinding]
             yield CapacityFinding("remove", node.name, message)
 
 
-def _name(job: Ref) -> str:
-    return display_ref("job", job.name) + ("" if job.project == "default" else f" in project {job.project}")
+def _name(ref: Ref) -> str:
+    return display_ref(ref.kind, ref.name) + ("" if ref.project in ("", "default") else f" in project {ref.project}")

@@ -29,8 +29,8 @@ from rmctl.resources.labels import FAILOVER_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records import copy_requests
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory, NodeFacts
-from rmctl.resources.records.copies import CheckResult, CopyRef, CopyReport, Snapshot
-from rmctl.resources.records.copy_requests import BackUp, CheckCopy, FillCopy, RemoveCopy, SetCopy
+from rmctl.resources.records.copies import CheckResult, CopyRef, CopyReport, LatestBackups, Snapshot
+from rmctl.resources.records.copy_requests import BackUp, CheckCopy, FillCopy, ListBackups, RemoveCopy, SetCopy
 from rmctl.resources.records.effect import (
     CANCELLED,
     NO_PROGRAM,
@@ -259,6 +259,8 @@ def _change_copy(tx: Tx, effect: EffectRecord) -> ApplyResult:
             )
         case RemoveCopy():
             volumes.drop_report(tx, effect.target, request.copy.name)
+        case ListBackups():
+            return Applied(LatestBackups().encode())
         case CheckCopy():
             return Applied(CheckResult().encode())
         case _:

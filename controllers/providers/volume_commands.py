@@ -12,6 +12,7 @@ from rmctl.resources.records.copy_requests import (
     CheckCopy,
     CopyRequest,
     FillCopy,
+    ListBackups,
     RemoveCopy,
     Repository,
     SetCopy,
@@ -19,7 +20,7 @@ from rmctl.resources.records.copy_requests import (
 )
 from rmctl.resources.records.effect import EffectRecord, Rejected
 
-COPY_EFFECTS = frozenset(kind.__name__ for kind in (FillCopy, SetCopy, BackUp, CheckCopy, RemoveCopy))
+COPY_EFFECTS = frozenset(kind.__name__ for kind in (FillCopy, SetCopy, BackUp, ListBackups, CheckCopy, RemoveCopy))
 SECRET_KEYS = ("password", "oldPassword", "accessKey", "secretKey", "sshKey", "knownHosts")
 Secrets = Callable[[str, str, str], str | None]
 """Returns the value for (project, secret, key)."""
@@ -35,7 +36,7 @@ class CopyCommand:
 def copy_command(record: EffectRecord, secrets: Secrets | None) -> CopyCommand | Rejected:
     """A missing secret fails the command, because jobs may be waiting for it. Raises ValueError."""
     request = parse(record.request)
-    if isinstance(request, FillCopy | BackUp) and request.repository is not None:
+    if isinstance(request, FillCopy | BackUp | ListBackups) and request.repository is not None:
         if isinstance(repository := with_secrets(request.repository, record.owner.project, secrets), Rejected):
             return repository
         request = replace(request, repository=repository)

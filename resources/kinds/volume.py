@@ -127,6 +127,8 @@ class Copy(Frozen):
     """When a job last had the copy open, to within ten minutes. It is not tracked while the copy is the one in use."""
     was_retired: bool = False
     """For an unclaimed copy, whether its node knows that it had been replaced."""
+    unconfirmed: Bool | None = None
+    """Set if only a restored server's records say that the copy is not in use, until its node has reported it."""
     deleted: bool = False
     """Whether the volume's document was deleted. The copy is retired once its jobs have stopped, and then expires and
     keeps no cloud instance, even if the volume is applied again."""
@@ -183,6 +185,33 @@ class RepositoryStatus(Frozen):
     """When the repository is checked."""
     others: int = 0
     """The number of backups of other data that the check has found."""
+
+
+class CatchUp(Frozen):
+    """What a restored server has read from the repository."""
+
+    since: Instant | None = None
+    """When the server's restored records end."""
+    url: str = ""
+    """The repository's location. Empty without a backup policy."""
+    latest: dict[str, Backup] | None = None
+    """The latest good backup of each origin. Unset until the repository has been read."""
+    unknown: Backup | None = None
+    """A backup of unknown origin that is newer than the records and `lastBackup`."""
+    error: str = ""
+    """Why the repository cannot be read."""
+    failed_at: Instant | None = None
+    """When the last read failed."""
+    failures: int = 0
+    """The number of failed reads."""
+
+    @property
+    def is_unread(self) -> bool:
+        return bool(self.url) and self.latest is None
+
+    @property
+    def is_being_read(self) -> bool:
+        return self.is_unread and not self.error
 
 
 class Operation(Frozen):
@@ -258,7 +287,9 @@ class VolumeStatus(Status):
     finished: tuple[Operation, ...] = ()
     """The last five finished operations, newest first."""
     last_backup: Backup | None = None
-    """The last good backup that this server has taken or restored."""
+    """The last good backup that this server has taken, restored or found."""
+    catch_up: CatchUp | None = None
+    """Set from a restore of the server until the volume's next backup, restore, import or reset."""
     backup_failure: BackupFailure | None = None
     """Set from a failed backup until one succeeds."""
     repository: RepositoryStatus | None = None
@@ -297,6 +328,11 @@ class VolumeStatus(Status):
         return (*origins, self.last_backup.id) if self.last_backup else tuple(origins)
 
     @property
+    def doubts_last_backup(self) -> bool:
+        """Whether the repository may have a newer backup of this volume than `last_backup`."""
+        return self.catch_up is not None and (self.catch_up.is_unread or self.catch_up.unknown is not None)
+
+    @property
     def is_deleted(self) -> bool:
         """Whether all that is left of the volume is the data that the deletion of its document has retired."""
         return bool(self.copies) and all(copy.deleted or copy.state == "removing" for copy in self.copies)
@@ -307,12 +343,17 @@ class VolumeStatus(Status):
         return updated(self, copies=tuple(copies[copy_id] for copy_id in sorted(copies)))
 
     def in_epoch(self, epoch: int) -> VolumeStatus:
-        """Drop the plans made before the server's database was restored, because events may have overtaken them."""
+        """Drop the plans and doubt the records from before a restore of the server, which events may have overtaken."""
         if epoch == self.epoch:
             return self
-        copies = tuple(updated(copy, expires_at=None) for copy in self.copies)
+        copies = tuple(
+            updated(copy, expires_at=None, unconfirmed=copy.state in ("retired", "moved") or copy.deleted or None)
+            for copy in self.copies
+        )
+        catch_up = CatchUp(since=self.catch_up and self.catch_up.since)
+        is_new = not (self.observed_generation or self.copies)
         operation = self.operation and updated(self.operation, error=SERVER_RESTORED)
-        return updated(self, epoch=epoch, copies=copies, operation=operation)
+        return updated(self, epoch=epoch, copies=copies, operation=operation, catch_up=None if is_new else catch_up)
 
     def without_optional_backup(self) -> VolumeStatus:
         """Drop a first backup or a retry, which begins again later if it is still needed."""

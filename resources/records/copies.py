@@ -22,6 +22,9 @@ MANUAL_TAG = "manual"
 """Marks a snapshot that `rmctl volume backup` requested."""
 REPOSITORY = re.compile(r"/[^\0\n]*|s3:(https?://)?\w[\w.:-]*/[\w./-]+|sftp:(\w[\w.-]*@)?\w[\w.-]*:[\w./-]+", re.ASCII)
 
+LISTS_BACKUPS_SINCE = "0.5.0"
+MAX_LISTED_ORIGINS = 20
+
 DRILL_SUFFIX = ".drill"
 MAX_CHECK_OUTPUT_BYTES = 4096
 
@@ -130,6 +133,25 @@ def find_latest(snapshots: Sequence[Snapshot], own: Collection[str]) -> Snapshot
 def list_origins(snapshots: Sequence[Snapshot], own: Collection[str]) -> set[str]:
     """Return the origins of a volume's data. `own` has those of its copies, and the ID of its last backup."""
     return {snapshot.host for snapshot in snapshots if snapshot.host in own or snapshot.id in own}
+
+
+class LatestBackups(NamedTuple):
+    """The last good backup of each of the most recent origins."""
+
+    snapshots: tuple[Snapshot, ...] = ()
+
+    @staticmethod
+    def of(snapshots: Sequence[Snapshot]) -> LatestBackups:
+        """`snapshots` are good ones, oldest first."""
+        latest = {snapshot.host: snapshot for snapshot in snapshots}
+        return LatestBackups(tuple(sorted(latest.values(), key=lambda each: each.at)[-MAX_LISTED_ORIGINS:]))
+
+    @staticmethod
+    def parse(text: str) -> LatestBackups:
+        return LatestBackups(tuple(map(Snapshot.parse, json.loads(text))))
+
+    def encode(self) -> str:
+        return json.dumps([snapshot.encode() for snapshot in self.snapshots])
 
 
 class CheckResult(NamedTuple):

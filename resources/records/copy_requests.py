@@ -77,6 +77,14 @@ class BackUp:
 
 
 @dataclass(frozen=True)
+class ListBackups:
+    """Read the repository's `LatestBackups`. `copy` names no engine volume, so this delays no other request."""
+
+    copy: CopyRef
+    repository: Repository
+
+
+@dataclass(frozen=True)
 class CheckCopy:
     """Repeat a command in the instance that runs on a drill's copy, until it succeeds or the timeout has passed."""
 
@@ -108,7 +116,7 @@ class VolumeStream:
     """As in `FillCopy`."""
 
 
-CopyRequest = FillCopy | SetCopy | BackUp | CheckCopy | RemoveCopy | VolumeStream
+CopyRequest = FillCopy | SetCopy | BackUp | ListBackups | CheckCopy | RemoveCopy | VolumeStream
 KINDS = {kind.__name__: kind for kind in get_args(CopyRequest)}
 
 

@@ -35,6 +35,7 @@ class CapacityFinding:
     - unheard: the agent is not connected or is refused, so the node's jobs cannot be checked
     - start: after a restore, a job will be started that may have run since the backup
     - remove: after a restore, a node will remove a job that is not in the backup
+    - active: after a restore, a replica is active that may have been replaced since the backup
     """
 
     kind: str

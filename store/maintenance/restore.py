@@ -24,6 +24,7 @@ from rmctl.store.maintenance.backups import VerifiedBackup
 from rmctl.store.resource_rows import checksum
 
 SUFFIXES = ("", "-wal", "-shm")
+LAST_WRITE = "SELECT max(at) FROM (SELECT at FROM changes UNION ALL SELECT last_heartbeat FROM node_facts)"
 REVISION_GAP = 1_000_000
 """The minimum revision jump on restore. It exceeds what the lost database could have used, so every watch relists.
 
@@ -81,9 +82,10 @@ def _copy(file: Path, staged: Path) -> None:
 def _prepare(staged: Path, source: str, name: str, *, by: str, now: float) -> None:
     """Put effects on hold, advance the epoch, and restart the change log at a much higher revision."""
     hold = canonical({"reason": f"restored from {name}", "by": by, "since": now})
-    restored = canonical({"at": now, "file": source, "by": by, "when": rfc3339(now)})
     with closing(sqlite3.connect(staged)) as connection, connection:
         connection.execute("PRAGMA journal_mode=DELETE")
+        snapshot_at = connection.execute(LAST_WRITE).fetchone()[0]
+        restored = canonical({"at": now, "file": source, "by": by, "when": rfc3339(now), "snapshotAt": snapshot_at})
         row = connection.execute("SELECT value FROM meta WHERE name = ?", (epochs.NAME,)).fetchone()
         epoch = str(epochs.after_restore(0 if row is None else int(row[0]), now))
         for key, value in ((pauses.HOLD, hold), (pauses.RESTORED, restored), (epochs.NAME, epoch)):

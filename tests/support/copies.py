@@ -21,11 +21,20 @@ from rmctl.resources.records.copies import (
     CopyRef,
     CopyReport,
     CopyState,
+    LatestBackups,
     Mount,
     Snapshot,
     find_latest,
 )
-from rmctl.resources.records.copy_requests import BackUp, CheckCopy, CopyRequest, FillCopy, RemoveCopy, SetCopy
+from rmctl.resources.records.copy_requests import (
+    BackUp,
+    CheckCopy,
+    CopyRequest,
+    FillCopy,
+    ListBackups,
+    RemoveCopy,
+    SetCopy,
+)
 from rmctl.resources.records.effect import Applied, ApplyResult, Deferred, Rejected
 from rmctl.resources.records.image_volumes import MOUNT_PREFIX, find_job, mount_name, stored_name
 from rmctl.resources.version import VERSION
@@ -124,6 +133,11 @@ class FakeCopies:
                 return self._fill(request)
             case RemoveCopy():
                 return Applied("") if copy is None else self._remove(copy, request.only_if)
+            case ListBackups():
+                stored = self.storage.snapshots.get(request.repository.url)
+                if stored is None or self.storage.is_unmounted:
+                    return Rejected("cannot read the repository", OPERATION_FAILED)
+                return Applied(LatestBackups.of([snapshot for snapshot, _ in stored]).encode())
             case _ if copy is None:
                 return Rejected(f'the container engine has no volume "{name}"', COPY_MISSING)
             case SetCopy(state="sealed") if self.is_open(name):

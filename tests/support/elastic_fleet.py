@@ -194,6 +194,7 @@ class ElasticFleet:
         """The `VOLUME` paths of each image."""
         self.storage = Storage(lambda name: self.agents[name].copies if name in self.agents else None)
         self.becomes_ready = True
+        self.applies_effects = True
         self.devices: Mapping[str, tuple[Device, ...]] = {}
         """The devices that instances report, by instance type."""
         self.secrets: dict[tuple[str, ...], str] = {}
@@ -349,6 +350,8 @@ class ElasticFleet:
             self._connections.resolve(agent.name, command.effect, agent.execute(command))
 
     def _settle(self) -> None:
+        if not self.applies_effects:
+            return
         for _ in range(200):
             reconciles, attempts = self.manager.reconciler.reconcile_count, 0
             for provider, workers in zip(self._providers, self.manager.effects, strict=True):

@@ -19,6 +19,7 @@ from rmctl.api.http.operations.spec_checks import check_specs
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.controllers.fleet import refused_agents
+from rmctl.controllers.fleet.volumes.lookup import describe_doubt
 from rmctl.placement import CONTAINER, PROCESS
 from rmctl.resources import conditions
 from rmctl.resources.backups import OVERDUE
@@ -125,7 +126,9 @@ def describe_volumes(tx: Tx) -> Document:
             volume = resources.get(tx, ref)
             assert isinstance(volume, Volume)
             name = str(ref) if ref.project == "default" else f"{ref} in project {ref.project}"
-            if volume.is_persistent and volume.status.has_data and volume.status.last_backup is None:
+            if volume.status.copies and (doubt := describe_doubt(volume.status)):
+                problems.append(f"{name}: {doubt}")
+            elif volume.is_persistent and volume.status.has_data and volume.status.last_backup is None:
                 unprotected.append(name)
             health, overdue = health_of(volume), conditions.find(volume.status.conditions, OVERDUE)
             if health.meaning.concerns_backups:

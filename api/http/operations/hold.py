@@ -85,7 +85,8 @@ class HoldRoutes(RouteGroup):
         return messages.json_response(report)
 
     def _capacity_audit(self, tx: Tx, machines: Sequence[capacity_audit.CapacityFinding]) -> Document:
-        findings = (*capacity_audit.audit(tx, self._services.strays()), *restart_audit.audit(tx), *machines)
+        strays = self._services.strays()
+        findings = (*capacity_audit.audit(tx, strays), *restart_audit.audit(tx, strays), *machines)
         return {
             "kind": "CapacityAudit",
             "apiVersion": "rmctl/v1",

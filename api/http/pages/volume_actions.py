@@ -70,7 +70,7 @@ async def _back_up(request: Request, target: ActionTarget, _form: Form) -> str:
 
 def _is_restorable(target: ActionTarget) -> bool:
     """Only its own program can load a plain dump."""
-    if "restore" not in target.operations:
+    if "restore" not in target.operations or _volume(target).status.doubts_last_backup:
         return False
     backup = _volume(target).status.last_backup
     return backup is not None and backup.kind != "dump"

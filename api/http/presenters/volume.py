@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, joined
 from rmctl.api.http.presenters.report import Fact, Link, Section
+from rmctl.controllers.fleet.volumes.lookup import describe_doubt
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.volume import Copy, Operation, Volume
@@ -37,6 +38,8 @@ class VolumePresenter(Presenter[Volume]):
 
     def _backup(self) -> str:
         volume, status = self.resource, self.resource.status
+        if status.copies and status.doubts_last_backup:
+            return "last backup unknown"
         if status.last_backup is not None:
             proven = f"proven {self._ago(status.last_proof.at)}" if status.last_proof else ""
             return joined(f"backed up {self._ago(status.last_backup.at)}", proven)
@@ -61,6 +64,8 @@ class VolumePresenter(Presenter[Volume]):
             yield Fact("Image volume", f"{status.image_path or 'a VOLUME'} of {job}", job, wide=True)
         yield Fact("Lifetime", "persistent" if status.persistent else "scoped to its job or bundle")
         yield Fact("Last backup", f"{last.id[:8]}, {self._ago(last.at)}" if last else "none of this data")
+        if status.copies and (doubt := describe_doubt(status)):
+            yield Fact("Newer backups", doubt, wide=True)
         if volume.repository:
             due = status.next_backup_at and f"next at {rfc3339(int(status.next_backup_at))}"
             yield Fact("Backups", joined(volume.repository, due or ""), wide=True)

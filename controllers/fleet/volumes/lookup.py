@@ -12,12 +12,22 @@ from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import RETIRED_VOLUME_DAYS, Pool
-from rmctl.resources.kinds.volume import Copy, Volume
+from rmctl.resources.kinds.volume import Copy, Volume, VolumeStatus
 from rmctl.resources.labels import BUNDLE_LABEL, USES_VOLUMES
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
-from rmctl.resources.records.copies import RSYNC, SHARED, VOLUMES_DRIVER, CopyRef, CopyReport, legacy_name
+from rmctl.resources.records.copies import (
+    LISTS_BACKUPS_SINCE,
+    RESTIC,
+    RSYNC,
+    SHARED,
+    VOLUMES_DRIVER,
+    CopyRef,
+    CopyReport,
+    legacy_name,
+)
 from rmctl.resources.records.image_volumes import find_job
+from rmctl.resources.status.endings import ending_of
 from rmctl.resources.version import is_older
 
 TIME_DIGITS = 11
@@ -41,6 +51,7 @@ class Site:
     """Whether its stored reports list all of its copies."""
     is_current: bool = False
     """Whether its agent accepts the requests that are new in 0.4.0, such as a backup's `trigger`."""
+    lists_backups: bool = False
 
     @classmethod
     def of(cls, name: str, node: Node | None, facts: NodeFacts | None, epoch: int) -> Site:
@@ -58,6 +69,7 @@ class Site:
             is_stale=is_stale,
             has_reported=facts is not None and facts.reports_copies and not is_stale,
             is_current=not is_older(versions.get(VOLUMES_DRIVER, ""), "0.4.0"),
+            lists_backups=RESTIC in versions and not is_older(versions.get(VOLUMES_DRIVER, ""), LISTS_BACKUPS_SINCE),
         )
 
     @classmethod
@@ -90,6 +102,19 @@ def retired_days(node_name: str | None, reader: Reader) -> float:
     return RETIRED_VOLUME_DAYS if pool is None else pool.spec.retired_volume_days
 
 
+def describe_doubt(status: VolumeStatus) -> str | None:
+    """Return why a restored server does not know the volume's latest backup, or None."""
+    state, last = status.catch_up, status.last_backup
+    if state is None or not status.doubts_last_backup:
+        return None
+    if state.unknown is not None:
+        problem = f"the restored server does not know the origin of its newest backup, {state.unknown.id[:8]}"
+        return problem if last is None else f"{problem}; if another fleet has made that, its own is {last.id[:8]}"
+    if state.error:
+        return f"the restored server cannot look for newer backups: {state.error}"
+    return "the restored server has yet to look for newer backups"
+
+
 def copy_ref(volume: Volume, copy: Copy) -> CopyRef:
     return CopyRef(copy.name, volume.project, volume.name, copy.id)
 
@@ -114,6 +139,10 @@ def list_users(volume: Ref, reader: Reader) -> list[Job]:
     owners = reader.by_label(Job, BUNDLE_LABEL, volume.name.partition(".")[0], volume.project)
     jobs = {job.name: job for job in (*owners, *reader.by_label(Job, USES_VOLUMES, "true", volume.project))}
     return [jobs[name] for name in sorted(jobs) if volume.name in jobs[name].spec.volumes.values()]
+
+
+def wants_to_run(job: Job) -> bool:
+    return job.spec.active and not job.deleting and ending_of(job) is None
 
 
 def list_neighbors(job: Job, reader: Reader) -> list[Job]:

@@ -233,6 +233,8 @@ def request_termination(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
         and retained_volumes.must_stay(node, view.data)
     ):
         builder, terminate = builder.reporting(retained_volumes.node_condition(node, view.data)), None
+    if not is_gone and _awaits_report(builder):
+        terminate = node.status.terminate
     if allocations and (terminate is not None or builder.liveness.phase == "terminated"):
         builder = builder.requeue_at(now + termination.JOB_CHECK_SECONDS)
         if not _drain_ends_jobs(builder):
@@ -241,6 +243,12 @@ def request_termination(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     if terminate is not None and node.status.terminate is None and not ended_by_provider:
         builder = builder.adding(events=(Event("NodeTerminated", f"termination requested: {terminate.reason}"),))
     return builder.with_status(single_use=single_use, terminate=terminate)
+
+
+def _awaits_report(builder: NodeDecisionBuilder) -> bool:
+    """Restored records do not say what is on an instance, so only an operator may give it up before it connects."""
+    node = builder.node
+    return builder.view.is_stale and not (node.status.given_up or (node.deleting and not node.is_unused_spare))
 
 
 def terminate_instance(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
@@ -297,6 +305,8 @@ def request_drain(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
         bool(allocations) or builder.status.terminate is not None or termination.is_held_by(view.drain, view.blocks)
     )
     since = termination.idle_since(node, now, unused=builder.liveness.phase == "running" and not in_use)
+    if since is not None and (view.is_stale or since < view.restored_at):  # it may have been used since the backup
+        since = None if view.is_stale else now
     until = termination.idle_until(node, view.pool_spec, since)
     expired = until is not None and now >= until
     is_drained = view.drain is not None and view.drain.status.phase == "done" and since is not None
@@ -449,6 +459,8 @@ def _describe_unreachable_instance(builder: NodeDecisionBuilder, ready: Conditio
         outlook = "Its instance is being terminated"
     elif retained_volumes.must_stay(node, view.data):
         outlook = "Its instance is kept for its persistent volumes"
+    elif _awaits_report(builder):
+        outlook = f"Its instance is kept, because it may have gained data since the server's backup. {give_up}"
     elif any(spec is not None and spec.on_disconnect == "hold" for spec in jobs):
         outlook = f"Its instance is kept for its jobs with `onDisconnect: hold`. {give_up}"
     elif view.data and view.job_allocations:

@@ -71,6 +71,8 @@ class ObservedNode:
     """The names in `services` for which a job exists."""
     data: Sequence[NodeData] = ()
     """The data that keeps the instance from being terminated: any when it is idle, and persistent data always."""
+    restored_at: float = 0.0
+    """For a cloud instance, when the server's database was last restored, which is also its epoch."""
     cohort: Sequence[Node] = ()
     """The other nodes that failed together with this one."""
     stranded: Sequence[Allocation] = ()
@@ -83,6 +85,11 @@ class ObservedNode:
     @property
     def pool_spec(self) -> PoolSpec | None:
         return None if self.pool is None else self.pool.spec
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether a cloud instance has yet to connect after that restore, so that it may hold any data."""
+        return self.facts is not None and self.facts.epoch < self.restored_at
 
     @property
     def job_allocations(self) -> tuple[Allocation, ...]:
@@ -127,6 +134,7 @@ def observe(node: Node, reader: FleetReader) -> ObservedNode:
         interruption=_find_interruption(node, reader),
         services=services,
         service_jobs=[name for name in services if reader.by_name(Job, name, PROJECT) is not None],
+        restored_at=reader.epoch() if machine.is_managed(node) else 0.0,
         cohort=cohort,
         leftovers=leftovers.observe(node, allocations, reader) if node.status.no_schedule else (),
         stranded=stranded,

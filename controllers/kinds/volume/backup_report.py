@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rmctl.controllers.fleet.volumes.lookup import describe_doubt
 from rmctl.controllers.kinds.volume.backups import find_unready_user
 from rmctl.controllers.kinds.volume.decision import VolumeDecisionBuilder
 from rmctl.controllers.messages import counted
@@ -68,6 +69,8 @@ def report_age(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
         if wait := describe_wait(builder):
             cause = f"; it is waiting: {wait}"
         message += f", and should have one every {format_duration(limit)}{cause}"
+    if doubt := describe_doubt(status):
+        message += f"; {doubt}"
     overdue = condition(OVERDUE, is_overdue, OVERDUE if is_overdue else "NotYet", message)
     return builder.with_status(conditions=(*status.conditions, overdue)).requeue_at(None if is_overdue else due)
 

@@ -5,7 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.volume import backups, copies, drill, image_copies, operations, report
+from rmctl.controllers.kinds.volume import (
+    automatic_restore,
+    backups,
+    catch_up,
+    copies,
+    drill,
+    image_copies,
+    operations,
+    report,
+)
 from rmctl.controllers.kinds.volume.decision import VolumeDecisionBuilder
 from rmctl.controllers.kinds.volume.view import VolumeView, observe
 from rmctl.controllers.runtime.decision import Decision, Facts
@@ -133,10 +142,11 @@ STEPS: tuple[Callable[[VolumeDecisionBuilder], VolumeDecisionBuilder], ...] = (
     copies.follow_deletion,
     copies.follow_users,
     image_copies.follow_job,
+    catch_up.follow_repository,
     backups.withdraw,
     drill.advance,
     operations.advance,
-    operations.restore_after_loss,
+    automatic_restore.restore_after_loss,
     backups.schedule,
     drill.schedule,
     drill.remove_jobs,

@@ -47,7 +47,21 @@ def _follow_report(builder: VolumeDecisionBuilder, copy: Copy) -> VolumeDecision
     was_used = report.opened and (copy.state == "filling" or copy.remove_if == "unopened")
     is_closed = report.state == "retired" or (report.state == "sealed" and not copy.sealed)
     was_replaced = copy.state == "current" and is_closed and not builder.volume.image_job
-    return disclaim(builder, copy, report) if was_used or was_replaced else builder.with_copy(copy)
+    was_adopted = _was_adopted(copy, report)
+    copy = updated(copy, unconfirmed=None)
+    return disclaim(builder, copy, report) if was_used or was_replaced or was_adopted else builder.with_copy(copy)
+
+
+def _was_adopted(copy: Copy, report: CopyReport) -> bool:
+    """Return True if a copy that the restored records have as replaced is in use. A backup may have sealed it."""
+    if not copy.unconfirmed or report.missing:
+        return False
+    return (copy.state, report.state) in (("retired", "current"), ("retired", "sealed"), ("moved", "current"))
+
+
+def predates_restore(builder: VolumeDecisionBuilder, report: CopyReport) -> bool:
+    """Return True if the copy was created before the server's last restore, whose epoch omits the milliseconds."""
+    return bool(builder.view.epoch) and report.copy.id < new_id(builder.view.epoch + 1)[:TIME_DIGITS]
 
 
 def reported_copy(builder: VolumeDecisionBuilder, node: str, report: CopyReport) -> Copy:
@@ -85,6 +99,8 @@ def _is_accounted_for(builder: VolumeDecisionBuilder, report: CopyReport, curren
     """
     if report.state == "retired" or builder.status.find_copy(report.copy.id) is not None:
         return True
+    if predates_restore(builder, report):
+        return False
     first, created = new_id(builder.status.tracked_since or 0), report.copy.id or new_id(0)
     return first[:TIME_DIGITS] <= created[:TIME_DIGITS] <= current.id[:TIME_DIGITS]
 

@@ -53,27 +53,34 @@ class VolumeDecisionBuilder(Builder[VolumeStatus]):
     def send(
         self, step: str, copy: Copy, request: CopyRequest | Job
     ) -> tuple[VolumeDecisionBuilder, EffectRecord | None]:
-        """Ask for a command, or for a job's image, and return the record once it has been applied or rejected.
+        """Ask for a command, or for a job's image, and return the record once it has been applied or rejected."""
+        return self.send_to(copy.node, f"{copy.id}/{step}", request)
 
-        Effects are not ordered, so the command is recorded only after all others for the copy have ended.
+    def send_to(
+        self, node: str, key: str, request: CopyRequest | Job, *, is_awaited: bool = True
+    ) -> tuple[VolumeDecisionBuilder, EffectRecord | None]:
+        """Like `send`, with a `key` of the form SUBJECT/STEP. The progress of an awaited command is reported.
+
+        Effects are not ordered, so the command is recorded only after all others for its subject have ended.
         """
-        key, records = f"{copy.id}/{step}", self.view.effects
+        subject, records = key.partition("/")[0], self.view.effects
         record = records.get(key)
         if record is not None and (record.cancelled or record.code == CANCELLED):
             return self, None
-        builder = changed(self, wanted=self.wanted | {key}, waiting=self.waiting or (record and record.error) or "")
+        progress = record.error if record is not None and is_awaited else None
+        builder = changed(self, wanted=self.wanted | {key}, waiting=self.waiting or progress or "")
         if record is not None:
             has_ended = record.final or record.code == PULL_REFUSED
             return (changed(builder, waiting=self.waiting), record) if has_ended else (builder, None)
         open_keys = [*(other.key for other in records.values() if not other.final), *(new.key for new in self.effects)]
-        if any(name.startswith(f"{copy.id}/") for name in open_keys):
+        if any(name.startswith(f"{subject}/") for name in open_keys):
             return builder, None
         kind, body = (
             (PULL, pull_request(request, _restart_digest(request)))
             if isinstance(request, Job)
             else (type(request).__name__, to_document(request))
         )
-        return builder.adding(effects=(Effect(kind, key, "agents", body, copy.node),)), None
+        return builder.adding(effects=(Effect(kind, key, "agents", body, node),)), None
 
     def decision(self) -> Decision:
         """Cancel the commands that are no longer wanted, and forget those that have ended, so that keys can recur."""

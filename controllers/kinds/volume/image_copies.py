@@ -68,7 +68,8 @@ def _follow_report(
     if is_unplaced and current is None and not builder.status.unclaimed:
         return _use(builder, copy, "")
     is_contested = is_unplaced and (current is None or not current.claim)
-    if is_contested or (report.state != "retired" and not builder.view.users):
+    has_job_moved = is_free and copies.predates_restore(builder, report)
+    if is_contested or has_job_moved or (report.state != "retired" and not builder.view.users):
         return copies.disclaim(builder, copy, report)
     message = f"found another copy {copy.id} on {node}, and retired it"
     return builder.with_copy(copy).noting(message, warning=report.state != "retired")

@@ -25,7 +25,6 @@ from rmctl.resources.records.copy_requests import BackUp, FillCopy, Repository, 
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.image_volumes import is_below
-from rmctl.resources.status.endings import ending_of
 from rmctl.resources.values import changed
 
 PHASES: tuple[OperationPhase, ...] = get_args(OperationPhase)
@@ -35,34 +34,7 @@ IMPORT_TIMEOUT_SECONDS = 300.0
 READY_TIMEOUT_SECONDS = 600.0
 """How long a move waits for its users to become ready, before it keeps its source as a retired copy."""
 RECHECK_SECONDS = 5.0
-RESTORE_RETRY_SECONDS = 60.0
 MAINTENANCE_SECONDS = 7 * 86_400.0
-
-
-def restore_after_loss(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
-    """Apply `restoreAfterSeconds`, if a user is waiting for the data, and the lost node has stopped them all."""
-    delay, status, users = builder.volume.spec.restore_after_seconds, builder.status, builder.view.users
-    current, backup = status.current, status.last_backup
-    if delay is None or current is None or backup is None or status.operation is not None or status.unclaimed:
-        return builder
-    site = builder.site(current)
-    if not site.is_lost or not restores_itself(builder):
-        return builder
-    if builder.view.may_have_writers or not any(map(_wants_to_run, users)):
-        return builder
-    failures = (past.ended_at or 0 for past in status.finished if past.action == "restore" and past.error)
-    due = max((site.lost_at or 0) + delay, next(failures, 0) + RESTORE_RETRY_SECONDS)
-    return begin(builder, "restore", snapshot=backup.id) if due <= builder.now else builder.requeue_at(due)
-
-
-def restores_itself(builder: VolumeDecisionBuilder) -> bool:
-    """Return True if `restoreAfterSeconds` applies to the loss of the volume's node."""
-    is_configured = builder.volume.spec.restore_after_seconds is not None and builder.status.last_backup is not None
-    return is_configured and all(job.spec.on_disconnect == "stop" for job in builder.view.users)
-
-
-def _wants_to_run(job: Job) -> bool:
-    return job.spec.active and not job.deleting and ending_of(job) is None
 
 
 def begin(builder: VolumeDecisionBuilder, action: Action, **fields: Any) -> VolumeDecisionBuilder:
@@ -120,6 +92,9 @@ def _prepare(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDeci
         return _poll_group(builder, operation)
     if target.node is None:
         return _fail(builder, operation, target.problem)
+    catch_up = builder.status.catch_up
+    if _may_skip_a_backup(builder, operation) and catch_up is not None and catch_up.unknown is not None:
+        return _fail(builder, operation, _describe_unknown_origin(catch_up.unknown.id))
     operation = updated(operation, node=target.node, warning=target.warning)
     if operation.action == "backup" and current is not None:
         stops = backup_stops_users(builder.volume, builder.view.users)
@@ -158,6 +133,7 @@ def _fill(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisio
             covered = () if operation.drill is None else drill_job.list_covered(builder.volume, builder.view.users)
             directory = dumps.find_directory(builder)
             own = builder.status.own_backups if operation.snapshot == "latest" and builder.site(copy).is_current else ()
+            own = () if _may_skip_a_backup(builder, operation) else own  # the origin is then checked afterwards
             request = FillCopy(ref, operation.snapshot, repository, directory=directory, covered=covered, own=own)
         case _:
             request = FillCopy(ref, final=operation.action == "reset")
@@ -168,21 +144,45 @@ def _fill(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisio
         return _await_archive(builder, operation, copy, record)
     if operation.snapshot:
         snapshot = Snapshot.parse(record.external_ref or "")
-        if operation.snapshot == "latest" and (problem := _find_origin_problem(builder, copy, snapshot)):
+        if operation.snapshot == "latest" and (problem := _find_origin_problem(builder, operation, snapshot)):
             return _fail(builder, operation, problem)
-        restored, last = _backup_of(snapshot), builder.status.last_backup
+        restored, last = backup_of(snapshot), builder.status.last_backup
         operation = updated(operation, backup=last if last is not None and last.id == restored.id else restored)
     if operation.drill is not None:
         return _enter(builder, operation, "checking", drill=updated(operation.drill, restored_at=builder.now))
     return _finish(builder, operation) if operation.action == "verify" else _enter(builder, operation, "filled")
 
 
-def _find_origin_problem(builder: VolumeDecisionBuilder, copy: Copy, snapshot: Snapshot) -> str | None:
-    """An agent before 0.4.0 takes the repository's newest backup, even if another fleet has made it."""
-    last = builder.status.last_backup
+def _is_catching_up(builder: VolumeDecisionBuilder, operation: Operation, copy: Copy) -> bool:
+    """The backup of a copy that was replaced after the server's own backup would pass for the latest."""
+    catch_up = builder.status.catch_up
+    return builder.site(copy).is_stale or (operation.automatic and catch_up is not None and catch_up.is_being_read)
+
+
+def _restores_latest(builder: VolumeDecisionBuilder, operation: Operation) -> bool:
+    """Return True if a restore looks for the volume's own backup. A volume that has never had data takes any."""
+    has_history = any(copy.id != operation.copy_id for copy in builder.status.copies)
+    return (operation.action, operation.snapshot) == ("restore", "latest") and has_history
+
+
+def _may_skip_a_backup(builder: VolumeDecisionBuilder, operation: Operation) -> bool:
+    return builder.status.doubts_last_backup and _restores_latest(builder, operation)
+
+
+def _describe_unknown_origin(backup_id: str) -> str:
+    problem = f"the restored server does not know the origin of the newest backup, {backup_id[:8]}"
+    return f"{problem}; use `--from {backup_id[:8]}`, unless another fleet has made it"
+
+
+def _find_origin_problem(builder: VolumeDecisionBuilder, operation: Operation, snapshot: Snapshot) -> str | None:
+    """A restored server, or an agent before 0.4.0, may have taken the newest backup, even that of another fleet."""
+    last, copy = builder.status.last_backup, _copy_of(builder, operation)
+    is_own = not {snapshot.id, snapshot.host}.isdisjoint(builder.status.own_backups)
+    if builder.status.catch_up is not None and _restores_latest(builder, operation) and not is_own:
+        return _describe_unknown_origin(snapshot.id)
     if builder.site(copy).is_current or last is None or not snapshot.host:
         return None
-    if snapshot.id == last.id or snapshot.host in builder.status.own_backups:
+    if is_own:
         return None
     remedy = f"upgrade the agent on {copy.node}, or use `--from {last.id[:8]}` for this volume's last backup"
     return f"the newest backup, {snapshot.id[:8]}, is of other data; {remedy}"
@@ -314,6 +314,8 @@ def _switch(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecis
     elif new is not old:
         is_good = operation.backup is not None and not operation.backup.incomplete
         builder = builder.with_status(last_backup=operation.backup if is_good else None, backups_since=None)
+    if operation.action not in ("adopt", "move"):
+        builder = builder.with_status(catch_up=None)
     builder = builder.with_copy(new.entering("current", builder.now), sealed=True, created=True, **inherited)
     return _enter(builder, operation, "starting", switched_at=builder.now)
 
@@ -356,6 +358,8 @@ def _back_up(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDeci
         return _fail(builder, operation, "spec.backup was removed")
     if copy.sealed and operation.phase == "filling":  # an earlier backup is being cancelled
         return builder
+    if operation.phase == "filling" and _is_catching_up(builder, operation, copy):
+        return _poll(builder, "the restored server is waiting for its node and its repository")
     step, maintained_at = f"backup/{operation.id}/{operation.phase}", builder.status.maintained_at
     is_due = operation.automatic and operation.started_at >= (maintained_at or builder.now) + MAINTENANCE_SECONDS
     request = BackUp(
@@ -384,7 +388,7 @@ def _back_up(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDeci
     snapshot = Snapshot.parse(record.external_ref or "")
     if snapshot.incomplete:
         error = f"backup {snapshot.id[:8]} is incomplete: {snapshot.warning}"
-        return _fail(builder, updated(operation, backup=_backup_of(snapshot)), error)
+        return _fail(builder, updated(operation, backup=backup_of(snapshot)), error)
     is_new = snapshot.is_first and builder.status.last_backup is not None
     warning = f"{repository.url} had to be created, so it lacks the earlier backups" if is_new else snapshot.warning
     warning = warning or retention.find_warning(policy, operation, builder.site(copy)) or _describe_sharing(builder)
@@ -393,9 +397,9 @@ def _back_up(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDeci
     builder = builder.with_status(maintained_at=builder.now if is_due or maintained_at is None else maintained_at)
     if request.prepare_only:
         return _enter(builder, operation, "filled")
-    backup = _backup_of(snapshot)
+    backup = backup_of(snapshot)
     backup = updated(backup, at=min(backup.at, whole_milliseconds(record.created_at)))  # the node's clock may be ahead
-    return _finish(builder.with_status(last_backup=backup), updated(operation, backup=backup))
+    return _finish(builder.with_status(last_backup=backup, catch_up=None), updated(operation, backup=backup))
 
 
 def _has_opened(builder: VolumeDecisionBuilder, copy: Copy, repository: Repository) -> bool:
@@ -440,7 +444,7 @@ def _repository(builder: VolumeDecisionBuilder) -> Repository | None:
     return None if backup is None or url is None else Repository(url, backup.secret)
 
 
-def _backup_of(snapshot: Snapshot) -> Backup:
+def backup_of(snapshot: Snapshot) -> Backup:
     return Backup(
         id=snapshot.id,
         at=whole_milliseconds(snapshot.at),

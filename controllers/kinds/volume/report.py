@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from rmctl.controllers.fleet.volumes import adoption
-from rmctl.controllers.fleet.volumes.lookup import old_engine_name
+from rmctl.controllers.fleet.volumes.lookup import describe_doubt, old_engine_name
 from rmctl.controllers.kinds.volume import backup_report, drill
+from rmctl.controllers.kinds.volume.automatic_restore import find_awaited_volume, restores_itself
 from rmctl.controllers.kinds.volume.decision import VolumeDecisionBuilder
-from rmctl.controllers.kinds.volume.operations import restores_itself
 from rmctl.controllers.messages import counted, node_lost_command
 from rmctl.resources import deletion
 from rmctl.resources.commands import Name, quoted
@@ -51,6 +51,8 @@ def report(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
         message += f"; its backup is waiting: {wait}"
     elif is_ready and (first := backup_report.describe_first_backup(builder)):
         message += f"; {first}"
+    if is_ready and operation is None and status.catch_up is not None and status.catch_up.unknown is not None:
+        message += _doubt(builder)
     if is_ready and (wait := drill.describe_wait(builder)):
         message += f"; its restore drill cannot run: {wait}"
     ready = condition("Ready", is_ready, state, message)
@@ -89,7 +91,9 @@ def _state(builder: VolumeDecisionBuilder) -> tuple[VolumeReason, str]:
     if current is not None and builder.volume.image_job:
         return _state_of_image_volume(builder, current)
     if current is not None and (loss := _loss(builder, current)):
-        return "Lost", loss
+        if (other := find_awaited_volume(builder)) is not None:
+            loss += f"; restoreAfterSeconds is waiting, because its jobs also need {other.ref}"
+        return "Lost", loss + _doubt(builder)
     if current is None or not current.created:
         retired = sum(copy.state == "retired" for copy in status.copies)
         adopt = f"; {quoted('volume adopt', Name(builder.volume.ref))} brings back its retired data" if retired else ""
@@ -130,12 +134,24 @@ def _loss(builder: VolumeDecisionBuilder, copy: Copy) -> str:
 def _remedy(builder: VolumeDecisionBuilder) -> str:
     backup, ref = builder.status.last_backup, Name(builder.volume.ref)
     reset = f"{quoted('volume reset', ref)} to start empty"
-    if builder.volume.spec.backup is None or backup is None:
+    policy, catch_up = builder.volume.spec.backup, builder.status.catch_up
+    if policy is None:
         return reset
+    unknown = None if catch_up is None else catch_up.unknown
+    backup = unknown if builder.status.doubts_last_backup else backup
+    if backup is None:
+        verb = "volume export" if policy.dump is not None and not policy.dump.tar else "volume restore"
+        return f"{quoted('volume history', ref)} to find a backup for {quoted(verb, ref, '--from', 'ID')}, or {reset}"
     since = f" of {rfc3339(int(backup.at))}"
     if backup.kind == "dump":
         return f"{reset}, and load the dump{since} that {quoted('volume export', ref, '--from', backup.id[:8])} prints"
-    return f"{quoted('volume restore', ref)} for the backup{since}, or {reset}"
+    choice = () if unknown is None else ("--from", unknown.id[:8])
+    return f"{quoted('volume restore', ref, *choice)} for the backup{since}, or {reset}"
+
+
+def _doubt(builder: VolumeDecisionBuilder) -> str:
+    doubt = describe_doubt(builder.status)
+    return "" if doubt is None else f"; {doubt}"
 
 
 def _unclaimed(builder: VolumeDecisionBuilder) -> str:
@@ -144,6 +160,8 @@ def _unclaimed(builder: VolumeDecisionBuilder) -> str:
     choice = adoption.choose(builder.status, is_current_lost=is_lost)
     if isinstance(choice, adoption.Undecided):
         choose = f"choose one with {quoted('volume adopt', ref, '--copy', 'ID')}"
+        if builder.volume.spec.backup is not None and all(copy.was_retired for copy in builder.status.unclaimed):
+            choose = f"if that node is gone, run {_remedy(builder)}, or {choose}{_doubt(builder)}"
         return f"{choice.problem}; {_advise(builder, choose)}"
     assert choice is not None
     if choice.state != "unclaimed":

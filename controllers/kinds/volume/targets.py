@@ -94,6 +94,8 @@ def _choose(
         node = volume.node
     elif node is None:
         node = next((other.node for other in (staying if operation.action == "move" else (*staying, *homes))), None)
+        if node is None and operation.action in REPLACING:
+            node = _find_arrival(volume, group)
     elif staying and operation.action != "verify" and all(other.node != node for other in staying):
         return TargetNode(None, f"its users also need {staying[0].ref}, which is on {staying[0].node}")
     if node is not None and (problem := _unsuitable(node, volume, operation, reader)):
@@ -110,6 +112,12 @@ def _choose(
     return next(
         (TargetNode(name) for name in candidates if name not in excluded), TargetNode(None, f"no node fits: {reason}")
     )
+
+
+def _find_arrival(volume: Volume, group: VolumeGroup) -> str | None:
+    """Return the node on which a separate operation is replacing another volume of the same jobs."""
+    operations = filter(None, (other.status.operation for other in group.volumes if other.name != volume.name))
+    return next((each.node for each in operations if each.action in REPLACING and each.node and not each.error), None)
 
 
 def _unsuitable(node: str, volume: Volume, operation: Operation, reader: FleetReader) -> str | None:

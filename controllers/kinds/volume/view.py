@@ -4,25 +4,44 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
+from typing import NamedTuple
 
 from rmctl.controllers.fleet.node_loss import fenced, is_unconfirmed
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.volumes.lookup import Site, list_neighbors, list_users, retired_days
+from rmctl.controllers.fleet.volumes.lookup import Site, list_neighbors, list_users, retired_days, wants_to_run
 from rmctl.controllers.kinds.volume import drill_job
 from rmctl.controllers.kinds.volume.clearance import Clearance, read_clearance
 from rmctl.controllers.kinds.volume.targets import TargetNode, choose_target
 from rmctl.controllers.providers.agent_driver import PREPARE, START
+from rmctl.placement import CONTAINER
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.volume import Copy, Operation, Volume
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.copies import CopyReport
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
 
+MAX_READING_NODES = 3
+
+
+class LostVolume(NamedTuple):
+    volume: Volume
+    users: Sequence[Job]
+    site: Site
+
 
 @dataclass(frozen=True)
 class VolumeView:
     epoch: int
+    """0, or the Unix time of the server's last restore."""
+    snapshot_at: float
+    """When the restored records end. Read only while the volume is catching up."""
+    reading_nodes: Sequence[str]
+    """The nodes that could read the repository for that, best first."""
+    lost_with: Sequence[LostVolume]
+    """The other lost volumes without which no user can start. Read only for `restoreAfterSeconds`."""
     users: Sequence[Job]
     """The jobs that name the volume, including those that are being deleted."""
     neighbors: Sequence[Job]
@@ -75,8 +94,15 @@ def observe(volume: Volume, reader: FleetReader) -> VolumeView:
     bundle = reader.by_name(Bundle, volume.name.partition(".")[0], volume.project)
     claim, is_claim_ending = _read_claim(volume, bundle, reader)
     home = None if status.current is None else sites[status.current.node]
+    epoch = reader.epoch()
+    catch_up = status.in_epoch(epoch).catch_up
+    must_read = catch_up is not None and (catch_up.is_unread or catch_up.url != (volume.repository or ""))
+    may_restore = home is not None and home.is_lost and volume.spec.restore_after_seconds is not None
     return VolumeView(
-        epoch=reader.epoch(),
+        epoch=epoch,
+        snapshot_at=0.0 if catch_up is None else reader.snapshot_time(),
+        reading_nodes=_list_reading_nodes(volume, users, reader) if must_read else (),
+        lost_with=tuple(_read_lost_with(volume, users, reader)) if may_restore else (),
         users=users,
         neighbors=[job for user in users for job in list_neighbors(user, reader)],
         claim=claim,
@@ -96,6 +122,29 @@ def observe(volume: Volume, reader: FleetReader) -> VolumeView:
         drill_target=drill_target,
         may_have_writers=home is not None and home.is_lost and any(_may_be_writing(job, home, reader) for job in users),
     )
+
+
+def _list_reading_nodes(volume: Volume, users: Sequence[Job], reader: FleetReader) -> list[str]:
+    """Such a node receives the password, so it must be in a pool of the volume's users or copies, if there is any."""
+    homes = list(filter(None, (reader.by_name(Node, copy.node) for copy in volume.status.copies)))
+    pools = {job.spec.pool for job in users} | {node.spec.pool for node in homes}
+    names = (node.name for node in (*homes, *reader.nodes(None)) if not pools or node.spec.pool in pools)
+    sites = (Site.read(name, reader) for name in dict.fromkeys((volume.node, *names)) if name is not None)
+    able = (site.name for site in sites if site.connected and site.lists_backups and CONTAINER in site.drivers)
+    return list(islice(able, MAX_READING_NODES))
+
+
+def _read_lost_with(volume: Volume, users: Sequence[Job], reader: FleetReader) -> Iterator[LostVolume]:
+    needs = [
+        {name for job in (user, *list_neighbors(user, reader)) for name in job.spec.volumes.values()}
+        for user in filter(wants_to_run, users)
+    ]
+    for name in sorted(set.intersection(*needs) - {volume.name}) if needs else ():
+        other = reader.by_name(Volume, name, volume.project)
+        if other is not None and other.node is not None:
+            site = Site.read(other.node, reader)
+            if site.is_lost and (other.is_persistent or not site.abandoned):  # scoped data is left behind
+                yield LostVolume(other, list_users(other.ref, reader), site)
 
 
 def _read_shares(volume: Volume, operation: Operation, reader: FleetReader) -> dict[str, Operation | None]:

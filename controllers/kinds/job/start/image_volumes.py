@@ -22,6 +22,8 @@ def find_reason_to_stop(job: Job, view: JobView, node: str, start: Document | No
         status, current = volume.status, volume.status.current
         if status.hold and status.operation is not None:
             return f"{volume.ref} {status.hold}"
+        if any(copy.node != node for copy in status.unclaimed):  # a job that has a node cannot follow an adoption
+            return f"{volume.ref} has a copy that this server does not know"
         is_new = current is not None and not current.claim and current.node == node and volume.was_placed
         if is_new and current is not None and start is not None and current.name not in mounted:
             return f"{volume.ref} has a new copy on {node}"

@@ -1,33 +1,23 @@
-"""A server that was restored from a backup does not reuse the IDs of the instances that its nodes have run since."""
+"""A restored server reuses no ID, terminates no instance on an old record, and says what resuming it will repeat."""
 
 from __future__ import annotations
 
-import sqlite3
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from rmctl.api.http.operations.switching import request_switch
+from rmctl.controllers.fleet import restart_audit
+from rmctl.resources.kinds.failover import SwitchRequest
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER
-from rmctl.store import pauses, resources
-from rmctl.store.maintenance import restore
+from rmctl.resources.records.workflow_run import RunRequest
+from rmctl.store import resources, workflow_runs
 from tests.fixtures.controller_fleets import one_node_fleet  # noqa: F401
 from tests.support.builders import a_pool
 from tests.support.elastic_fleet import a_tier, ref_of
 from tests.support.gang_bundle import FOLLOWER, LEADER, a_gang
-from tests.support.shop_bundle import DB, deploy, running, service, set_active
-
-
-def back_up(directory: Path) -> None:
-    with closing(sqlite3.connect(directory / "state.db")) as source:
-        source.execute("VACUUM INTO ?", (str(directory / "backup.db"),))
-
-
-def restore_server(fleet, directory: Path) -> None:
-    fleet.store.close()
-    restore.restore(directory / "backup.db", directory, by="me", now=fleet.clock.time, replace=True)
-    fleet.restart_server()
-    fleet.write(pauses.resume_effects)
+from tests.support.server_restores import back_up, restore_server, resume_server
+from tests.support.shop_bundle import DB, SHOP, deploy, running, service, set_active
 
 
 def migrate(fleet) -> None:
@@ -105,3 +95,68 @@ def test_a_launch_after_a_restore_has_a_new_node_name(fleet, tmp_path: Path) -> 
     restore_server(fleet, tmp_path)
     fleet.apply(DB, {"active": True})
     assert len({lost, fleet.get(DB).status.node} - {None}) == 2
+
+
+@pytest.mark.parametrize("absent_seconds", [10, 4000])
+def test_an_instance_that_was_idle_in_the_backup_keeps_its_newer_data(fleet, tmp_path: Path, absent_seconds) -> None:
+    fleet.apply("pool/cloud", a_pool(tiers=[a_tier(idleSeconds=60)]))
+    deploy(fleet, service("db"), pool="cloud")
+    fleet.wait(fleet.is_running, 60)
+    node = fleet.get(DB).status.node
+    fleet.delete(SHOP)
+    fleet.advance(5)
+    back_up(tmp_path)
+    deploy(fleet, service("db", "pg"), pool="cloud", volumes=["pg"], persistentVolumes=True)
+    fleet.advance(120, step=10)
+
+    (agent,) = restore_server(fleet, tmp_path, without=[node])
+    fleet.advance(absent_seconds, step=absent_seconds / 20)
+    assert len(fleet.cloud.live_instances) == 1
+    fleet._connect(agent)
+    fleet.advance(120, step=10)
+    assert fleet.condition(f"node/{node}", "Retained")[0] == "Volumes"
+
+
+def announcements(fleet) -> list[str]:
+    return [each.message for each in fleet.store.write(lambda tx: restart_audit.audit(tx, fleet.facts.strays()))]
+
+
+def test_the_audit_says_that_a_job_which_has_moved_will_run_twice(fleet, tmp_path: Path) -> None:
+    deploy(fleet, service("db", onDisconnect="hold"), network=None)
+    fleet.join("b")
+    back_up(tmp_path)
+    migrate(fleet)
+    fleet.advance(5)
+
+    restore_server(fleet, tmp_path, resume=False)
+    fleet.advance(2)
+    assert announcements(fleet) == [
+        (
+            "job/shop/primary/db starts when the server resumes, and runs twice until its instance on b has stopped. "
+            "To prevent that, run `rmctl stop shop/primary/db --now` first, and start it afterwards"
+        )
+    ]
+    set_active(fleet, active=False)
+    resume_server(fleet)
+    fleet.advance(5)
+    assert "a" not in running(fleet)
+
+
+def test_the_audit_names_the_replica_that_becomes_active_and_the_runs_that_go_on(fleet, tmp_path: Path) -> None:
+    fleet.join("b")
+    deploy(fleet, service("db"), network=None, resiliencePolicy={"sameNode": "forbid"}, failover={})
+    owner = fleet.get(SHOP)
+    run = fleet.store.write(lambda tx: workflow_runs.ensure(tx, owner, RunRequest("key", "deploy", {})))
+    back_up(tmp_path)
+
+    restore_server(fleet, tmp_path, resume=False)
+    assert announcements(fleet) == [
+        f"workflow run {run.run_id} of bundle/shop may repeat the steps that it has taken since the backup",
+        (
+            "bundle/shop resumes with its primary replica active. If the other one has taken over since the backup, "
+            "it may have newer data: run `rmctl switch shop --to backup` first"
+        ),
+    ]
+    fleet.advance(6)
+    fleet.write(lambda tx: request_switch(tx, owner.ref, SwitchRequest(role="backup", by="me")))
+    assert (fleet.get(SHOP).status.active.role, len(announcements(fleet))) == ("backup", 1)

@@ -127,6 +127,7 @@ def test_the_driver_declares_retry_safety_for_every_supported_kind():
         "SetCopy",
         "BackUp",
         "CheckCopy",
+        "ListBackups",
         "RemoveCopy",
         "SetRank",
         "SignalJob",

@@ -20,7 +20,7 @@ from rmctl.resources.kinds.volume import Action
 from rmctl.resources.records.agent_report import Driver
 from rmctl.resources.records.copies import VOLUMES_DRIVER, CopyRef, Snapshot
 from rmctl.resources.records.copy_requests import BackUp, FillCopy
-from rmctl.resources.records.effect import PULL_REFUSED, Applied, Deferred
+from rmctl.resources.records.effect import PULL_REFUSED, Applied, Deferred, Rejected
 from rmctl.store import events, resources
 from rmctl.store.db.transaction import Tx
 from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
@@ -198,6 +198,41 @@ def test_an_automatic_restore_needs_fenced_users(fleet: ElasticFleet, rule: str,
     is_restored = rule == "stop"
     assert (fleet.get(PG).status.state, fleet.condition(PG, "WritesLost") is not None) == (state, is_restored)
     assert running(fleet) == ({"b": ["db"]} if is_restored else {})
+
+
+@pytest.mark.parametrize("other", [{}, {"backup": BACKUP}, {"backup": BACKUP, "restoreAfterSeconds": 900}])
+def test_no_volume_is_restored_automatically_while_its_job_needs_another_lost_one(fleet, other) -> None:
+    deploy(fleet, service("db", "pg", "own", onDisconnect="stop"), volumes=["pg", "own"], persistentVolumes=True)
+    fleet.join("b")
+    fleet.apply(PG, {"backup": BACKUP, "restoreAfterSeconds": 30})
+    fleet.apply("volume/shop/own", other)
+    agent = fleet.agents["a"]
+    fleet.disconnect("a")
+    fleet.advance(150, step=5)
+    assert copies(fleet) == [("a", "current")]
+    assert "its jobs also need volume/shop/primary/own" in fleet.condition(PG)[1]
+    agent.instances.clear()
+    fleet._connect(agent)
+    fleet.wait(fleet.is_running, 60)
+
+
+def test_the_automatic_restores_of_a_jobs_volumes_choose_one_node(fleet: ElasticFleet) -> None:
+    deploy(fleet, service("db", "pg", "own", onDisconnect="stop"), volumes=["pg", "own"], persistentVolumes=True)
+    fleet.join("b")
+    for name, seconds in ((PG, 30), ("volume/shop/own", 40)):
+        fleet.apply(name, {"backup": BACKUP, "restoreAfterSeconds": seconds})
+    fleet.disconnect("a")
+    fleet.copy_result = lambda _, sent: (
+        Deferred("restoring", 1) if sent.request.copy.volume.endswith("pg") else Rejected("try again")
+    )
+    fleet.advance(120, step=5)
+    fleet.join("a2", vcpu=1)
+    fleet.join("a3", vcpu=8)
+    fleet.copy_result = lambda _, sent: Deferred("restoring", 1)
+    fleet.advance(70, step=5)
+    fleet.copy_result = lambda *_: None
+    fleet.advance(20, step=5)
+    assert running(fleet) == {"b": ["db"]}
 
 
 def test_a_failed_restore_leaves_the_job_untouched(fleet: ElasticFleet) -> None:

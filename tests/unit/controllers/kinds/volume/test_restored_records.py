@@ -1,0 +1,227 @@
+"""A restored server believes a volume's repository and nodes, and not its own older records."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from rmctl.cli.commands import volume as volume_commands
+from rmctl.controllers.fleet.volumes import requests as volume_requests
+from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.records.agent_report import Driver
+from rmctl.resources.records.copies import VOLUMES_DRIVER
+from rmctl.resources.records.copy_requests import ListBackups
+from rmctl.resources.records.effect import Deferred, Rejected
+from rmctl.store import effects, resources
+from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
+from tests.fixtures.volume_cli import volume_cli  # noqa: F401
+from tests.support.elastic_fleet import DRIVERS, ElasticFleet, ref_of
+from tests.support.server_restores import back_up, restore_server, resume_server
+from tests.support.shop_bundle import SHOP, deploy, running, service
+from tests.support.shop_volume import BACKUP, DATA, PG, YEARLY, copies, doctor, mounted, run, shop_with_data
+
+pytestmark = pytest.mark.slow
+NEWEST = DATA | {4}
+AUTOMATIC = {"backup": YEARLY, "restoreAfterSeconds": 10}
+
+
+def begin(fleet: ElasticFleet, directory: Path, spec: dict = AUTOMATIC) -> None:
+    shop_with_data(fleet, onDisconnect="stop")
+    fleet.apply(PG, spec)
+    fleet.advance(3)
+    back_up(directory)
+    fleet.advance(3)
+
+
+def write_and_back_up(fleet: ElasticFleet) -> str:
+    mounted(fleet).writes = NEWEST
+    return run(fleet, "backup").backup.id
+
+
+def lose_server_and(fleet: ElasticFleet, directory: Path, node: str = "a") -> None:
+    restore_server(fleet, directory, without=[node])
+    fleet.advance(20, step=5)
+    lost = {LOST_ANNOTATION: rfc3339(fleet.clock.time)}
+    fleet.write(lambda tx: resources.replace(tx, resources.get(tx, ref_of(f"node/{node}")), annotations=lost))
+    fleet.advance(40, step=5)
+
+
+def advice(fleet: ElasticFleet) -> list[str]:
+    return [each.replace(" shop/primary/pg", "") for each in re.findall("`rmctl volume (.*?)`", fleet.condition(PG)[1])]
+
+
+def respond_to_reads(fleet: ElasticFleet, response: object, node: str = "b") -> None:
+    fleet.copy_result = lambda agent, sent: (
+        response if agent.name == node and isinstance(sent.request, ListBackups) else None
+    )
+
+
+def test_an_automatic_restore_takes_the_backup_that_followed_the_servers(fleet, tmp_path) -> None:
+    begin(fleet, tmp_path)
+    write_and_back_up(fleet)
+    newest, _ = fleet.storage.snapshots[fleet.get(PG).repository][-1]
+    lose_server_and(fleet, tmp_path)
+    assert mounted(fleet).writes == NEWEST
+    assert rfc3339(int(newest.at)) in fleet.condition(PG, "WritesLost")[1]
+
+
+def test_a_first_backup_that_followed_the_servers_is_offered(fleet, tmp_path) -> None:
+    begin(fleet, tmp_path, {"backup": YEARLY | {"stop": True}})
+    newest = write_and_back_up(fleet)
+    lose_server_and(fleet, tmp_path)
+    assert (fleet.get(PG).status.last_backup.id, advice(fleet), doctor(fleet)) == (newest, ["restore", "reset"], [])
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_a_policy_that_is_applied_again_finds_its_backups(fleet, tmp_path, is_new: bool) -> None:
+    begin(fleet, tmp_path, {} if is_new else {"backup": YEARLY})
+    fleet.apply(PG, later := {"backup": YEARLY | {"to": "/elsewhere"}})
+    newest = write_and_back_up(fleet)
+    lose_server_and(fleet, tmp_path)
+    fleet.apply(PG, later)
+    fleet.advance(2)
+    assert fleet.get(PG).status.last_backup.id == newest
+
+
+@pytest.mark.parametrize(("action", "node"), [("restore", "a"), ("reset", "a"), ("restore", "b")])
+def test_a_newer_backup_of_unknown_origin_has_to_be_chosen(fleet, tmp_path, action, node: str) -> None:
+    begin(fleet, tmp_path)
+    run(fleet, action, node=node)
+    newest = write_and_back_up(fleet)
+    lose_server_and(fleet, tmp_path, node)
+    assert running(fleet) == {}
+    assert fleet.condition(PG, "Stalled") is not None
+    assert f"restore --from {newest}" in advice(fleet)
+    assert f"--from {newest}" in run(fleet, "restore").error
+    run(fleet, "restore", snapshot=newest)
+    assert mounted(fleet).writes == NEWEST
+
+
+def test_the_cli_asks_for_from_instead_of_skipping_such_a_backup(fleet, tmp_path, request, monkeypatch) -> None:
+    begin(fleet, tmp_path)
+    run(fleet, "restore")
+    newest = write_and_back_up(fleet)
+    lose_server_and(fleet, tmp_path)
+    history = [snapshot for snapshot, _ in fleet.storage.snapshots[fleet.get(PG).repository]]
+    monkeypatch.setattr(volume_commands, "_snapshots", lambda *_: history)  # the scripted agents serve no streams
+    result = request.getfixturevalue("rmctl")("volume", "restore", "shop/pg")
+    assert result.code == 3
+    assert f"use --from {newest}" in result.err
+
+
+def test_until_its_node_reports_a_volume_is_not_backed_up_and_its_last_backup_is_in_doubt(fleet, tmp_path) -> None:
+    begin(fleet, tmp_path, {"backup": BACKUP | {"schedule": {"cron": "* * * * *"}}})
+    restore_server(fleet, tmp_path, without=["a"], resume=False)
+    assert "the restored server" in doctor(fleet)[0]
+    fleet.advance(30, step=5)
+    volume = fleet.get(PG)
+    assert [each.kind for each in fleet.store.write(lambda tx: effects.list_of(tx, volume.uid))] == ["ListBackups"]
+
+
+def test_another_fleets_backup_from_before_the_servers_delays_nothing(fleet, tmp_path) -> None:
+    fleet.storage.other_fleet = "elsewhere"
+    begin(fleet, tmp_path)
+    lose_server_and(fleet, tmp_path)
+    assert mounted(fleet).writes == DATA
+
+
+def test_an_automatic_restore_waits_until_some_node_can_read_the_repository(fleet, tmp_path) -> None:
+    begin(fleet, tmp_path)
+    write_and_back_up(fleet)
+    respond_to_reads(fleet, Rejected("no route to host"))
+    lose_server_and(fleet, tmp_path)
+    assert (running(fleet), advice(fleet)) == ({}, ["history", "restore --from ID", "reset"])
+    assert "no route to host" in fleet.condition(PG, "Stalled")[1]
+    assert "no route to host" in doctor(fleet)[0]
+    fleet.join("c")
+    fleet.advance(130, step=10)
+    assert mounted(fleet).writes == NEWEST
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+def test_with_only_older_agents_a_request_for_the_latest_backup_skips_none(fleet, tmp_path, is_known: bool) -> None:
+    begin(fleet, tmp_path)
+    others = (driver for driver in DRIVERS if driver.id != VOLUMES_DRIVER)
+    fleet.restart_agent("b", drivers=(*others, Driver(VOLUMES_DRIVER, "0.4.0")))
+    if not is_known:
+        run(fleet, "reset")
+    newest = write_and_back_up(fleet)
+    lose_server_and(fleet, tmp_path)
+    assert "0.5.0" in fleet.condition(PG, "Stalled")[1]
+    restore = run(fleet, "restore")
+    if is_known:
+        assert mounted(fleet).writes == NEWEST
+    else:
+        assert f"--from {newest}" in restore.error
+
+
+@pytest.mark.parametrize("action", ["restore", "reset", "delete"])
+def test_an_explicit_request_does_not_wait_for_the_repository(fleet, tmp_path, action) -> None:
+    begin(fleet, tmp_path)
+    newest = write_and_back_up(fleet)
+    respond_to_reads(fleet, Deferred("reading", 1.0), "a")
+    restore_server(fleet, tmp_path)
+    fleet.advance(3)
+    if action == "delete":
+        fleet.delete(SHOP)
+        fleet.write(lambda tx: volume_requests.delete(tx, ref_of(PG)))
+        fleet.wait(lambda: fleet.get(PG) is None, 10)
+    else:
+        assert run(fleet, action, snapshot=newest).phase == "done"
+
+
+@pytest.mark.parametrize(("node", "is_late"), [("a", False), ("b", False), ("b", True)])
+def test_a_copy_that_was_adopted_since_is_not_retired(fleet, tmp_path, node: str, is_late: bool) -> None:
+    shop_with_data(fleet)
+    run(fleet, "reset", node=node)
+    back_up(tmp_path)
+    run(fleet, "adopt")
+    in_use = mounted(fleet)
+    for agent in restore_server(fleet, tmp_path, without=["a"] if is_late else []):
+        fleet.advance(5)
+        fleet._connect(agent)
+    fleet.advance(5)
+    assert (in_use.state, fleet.get(PG).status.state) == ("current", "Unclaimed")
+    end_instances(fleet)
+    assert (run(fleet, "adopt").copy_id, mounted(fleet).writes) == (in_use.ref.id, DATA)
+
+
+def end_instances(fleet: ElasticFleet) -> None:
+    """The scripted agents ignore a Welcome's list of the instances to stop."""
+    for agent in fleet.agents.values():
+        for instance in [each for each in agent.instances.values() if each.alive]:
+            agent.report(instance.id, state="exited", signal=15, cause="stopped")
+
+
+def test_a_copy_from_the_lost_history_is_not_retired_by_a_later_restore(fleet, tmp_path) -> None:
+    begin(fleet, tmp_path, {"backup": YEARLY})
+    run(fleet, "move")
+    (late,) = restore_server(fleet, tmp_path, without=["b"])
+    fleet.advance(3)
+    run(fleet, "restore")
+    fleet._connect(late)
+    fleet.advance(3)
+    assert copies(fleet) == [("b", "unclaimed"), ("a", "current")]
+
+
+def test_an_images_volume_on_the_node_that_its_job_has_moved_to_is_not_retired(fleet, tmp_path) -> None:
+    fleet.image_volumes["app:1"] = ("/cache",)
+    deploy(fleet, service("db"), persistentVolumes=True, network=None)
+    fleet.join("b")
+    back_up(tmp_path)
+    fleet.advance(3)
+    fleet.apply("drain/a", {"node": "a"})
+    fleet.advance(10)
+    (in_use,) = fleet.agents["b"].copies.by_name.values()
+    restore_server(fleet, tmp_path, resume=False)
+    end_instances(fleet)
+    resume_server(fleet)
+    fleet.advance(5)
+    (volume,) = fleet.list("volume")
+    assert (in_use.state, volume.status.state) == ("current", "Unclaimed")
+    fleet.write(lambda tx: volume_requests.begin(tx, volume.ref, "adopt"))
+    fleet.advance(5)
+    assert (in_use.state, running(fleet)) == ("current", {"b": ["db"]})
