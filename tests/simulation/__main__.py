@@ -68,9 +68,13 @@ def read_plan() -> Plan:
     unknown = [name for name in args.profiles if name not in PROFILES]
     if unknown or args.processes < 1:
         parser.error(f"unknown profile {unknown[0]}" if unknown else "--processes: expected at least 1")
-    supported = [name for name, profile in PROFILES.items() if not (args.postgres and profile.max_rates.full)]
+    supported = [
+        name
+        for name, profile in PROFILES.items()
+        if not (args.postgres and (profile.max_rates.full or profile.restores))
+    ]
     if unsupported := [name for name in args.profiles if name not in supported]:
-        parser.error(f"--postgres: profile {unsupported[0]} fills the disk, which is simulated only for SQLite")
+        parser.error(f"--postgres: profile {unsupported[0]} fills or restores the disk, which needs SQLite")
     profiles = args.profiles or [name for name in supported if name in ROTATION]
     return Plan(args.first, profiles, args.seconds, args.seeds, args.processes, args.postgres)
 

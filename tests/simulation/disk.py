@@ -5,8 +5,9 @@ from __future__ import annotations
 import functools
 import os
 import sqlite3
+import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -14,10 +15,11 @@ from sqlalchemy import Connection, Engine, event
 
 from rmctl.controllers.registry import WATCHES
 from rmctl.store.cluster.store import SharedStore
-from rmctl.store.db.engine import READ, open_engine
+from rmctl.store.db.engine import DATABASE, READ, open_engine
 from rmctl.store.db.schema import prepare
 from rmctl.store.db.transaction import PinnedConnection, Tx
 from rmctl.store.db.writer import WriteRequest
+from rmctl.store.maintenance import restore
 from rmctl.store.store import Store
 from tests.simulation.environment import Simulated
 from tests.simulation.scheduler import Scheduler
@@ -188,6 +190,22 @@ class Disk:
         """Write the initial state before the simulation starts."""
         with bypass_writer(Store(self.engine, environment, WATCHES)) as tx:
             yield tx
+
+    def back_up(self) -> bytes:
+        return self.check_connection.driver.serialize()
+
+    def restore(self, image: bytes) -> None:
+        """Replace the database as `rmctl restore` does. No server may be running."""
+        with tempfile.TemporaryDirectory(dir=SHM) as name:
+            backup = Path(name, "backup.db")
+            backup.write_bytes(image)
+            with closing(sqlite3.connect(backup)) as connection:
+                invariants = connection.execute("SELECT type, name FROM sqlite_master WHERE name GLOB 'sim_*'")
+                connection.executescript("".join(f"DROP {kind} {each};" for kind, each in invariants))
+            restore.restore(backup, Path(name), by="operator", now=self.scheduler.now)
+            with closing(sqlite3.connect(Path(name, DATABASE))) as connection:
+                connection.executescript(INVARIANTS)
+                connection.backup(self.check_connection.driver)
 
     def fill(self, *, full: bool) -> None:
         """Simulate a full disk, or clear that condition."""

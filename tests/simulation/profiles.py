@@ -121,6 +121,8 @@ class Profile:
     """Whether a `mixed` workload also has the features of compose_features.py."""
     volumes: bool = False
     """Whether a `mixed` workload has the features of volume_mix.py instead."""
+    restores: bool = False
+    """Whether the run is that of restore_story.py, which has its own laws."""
     traffic: bool = False
     """Whether a `mixed` workload also has the features of traffic_mix.py."""
     lab: bool = False
@@ -459,6 +461,16 @@ PROFILES = {
             capacity_milli=10_000,
             volumes=True,
             **{**MIXED, "changes": 4},
+        ),
+        Profile(
+            "restores",
+            Rates(kills=0.6, agent_kills=0.6, torn=0.1),
+            restores=True,
+            volumes=True,
+            limits=((8, 30),),
+            span_seconds=6.0,
+            pace=0.1,
+            settle_seconds=200.0,
         ),
         Profile(
             "traffic",

@@ -52,6 +52,7 @@ from tests.simulation.profiles import PROFILES, Profile
 from tests.simulation.readiness_laws import ReadinessLaws
 from tests.simulation.rented import Rented
 from tests.simulation.request_laws import RequestLaws
+from tests.simulation.restore_story import RestoreStory
 from tests.simulation.scheduler import Scheduler
 from tests.simulation.server import SimServer
 from tests.simulation.traffic_laws import TrafficLaws
@@ -148,6 +149,9 @@ class World:
         return PostgresDisk(self.scheduler, self.fail)
 
     def run(self) -> None:
+        if self.profile.restores:
+            self.play(RestoreStory(self).run)
+            return
         try:
             self._prepare()
             for _ in range(self.profile.servers):
