@@ -233,7 +233,7 @@ def request_termination(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
         and retained_volumes.must_stay(node, view.data)
     ):
         builder, terminate = builder.reporting(retained_volumes.node_condition(node, view.data)), None
-    if not is_gone and _awaits_report(builder):
+    if terminate is not None and _awaits_report(builder):
         terminate = node.status.terminate
     if allocations and (terminate is not None or builder.liveness.phase == "terminated"):
         builder = builder.requeue_at(now + termination.JOB_CHECK_SECONDS)
@@ -248,7 +248,8 @@ def request_termination(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
 def _awaits_report(builder: NodeDecisionBuilder) -> bool:
     """Restored records do not say what is on an instance, so only an operator may give it up before it connects."""
     node = builder.node
-    return builder.view.is_stale and not (node.status.given_up or (node.deleting and not node.is_unused_spare))
+    has_ended = builder.shutdown.has_begun or ENDED_ANNOTATION in node.annotations or builder.liveness.terminated
+    return builder.view.is_stale and not (has_ended or builder.status.given_up or node.deleting)
 
 
 def terminate_instance(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
