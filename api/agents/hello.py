@@ -337,6 +337,8 @@ def _may_stop_gracefully(tx: Tx, instance: Instance, ownership: Ownership) -> bo
         return False
     if instance.key == SLOT_KEY:
         return not (retry_limit(job.spec) or job.spec.requeues)
+    if job.status.run_generation < job.status.restored_generation and instance.attempt == job.status.attempt:
+        return False  # the restored job has yet to start this attempt, so it would never stop it
     return not ledger.list_allocations(tx, uid=job.uid)
 
 

@@ -16,11 +16,11 @@ from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER
 from rmctl.resources.kinds.volume import Action
 from rmctl.resources.names import Ref
 from rmctl.resources.status.health import health_of
-from rmctl.store import pauses, resources
+from rmctl.store import nodes, pauses, resources
 from rmctl.store.db.transaction import Tx
 from tests.simulation.faults import Faults
 from tests.simulation.restore_laws import ForgetfulWatcher, RestoreLaws
-from tests.simulation.stories import put, until, write
+from tests.simulation.stories import put, write
 from tests.simulation.volume_mix import BACKUP_SECRET
 from tests.support.builders import a_bundle, a_job_entry
 
@@ -112,15 +112,16 @@ class RestoreStory:
         self._sleep(self._pick((0.5, 6.0)))
         write(world, resume)
         world.server.connections.close("effects were resumed")
-        until(world, 60.0, lambda: all(node.connected_for() > 1 for node in world.nodes if node.up))
 
     def _recover(self, lost: SimAgent | None) -> bool:
         """Take the manual's next step, and return True once there is none left."""
         if lost is not None and not self._get(Ref("node", lost.name)).status.given_up:
             write(self._world, partial(_declare_lost, lost.name))
             return False
-        volume = self._get(VOLUME)
-        if volume.status.unclaimed:
+        with self._world.committed() as tx:
+            if any(node.up and not nodes.facts(tx, node.name).epoch for node in self._world.nodes):
+                return False  # the manual says to join all surviving nodes first
+        if self._get(VOLUME).status.unclaimed:
             self._request("adopt")
         if (health := health_of(self._get(VOLUME))).stalled:
             self._follow_advice(health.message)

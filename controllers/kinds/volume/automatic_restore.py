@@ -24,7 +24,7 @@ def restore_after_loss(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
         return builder
     if builder.view.may_have_writers or not any(map(wants_to_run, users)):
         return builder
-    if find_awaited_volume(builder) is not None:
+    if builder.view.stale_node is not None or find_awaited_volume(builder) is not None:
         return builder.requeue_at(builder.now + RECHECK_SECONDS)
     failures = (past.ended_at or 0 for past in status.finished if past.action == "restore" and past.error)
     due = max((site.lost_at or 0) + delay, next(failures, 0) + RETRY_SECONDS)

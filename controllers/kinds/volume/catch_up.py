@@ -24,6 +24,8 @@ def follow_repository(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     state, policy, url = builder.status.catch_up, builder.volume.spec.backup, builder.volume.repository
     if state is None:
         return builder
+    if builder.view.stale_node is not None:  # a node without a copy does not enqueue the volume
+        builder = builder.requeue_at(builder.now + RECHECK_SECONDS)
     since = builder.view.snapshot_at if state.since is None else state.since
     if policy is None or url is None or builder.volume.deleting:
         return builder.with_status(catch_up=CatchUp(since=since))

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, get_args
 
 from rmctl.controllers.fleet.volumes.lookup import copy_ref, new_id
+from rmctl.controllers.fleet.volumes.requests import REPLACING
 from rmctl.controllers.kinds.volume import copies, drill_job, dumps, retention
 from rmctl.controllers.kinds.volume.clearance import Clearance, backup_stops_users
 from rmctl.controllers.kinds.volume.decision import VolumeDecisionBuilder
@@ -65,6 +66,9 @@ def _find_problem(builder: VolumeDecisionBuilder, operation: Operation) -> str |
         return "an unclaimed copy has turned up" if status.unclaimed else None
     if failure := _find_group_failure(builder, operation):
         return failure
+    is_overtaken = any(copy.since > operation.started_at and not copy.was_retired for copy in status.unclaimed)
+    if is_overtaken and operation.action in REPLACING:  # the switch would retire it unseen
+        return "an unclaimed copy has turned up"
     if operation.copy_id is not None and status.find_copy(operation.copy_id) is None:
         return f"copy {operation.copy_id} is gone"
     if operation.action in ("backup", "move") and (current is None or status.unclaimed):

@@ -93,6 +93,8 @@ def _state(builder: VolumeDecisionBuilder) -> tuple[VolumeReason, str]:
     if current is not None and (loss := _loss(builder, current)):
         if (other := find_awaited_volume(builder)) is not None:
             loss += f"; restoreAfterSeconds is waiting, because its jobs also need {other.ref}"
+        if (node := builder.view.stale_node) is not None:
+            loss += f"; but first wait for {node}, which has yet to report to the restored server, and may have a copy"
         return "Lost", loss + _doubt(builder)
     if current is None or not current.created:
         retired = sum(copy.state == "retired" for copy in status.copies)

@@ -40,6 +40,8 @@ class VolumeView:
     """When the restored records end. Read only while the volume is catching up."""
     reading_nodes: Sequence[str]
     """The nodes that could read the repository for that, best first."""
+    stale_node: str | None
+    """A node that has yet to report to the restored server, and may have the data. Read only if that is missing."""
     lost_with: Sequence[LostVolume]
     """The other lost volumes without which no user can start. Read only for `restoreAfterSeconds`."""
     users: Sequence[Job]
@@ -97,11 +99,15 @@ def observe(volume: Volume, reader: FleetReader) -> VolumeView:
     epoch = reader.epoch()
     catch_up = status.in_epoch(epoch).catch_up
     must_read = catch_up is not None and (catch_up.is_unread or catch_up.url != (volume.repository or ""))
+    is_missing = home is not None and (
+        home.is_lost or all(node != home.name for node, _ in reports) or status.state == "Lost"
+    )
     may_restore = home is not None and home.is_lost and volume.spec.restore_after_seconds is not None
     return VolumeView(
         epoch=epoch,
         snapshot_at=0.0 if catch_up is None else reader.snapshot_time(),
         reading_nodes=_list_reading_nodes(volume, users, reader) if must_read else (),
+        stale_node=_find_stale_node(users, reader) if catch_up is not None and is_missing else None,
         lost_with=tuple(_read_lost_with(volume, users, reader)) if may_restore else (),
         users=users,
         neighbors=[job for user in users for job in list_neighbors(user, reader)],
@@ -132,6 +138,12 @@ def _list_reading_nodes(volume: Volume, users: Sequence[Job], reader: FleetReade
     sites = (Site.read(name, reader) for name in dict.fromkeys((volume.node, *names)) if name is not None)
     able = (site.name for site in sites if site.connected and site.lists_backups and CONTAINER in site.drivers)
     return list(islice(able, MAX_READING_NODES))
+
+
+def _find_stale_node(users: Sequence[Job], reader: FleetReader) -> str | None:
+    pools = sorted({job.spec.pool for job in users})
+    sites = (Site.read(node.name, reader) for pool in pools for node in reader.nodes(pool))
+    return next((site.name for site in sites if site.is_stale and not site.is_lost), None)
 
 
 def _read_lost_with(volume: Volume, users: Sequence[Job], reader: FleetReader) -> Iterator[LostVolume]:

@@ -207,6 +207,19 @@ def test_a_copy_from_the_lost_history_is_not_retired_by_a_later_restore(fleet, t
     assert copies(fleet) == [("b", "unclaimed"), ("a", "current")]
 
 
+def test_a_restore_fails_if_the_copy_in_use_turns_up_meanwhile(fleet, tmp_path) -> None:
+    begin(fleet, tmp_path)
+    run(fleet, "move")
+    (late,) = restore_server(fleet, tmp_path, without=["b"])
+    fleet.advance(3)
+    assert "first wait for b" in fleet.condition(PG)[1]
+    fleet.copy_result = lambda *_: Deferred("restoring", 1.0)
+    run(fleet, "restore")
+    fleet._connect(late)
+    fleet.advance(3)
+    assert fleet.get(PG).status.finished[0].error == "an unclaimed copy has turned up"
+
+
 def test_an_images_volume_on_the_node_that_its_job_has_moved_to_is_not_retired(fleet, tmp_path) -> None:
     fleet.image_volumes["app:1"] = ("/cache",)
     deploy(fleet, service("db"), persistentVolumes=True, network=None)
