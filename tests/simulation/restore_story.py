@@ -119,7 +119,7 @@ class RestoreStory:
             write(self._world, partial(_declare_lost, lost.name))
             return False
         with self._world.committed() as tx:
-            if any(node.up and not nodes.facts(tx, node.name).epoch for node in self._world.nodes):
+            if any(node is not lost and not nodes.facts(tx, node.name).epoch for node in self._world.nodes):
                 return False  # the manual says to join all surviving nodes first
         if self._get(VOLUME).status.unclaimed:
             self._request("adopt")
