@@ -29,13 +29,14 @@ from rmctl.agent.volumes.helper import Helper, Helpers, OperationFailed
 from rmctl.agent.volumes.image_files import ImageFiles, list_paths
 from rmctl.api.stream_calls import PULL_TICKET, AgentCall, Disconnected
 from rmctl.resources.records import copy_requests
-from rmctl.resources.records.copies import OPERATION_FAILED, RSYNC, CheckResult, Inspection, Snapshot
+from rmctl.resources.records.copies import OPERATION_FAILED, RSYNC, CheckResult, Inspection, LatestBackups, Snapshot
 from rmctl.resources.records.copy_requests import (
     BackUp,
     CheckCopy,
     CopyRequest,
     FillCopy,
     InspectCopy,
+    ListBackups,
     RemoveCopy,
     Repository,
     SetCopy,
@@ -52,7 +53,8 @@ RESULT_WAIT_SECONDS = 5.0
 """How long a command waits for its operation, so that the server learns of the end without delay."""
 POLL_SECONDS = 0.1
 
-Result = Snapshot | CheckResult | Inspection | None
+LongRequest = FillCopy | BackUp | ListBackups | CheckCopy | InspectCopy
+Result = Snapshot | LatestBackups | CheckResult | Inspection | None
 Connect = Callable[[str], AbstractAsyncContextManager[AgentCall]]
 
 log = structlog.get_logger()
@@ -126,7 +128,7 @@ class CopyOperations:
             return CommandRejected(UNSUPPORTED, f"{error}; upgrade this agent")
         name = request.copy.name
         async with self._queues.setdefault(name, anyio.Lock(fast_acquire=True)):
-            if not isinstance(request, FillCopy | BackUp | CheckCopy | InspectCopy):
+            if not isinstance(request, LongRequest):
                 return await _outcome(self._change(request))
             operation = self._operations.get(name)
             if operation is None or operation.effect != effect:
@@ -160,13 +162,15 @@ class CopyOperations:
             case _:
                 raise JobRejected(UNSUPPORTED, "this agent does not support the command: upgrade it")
 
-    async def _operate(self, operation: Operation, request: FillCopy | BackUp | CheckCopy | InspectCopy) -> None:
+    async def _operate(self, operation: Operation, request: LongRequest) -> None:
         work: Awaitable[Result]
         match request:
             case FillCopy():
                 work = self._fill(operation.effect, request)
             case BackUp():
                 work = self._back_up(request)
+            case ListBackups():
+                work = self._list_backups(request)
             case CheckCopy():
                 work = self._check(request)
             case InspectCopy():
@@ -205,6 +209,10 @@ class CopyOperations:
     async def _check(self, request: CheckCopy) -> CheckResult:
         async with self._using(request.copy.name):
             return await drill.check(self._supervisor.find(request.instance), request)
+
+    async def _list_backups(self, request: ListBackups) -> LatestBackups:
+        async with self._open_repository(request.repository) as helper:
+            return LatestBackups.of(await restic.list_snapshots(helper))
 
     async def _fill(self, effect: str, request: FillCopy) -> Snapshot | None:
         name, snapshot, size = request.copy.name, None, None if request.source else 0

@@ -13,6 +13,7 @@ from rmctl.resources.records.copy_requests import (
     CopyRequest,
     FillCopy,
     InspectCopy,
+    ListBackups,
     RemoveCopy,
     Repository,
     SetCopy,
@@ -20,7 +21,9 @@ from rmctl.resources.records.copy_requests import (
 )
 from rmctl.resources.records.effect import EffectRecord, Rejected
 
-COPY_EFFECTS = frozenset(kind.__name__ for kind in (FillCopy, SetCopy, BackUp, CheckCopy, InspectCopy, RemoveCopy))
+COPY_EFFECTS = frozenset(
+    kind.__name__ for kind in (FillCopy, SetCopy, BackUp, ListBackups, CheckCopy, InspectCopy, RemoveCopy)
+)
 SECRET_KEYS = ("password", "oldPassword", "accessKey", "secretKey", "region", "sshKey", "knownHosts")
 Secrets = Callable[[str, str, str], str | None]
 """Returns the value for (project, secret, key)."""
@@ -36,7 +39,7 @@ class CopyCommand:
 def copy_command(record: EffectRecord, secrets: Secrets | None) -> CopyCommand | Rejected:
     """A missing secret fails the command, because jobs may be waiting for it. Raises ValueError."""
     request = parse(record.request)
-    if isinstance(request, FillCopy | BackUp) and request.repository is not None:
+    if isinstance(request, FillCopy | BackUp | ListBackups) and request.repository is not None:
         if isinstance(repository := with_secrets(request.repository, record.owner.project, secrets), Rejected):
             return repository
         request = replace(request, repository=repository)

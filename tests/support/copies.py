@@ -22,6 +22,7 @@ from rmctl.resources.records.copies import (
     CopyReport,
     CopyState,
     Inspection,
+    LatestBackups,
     Mount,
     Snapshot,
     find_latest,
@@ -32,6 +33,7 @@ from rmctl.resources.records.copy_requests import (
     CopyRequest,
     FillCopy,
     InspectCopy,
+    ListBackups,
     RemoveCopy,
     SetCopy,
 )
@@ -141,6 +143,11 @@ class FakeCopies:
                 return self._fill(request)
             case RemoveCopy():
                 return Applied("") if copy is None else self._remove(copy, request.only_if)
+            case ListBackups():
+                stored = self.storage.snapshots.get(request.repository.url)
+                if stored is None or self.storage.is_unmounted:
+                    return Rejected("cannot read the repository", OPERATION_FAILED)
+                return Applied(LatestBackups.of([snapshot for snapshot, _ in stored]).encode())
             case _ if copy is None:
                 return Rejected(f'the container engine has no volume "{name}"', COPY_MISSING)
             case SetCopy(state="sealed") if self.is_open(name):

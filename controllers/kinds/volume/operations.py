@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, get_args
 
 from rmctl.controllers.fleet.volumes.lookup import copy_ref, new_id
+from rmctl.controllers.fleet.volumes.requests import REPLACING
 from rmctl.controllers.kinds.volume import copies, drill_job, dumps, retention
 from rmctl.controllers.kinds.volume.clearance import Clearance, backup_stops_users
 from rmctl.controllers.kinds.volume.decision import VolumeDecisionBuilder
@@ -36,7 +37,6 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.image_volumes import is_below
 from rmctl.resources.records.messages import join_clauses
 from rmctl.resources.records.restic_errors import describe_damage
-from rmctl.resources.status.endings import ending_of
 from rmctl.resources.values import changed
 
 PHASES: tuple[OperationPhase, ...] = get_args(OperationPhase)
@@ -46,34 +46,7 @@ READY_TIMEOUT_SECONDS = 600.0
 """How long a move waits for its users to become ready, before it keeps its source as a retired copy."""
 DRILL_REMOVAL_SECONDS = 60.0
 RECHECK_SECONDS = 5.0
-RESTORE_RETRY_SECONDS = 60.0
 MAINTENANCE_SECONDS = 7 * 86_400.0
-
-
-def restore_after_loss(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
-    """Apply `restoreAfterSeconds`, if a user is waiting for the data, and the lost node has stopped them all."""
-    delay, status, users = builder.volume.spec.restore_after_seconds, builder.status, builder.view.users
-    current, backup = status.current, status.last_backup
-    if delay is None or current is None or backup is None or status.operation is not None or status.unclaimed:
-        return builder
-    site = builder.site(current)
-    if not site.is_lost or not restores_itself(builder):
-        return builder
-    if builder.view.may_have_writers or not any(map(_wants_to_run, users)):
-        return builder
-    failures = (past.ended_at or 0 for past in status.finished if past.action == "restore" and past.error)
-    due = max((site.lost_at or 0) + delay, next(failures, 0) + RESTORE_RETRY_SECONDS)
-    return begin(builder, "restore", snapshot=backup.id) if due <= builder.now else builder.requeue_at(due)
-
-
-def restores_itself(builder: VolumeDecisionBuilder) -> bool:
-    """Return True if `restoreAfterSeconds` applies to the loss of the volume's node."""
-    is_configured = builder.volume.spec.restore_after_seconds is not None and builder.status.last_backup is not None
-    return is_configured and all(job.spec.on_disconnect == "stop" for job in builder.view.users)
-
-
-def _wants_to_run(job: Job) -> bool:
-    return job.spec.active and not job.deleting and ending_of(job) is None
 
 
 def begin(builder: VolumeDecisionBuilder, action: Action, **fields: Any) -> VolumeDecisionBuilder:
@@ -104,6 +77,9 @@ def _find_problem(builder: VolumeDecisionBuilder, operation: Operation) -> str |
         return "an unclaimed copy has turned up" if status.unclaimed else None
     if failure := _find_group_failure(builder, operation):
         return failure
+    is_overtaken = any(copy.since > operation.started_at and not copy.was_retired for copy in status.unclaimed)
+    if is_overtaken and operation.action in REPLACING:  # the switch would retire it unseen
+        return "an unclaimed copy has turned up"
     if operation.copy_id is not None and status.find_copy(operation.copy_id) is None:
         return f"copy {operation.copy_id} is gone"
     if operation.action in ("backup", "move") and (current is None or status.unclaimed):
@@ -133,6 +109,9 @@ def _prepare(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDeci
         return _poll_group(builder, operation)
     if target.node is None:
         return _fail(builder, operation, target.problem)
+    catch_up = builder.status.catch_up
+    if _may_skip_a_backup(builder, operation) and catch_up is not None and catch_up.unknown is not None:
+        return _fail(builder, operation, _describe_unknown_origin(catch_up.unknown.id))
     operation = updated(operation, node=target.node, warning=target.warning)
     if operation.action == "backup" and current is not None:
         stops = backup_stops_users(builder.volume, builder.view.users)
@@ -176,6 +155,7 @@ def _fill(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisio
             covered = () if operation.drill is None else drill_job.list_covered(builder.volume, builder.view.users)
             directory = dumps.find_directory(builder)
             own = builder.status.own_backups if operation.snapshot == "latest" and builder.site(copy).is_current else ()
+            own = () if _may_skip_a_backup(builder, operation) else own  # the origin is then checked afterwards
             request = FillCopy(ref, operation.snapshot, repository, directory=directory, covered=covered, own=own)
             request = changed(request, inspect=operation.drill is not None and builder.site(copy).can_inspect)
         case _:
@@ -187,9 +167,9 @@ def _fill(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisio
         return _await_archive(builder, operation, copy, record)
     if operation.snapshot:
         snapshot = Snapshot.parse(record.external_ref or "")
-        if operation.snapshot == "latest" and (problem := _find_origin_problem(builder, copy, snapshot)):
+        if operation.snapshot == "latest" and (problem := _find_origin_problem(builder, operation, snapshot)):
             return _fail(builder, operation, problem)
-        restored, last = _backup_of(snapshot, record), builder.status.last_backup
+        restored, last = backup_of(snapshot, record), builder.status.last_backup
         operation = updated(operation, backup=last if last is not None and last.id == restored.id else restored)
         drill = operation.drill and updated(operation.drill, awaits_inspection=snapshot.is_empty)
         operation = updated(operation, drill=drill, warning=join_clauses(operation.warning, snapshot.warning))
@@ -198,12 +178,36 @@ def _fill(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisio
     return _finish(builder, operation) if operation.action == "verify" else _enter(builder, operation, "filled")
 
 
-def _find_origin_problem(builder: VolumeDecisionBuilder, copy: Copy, snapshot: Snapshot) -> str | None:
-    """An agent before 0.4.0 takes the repository's newest backup, even if another fleet has made it."""
-    last = builder.status.last_backup
+def _is_catching_up(builder: VolumeDecisionBuilder, operation: Operation, copy: Copy) -> bool:
+    """The backup of a copy that was replaced after the server's own backup would pass for the latest."""
+    catch_up = builder.status.catch_up
+    return builder.site(copy).is_stale or (operation.automatic and catch_up is not None and catch_up.is_being_read)
+
+
+def _restores_latest(builder: VolumeDecisionBuilder, operation: Operation) -> bool:
+    """Return True if a restore looks for the volume's own backup. A volume that has never had data takes any."""
+    has_history = any(copy.id != operation.copy_id for copy in builder.status.copies)
+    return (operation.action, operation.snapshot) == ("restore", "latest") and has_history
+
+
+def _may_skip_a_backup(builder: VolumeDecisionBuilder, operation: Operation) -> bool:
+    return builder.status.doubts_last_backup and _restores_latest(builder, operation)
+
+
+def _describe_unknown_origin(backup_id: str) -> str:
+    problem = f"the restored server does not know the origin of the newest backup, {backup_id[:8]}"
+    return f"{problem}; use `--from {backup_id[:8]}`, unless another fleet has made it"
+
+
+def _find_origin_problem(builder: VolumeDecisionBuilder, operation: Operation, snapshot: Snapshot) -> str | None:
+    """A restored server, or an agent before 0.4.0, may have taken the newest backup, even that of another fleet."""
+    last, copy = builder.status.last_backup, _copy_of(builder, operation)
+    is_own = not {snapshot.id, snapshot.host}.isdisjoint(builder.status.own_backups)
+    if builder.status.catch_up is not None and _restores_latest(builder, operation) and not is_own:
+        return _describe_unknown_origin(snapshot.id)
     if builder.site(copy).is_current or last is None or not snapshot.host:
         return None
-    if snapshot.id == last.id or snapshot.host in builder.status.own_backups:
+    if is_own:
         return None
     remedy = f"upgrade the agent on {copy.node}, or use `--from {last.id[:8]}` for this volume's last backup"
     return f"the newest backup, {snapshot.id[:8]}, is of other data; {remedy}"
@@ -335,6 +339,8 @@ def _switch(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecis
     elif new is not old:
         is_good = operation.backup is not None and not operation.backup.incomplete
         builder = builder.with_status(last_backup=operation.backup if is_good else None, backups_since=None)
+    if operation.action not in ("adopt", "move"):
+        builder = builder.with_status(catch_up=None)
     builder = builder.with_copy(new.entering("current", builder.now), sealed=True, created=True, **inherited)
     return _enter(builder, operation, "starting", switched_at=builder.now)
 
@@ -377,6 +383,8 @@ def _back_up(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDeci
         return _fail(builder, operation, "spec.backup was removed")
     if copy.sealed and operation.phase == "filling":  # an earlier backup is being cancelled
         return builder
+    if operation.phase == "filling" and _is_catching_up(builder, operation, copy):
+        return _poll(builder, "the restored server is waiting for its node and its repository")
     step, maintained_at = f"backup/{operation.id}/{operation.phase}", builder.status.maintained_at
     is_due = operation.automatic and operation.started_at >= (maintained_at or builder.now) + MAINTENANCE_SECONDS
     request = BackUp(
@@ -405,7 +413,7 @@ def _back_up(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDeci
     snapshot = Snapshot.parse(record.external_ref or "")
     if snapshot.incomplete:
         error = f"backup {snapshot.id[:8]} is incomplete: {snapshot.warning}"
-        return _fail(builder, updated(operation, backup=_backup_of(snapshot, record)), error)
+        return _fail(builder, updated(operation, backup=backup_of(snapshot, record)), error)
     is_new = snapshot.is_first and builder.status.last_backup is not None
     warning = f"{repository.url} had to be created, so it lacks the earlier backups" if is_new else ""
     warning = warning or retention.find_warning(policy, operation, builder.site(copy)) or _describe_sharing(builder)
@@ -416,9 +424,9 @@ def _back_up(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDeci
     builder = builder.with_status(maintained_at=builder.now if is_due or maintained_at is None else maintained_at)
     if request.prepare_only:
         return _enter(builder, operation, "filled")
-    backup = _backup_of(snapshot, record)
+    backup = backup_of(snapshot, record)
     backup = updated(backup, at=min(backup.at, whole_milliseconds(record.created_at)))  # the node's clock may be ahead
-    return _finish(builder.with_status(last_backup=backup), updated(operation, backup=backup))
+    return _finish(builder.with_status(last_backup=backup, catch_up=None), updated(operation, backup=backup))
 
 
 def _describe_repository(builder: VolumeDecisionBuilder, url: str) -> str:
@@ -475,7 +483,7 @@ def repository_of(record: EffectRecord) -> str:
     return str(record.request["repository"]["url"])
 
 
-def _backup_of(snapshot: Snapshot, record: EffectRecord) -> Backup:
+def backup_of(snapshot: Snapshot, record: EffectRecord) -> Backup:
     return Backup(
         id=snapshot.id,
         at=whole_milliseconds(snapshot.at),

@@ -128,6 +128,7 @@ def test_the_driver_declares_retry_safety_for_every_supported_kind():
         "BackUp",
         "CheckCopy",
         "InspectCopy",
+        "ListBackups",
         "RemoveCopy",
         "SetRank",
         "SignalJob",
