@@ -19,6 +19,7 @@ from rmctl.resources.commands import quoted
 from rmctl.resources.durations import format_duration
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.messages import abridged
+from rmctl.resources.records.problem import CLOCK_CHANGED
 from rmctl.resources.version import is_older
 
 MIB = 1024 * 1024
@@ -50,6 +51,12 @@ class DoctorFinding(NamedTuple):
 
 def database(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
     """Check the facts that the server reports about its store."""
+    for reason, problem in facts.get("serverProblems", {}).items():
+        yield (
+            DoctorFinding("warn", "clock", problem)
+            if reason == CLOCK_CHANGED
+            else DoctorFinding("FAIL", "disk", problem)
+        )
     if "postgresql" in facts:
         yield from _postgres(facts)
         return
@@ -196,6 +203,9 @@ def agents(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
     for problem in sorted(set(problems.values())):
         names = abridged([node for node in problems if problems[node] == problem], MAX_NAMED_AGENTS)
         yield DoctorFinding("warn", "limits", f"{names}: {problem}")
+    if skews := facts.get("clockSkews"):
+        names = abridged([_describe_skew(node, seconds) for node, seconds in skews.items()], MAX_NAMED_AGENTS)
+        yield DoctorFinding("warn", "clock", f"nodes differ from the server: {names}; synchronize the clocks with NTP")
     for node, problem in facts.get("addressProblems", {}).items():
         yield DoctorFinding("warn", "address", f"{node}: {problem}")
     yield from (DoctorFinding("warn", "traffic", problem) for problem in facts.get("trafficProblems", ()))
@@ -217,6 +227,10 @@ def agents(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
     yield DoctorFinding(
         "warn", "agents", f"{len(outdated)} of {len(versions)} older than the server ({server}): {names}; {advice}"
     )
+
+
+def _describe_skew(node: str, seconds: int) -> str:
+    return f"{node} is {format_duration(abs(seconds))} {'ahead' if seconds > 0 else 'behind'}"
 
 
 def connections(facts: dict[str, Any]) -> Iterator[DoctorFinding]:

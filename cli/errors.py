@@ -58,6 +58,16 @@ class UsageError(CliError):
     reason = "Usage"
 
 
+class OutOfDate(CliError):
+    """The server cannot write, so the statuses that it serves prove nothing."""
+
+    exit_code = ENVIRONMENT
+
+    def __init__(self, reason: str, *, hint: str) -> None:
+        super().__init__("the current state is unknown, because the server cannot write", hint=hint)
+        self.reason = reason
+
+
 class UnknownKind(UsageError):
     """No kind has this name. `near` is a suggested kind with a similar name, or empty."""
 

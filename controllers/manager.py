@@ -86,7 +86,9 @@ class Manager:
         )
         self.silence_detector = SilenceDetector(store, environment, self.reconciler.epoch)
         self.overdue_detector = OverdueDetector(store, environment)
-        self.housekeeping = None if retention is None else Housekeeping(store, environment, retention, CHORES, secrets)
+        self.housekeeping: Housekeeping | None = None
+        if retention is not None:
+            self.housekeeping = Housekeeping(store, environment, retention, CHORES, secrets, self.reconciler.epoch)
         self._taken_over = False
 
     def take_over(self) -> None:

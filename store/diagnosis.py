@@ -21,8 +21,8 @@ from rmctl.store.db.lock import lock_directory
 from rmctl.store.db.schema import check_revision
 from rmctl.store.db.tables import applied, effects, generations, metadata, resources
 from rmctl.store.db.tables import workflow_runs as runs
-from rmctl.store.db.transaction import Tx
-from rmctl.store.errors import Refused
+from rmctl.store.db.transaction import Tx, translate_error
+from rmctl.store.errors import Full, Refused
 from rmctl.store.maintenance import backups, scheduled_backups
 from rmctl.store.resource_rows import corrupt_refs
 from rmctl.store.store import Store
@@ -93,7 +93,12 @@ def _checkpoint(store: Store) -> tuple[int, int]:
     """Return the WAL's total and checkpointed frame counts, which differ while an old snapshot is open."""
     with store.engine.connect() as connection:
         raw: Any = connection.connection.dbapi_connection
-        _busy, frames, checkpointed = raw.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+        try:
+            _busy, frames, checkpointed = raw.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+        except sqlite3.OperationalError as error:
+            if not isinstance(failure := translate_error(error), Full):
+                raise failure from error
+            return 0, 0  # the check of the free space reports it
     return max(int(frames), 0), max(int(checkpointed), 0)
 
 

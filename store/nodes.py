@@ -20,6 +20,7 @@ from rmctl.resources.records.agent_report import Driver, Instance, Inventory, Lo
 from rmctl.resources.records.floating import Rank
 from rmctl.resources.values import changed
 from rmctl.store import edge_reports
+from rmctl.store.db import meta
 from rmctl.store.db.cached_table import CachedTable
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import instances, log_tails, node_facts, node_samples, streams, volume_copies
@@ -32,6 +33,7 @@ KEEP_TAILS = 2
 KEEP_ENDED = 5
 """Finished instances retained per job."""
 CACHED_INVENTORIES = 1024
+CLOCK_SKEWS = f"{meta.CLUSTER_PREFIX}clock-skew/"
 LOST_SECONDS, SILENT_SECONDS = "lostSeconds", "silentSeconds"
 """JSON keys for the timeouts agreed with the agent, which are stored in the inventory column."""
 OPTIONAL_FACTS = (
@@ -157,6 +159,22 @@ def put_facts(tx: Tx, facts: NodeFacts) -> None:
     tx.notify(NodeReported(facts))
 
 
+def get_clock_skew(tx: Tx, node: str) -> int:
+    """Return the seconds by which the node's clock is ahead of the server's, or 0 if it is not known to differ."""
+    return int(meta.find(tx, CLOCK_SKEWS + node) or 0)
+
+
+def list_clock_skews(tx: Tx) -> dict[str, int]:
+    return {key.removeprefix(CLOCK_SKEWS): seconds for key, seconds in meta.list_by_prefix(tx, CLOCK_SKEWS).items()}
+
+
+def put_clock_skew(tx: Tx, node: str, seconds: int) -> None:
+    if seconds:
+        meta.put(tx, CLOCK_SKEWS + node, seconds)
+    else:
+        meta.remove(tx, CLOCK_SKEWS + node)
+
+
 def newly_silent(tx: Tx, *, after: float, until: float, started: float) -> tuple[str, ...]:
     """Return the nodes that exceeded their own heartbeat timeout between `after` and `until`.
 
@@ -202,6 +220,7 @@ def drop_facts(tx: Tx, node: str) -> None:
     tx.write(delete(instances).where(instances.c.node == node))
     tx.write(delete(node_samples).where(node_samples.c.node == node))
     edge_reports.drop(tx, node)
+    put_clock_skew(tx, node, 0)
     tx.write(delete(volume_copies).where(volume_copies.c.node == node))
     tx.write(delete(streams).where(streams.c.node == node))
 

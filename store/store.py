@@ -13,6 +13,8 @@ from sqlalchemy import Engine
 from rmctl.store.db.cache import Cache
 from rmctl.store.db.engine import DATABASE, READ, check_local_file_system, open_engine
 from rmctl.store.db.lock import DirectoryLock, lock_directory
+from rmctl.store.db.outage import WriteOutage
+from rmctl.store.db.reserve import Reserve
 from rmctl.store.db.schema import Schema, check_revision, prepare
 from rmctl.store.db.transaction import PinnedConnection, Tx, WatchTable
 from rmctl.store.db.writer import CommitHook, Follower, Listener, Writer, WriteRequest
@@ -73,6 +75,15 @@ class Store:
         return "memory" if self.directory is None else str(self.directory / DATABASE)
 
     @property
+    def outage(self) -> WriteOutage | None:
+        """Set while writes are failing, so that what is stored is out of date."""
+        return self.writer.outages.find()
+
+    @property
+    def reserve(self) -> Reserve | None:
+        return self.writer.reserve
+
+    @property
     def write_problem(self) -> str | None:
         """Why this server cannot write to its shared database. None if it can, or if the database is not shared."""
         return None
@@ -98,8 +109,11 @@ class Store:
         The last two parameters are for tests. `migrations` is an alternative migrations directory, and `migrated` is
         called before each migration is committed.
         """
+        reserve = Reserve(directory)
+        reserve.release_if_full()
         engine, lock = open_database(directory, environment, Schema(migrations, migrated), synchronous=synchronous)
         store = cls(engine, environment, watches, directory=directory, lock=lock)
+        store.writer.reserve = reserve
         store.subscribe(store._record_revision)
         store.start()
         return store
@@ -176,6 +190,10 @@ class Store:
             connection.close()
         else:
             self._idle_readers.append(connection)
+
+    def now(self) -> float:
+        """Return the Unix time that a transaction would have. In a shared store, it is the database's."""
+        return self._environment.now()
 
     def listening_since(self, started_at: float) -> float:
         """Return the Unix time since which the server has been able to record heartbeats.

@@ -172,6 +172,7 @@ class Session:
                     hosts_without_backend=hosts,
                     pace_seconds=self._pace,
                     reachable_servers=self._reachable_servers,
+                    sent_at=time.time(),
                 )
                 self._reachable_servers = 0
                 if (usage := self._parts.supervisor.usage.take()) is not None:

@@ -167,6 +167,15 @@ class AgentFacts:
     def reachable_servers(self, node: str, count: int) -> None:
         self._store.write(lambda tx: roster.set_dependent(tx, node, is_dependent=count == 1))
 
+    def now(self) -> float:
+        return self._store.now()
+
+    def clock_skew(self, node: str, seconds: int) -> None:
+        with self._store.read() as tx:  # every new stream reports one, and few need a write
+            is_known = nodes.get_clock_skew(tx, node) == seconds
+        if not is_known:
+            self._store.write(lambda tx: nodes.put_clock_skew(tx, node, seconds))
+
     def add_samples(self, node: str, samples: bytes) -> None:
         """Queue a node's usage samples, without blocking. They are stored with the next heartbeats."""
         self._samples.append((node, samples))

@@ -22,6 +22,7 @@ from anyio import to_thread
 from grpc import aio
 
 from rmctl.api.agents.batching import Batcher, SharedWrites, results_or_errors
+from rmctl.api.agents.clock_skew import SkewEstimate
 from rmctl.api.agents.hello import HelloResult, Restored, StaleDatabase, Welcomed
 from rmctl.api.agents.join import PermissionDenied, Unauthenticated
 from rmctl.api.agents.messages import (
@@ -378,6 +379,8 @@ class AgentService:
                     await self._write(self._facts.notice, node, notice)
 
     async def _handle_heartbeat(self, heartbeat: wire.Heartbeat, node: str, stream: _Stream) -> None:
+        if (skew := stream.skew.update(heartbeat.sent_at, self._facts.now())) is not None:
+            await self._write(self._facts.clock_skew, node, skew)
         if heartbeat.HasField("images"):
             await self._write(self._facts.images, node, images_from_wire(heartbeat.images.references))
         unneeded: tuple[str, ...] = ()
@@ -517,6 +520,7 @@ class _Stream:
         self._write_lock = asyncio.Lock()
         self.waiting_since: float | None = None
         self.pace_seconds = 0.0
+        self.skew = SkewEstimate()
         self.servers: Mapping[str, str] = {}
         """The servers that were last announced to the agent."""
         self.failed = False

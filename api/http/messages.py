@@ -121,7 +121,7 @@ def _response(content: bytes, status: int, warnings: Iterable[str]) -> Response:
 
 def with_warnings(response: Response, warnings: Iterable[str]) -> Response:
     for text in list(dict.fromkeys(warnings))[:MAX_WARNINGS]:
-        response.headers.append("Warning", _warning(text))
+        response.headers.append("Warning", warning_header(text))
     return response
 
 
@@ -178,7 +178,7 @@ def dumps(content: Any) -> str:
     return json.dumps(content, ensure_ascii=False, separators=(",", ":"), allow_nan=False)
 
 
-def _warning(text: str) -> str:
+def warning_header(text: str) -> str:
     plain = printable(text, 400).encode("ascii", "backslashreplace").decode()
     quoted = plain.replace("\\", "\\\\").replace('"', '\\"')
     return f'299 - "{quoted}"'

@@ -33,6 +33,7 @@ from rmctl.api.http.threads import Threads
 from rmctl.resources import registry
 from rmctl.resources.names import BUILT_IN_PREFIX
 from rmctl.resources.owners import personal_project
+from rmctl.store import server_problems
 from rmctl.store.auth import api_tokens, credentials
 from rmctl.store.auth.api_tokens import Purpose
 from rmctl.store.db.transaction import Tx
@@ -84,6 +85,8 @@ class AuthMiddleware:
                     headers.append((b"rmctl-limited", b"true"))
                     if caller.is_member:
                         headers.append((b"rmctl-member", b"true"))
+                if caller is not None and scope["method"] == "GET" and message["status"] < 400:
+                    headers += self._outage_headers()
                 message = {**message, "headers": headers}
             await stream.send(message)
 
@@ -100,6 +103,14 @@ class AuthMiddleware:
             if stream.started:
                 raise  # closes the connection, so that the client can detect the truncated response
             await messages.error_response(messages.problem_of(error))(scope, receive, send_with_version)
+
+    def _outage_headers(self) -> list[tuple[bytes, bytes]]:
+        """Mark whatever is read while the server cannot write. Every client prints a warning."""
+        outage = server_problems.find_outage(self._services.store)
+        if outage is None:
+            return []
+        warning = messages.warning_header(outage.message)
+        return [(b"warning", warning.encode()), (b"rmctl-out-of-date", outage.reason.encode())]
 
     async def _authenticate(self, scope: Scope) -> Response | None:
         """Set the request's caller. Return a response if the request must not reach its route."""

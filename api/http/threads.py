@@ -321,7 +321,12 @@ class Hub:
     def __init__(self, store: Store) -> None:
         self._streams: dict[asyncio.Event, asyncio.AbstractEventLoop] = {}
         self.closed = False
+        self._store = store
         store.subscribe(self._on_commit)
+
+    @property
+    def is_out_of_date(self) -> bool:
+        return self._store.outage is not None
 
     @contextmanager
     def stream(self) -> Iterator[asyncio.Event]:

@@ -768,6 +768,7 @@ class Heartbeat(_message.Message):
     RANKS_FIELD_NUMBER: _builtins.int
     HOSTS_WITHOUT_BACKEND_FIELD_NUMBER: _builtins.int
     REACHABLE_SERVERS_FIELD_NUMBER: _builtins.int
+    SENT_AT_FIELD_NUMBER: _builtins.int
     seq: _builtins.int
     pace_seconds: _builtins.float
     """The interval from `Ack.pace_seconds`, once the agent keeps to it. An agent that is about to exit sends 0, unless
@@ -775,6 +776,8 @@ class Heartbeat(_message.Message):
     """
     reachable_servers: _builtins.int
     """How many of several running servers the agent can reach, if it has a new result. Otherwise 0."""
+    sent_at: _builtins.float
+    """The agent's current time, for `rmctl doctor`. Older agents do not set it."""
     @_builtins.property
     def images(self) -> Global___Images:
         """Set if the node's images have changed since they were last reported in a Hello or heartbeat."""
@@ -816,10 +819,11 @@ class Heartbeat(_message.Message):
         ranks: Global___Ranks | None = ...,
         hosts_without_backend: Global___Hosts | None = ...,
         reachable_servers: _builtins.int = ...,
+        sent_at: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "hosts_without_backend", b"hosts_without_backend", "images", b"images", "ranks", b"ranks", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "hosts_without_backend", b"hosts_without_backend", "images", b"images", "kept", b"kept", "pace_seconds", b"pace_seconds", "ranks", b"ranks", "reachable_servers", b"reachable_servers", "removable_images", b"removable_images", "seq", b"seq", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "hosts_without_backend", b"hosts_without_backend", "images", b"images", "kept", b"kept", "pace_seconds", b"pace_seconds", "ranks", b"ranks", "reachable_servers", b"reachable_servers", "removable_images", b"removable_images", "sent_at", b"sent_at", "seq", b"seq", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

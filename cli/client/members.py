@@ -41,21 +41,26 @@ def describe_state(member: Document) -> str:
     return str(member.get("message") or f"is {member['state']}")
 
 
-def lost_servers(session: Session) -> list[Summary]:
-    """Return a row for each lost server, if the caller may see the fleet."""
+def server_problems(session: Session) -> list[Summary]:
+    """Return a row for each server that is lost or has a problem, if the caller may see the fleet."""
     try:
         members = [] if session.client.is_limited else fetch_members(session)
     except ApiStatusError:  # the first release has no such route
         return []
-    return [_summary(member) for member in members if member["state"] == "lost"]
+    rows = []
+    for member in members:
+        if member["state"] == "lost":
+            rows.append(_summary(member, "Lost", describe_state(member)))
+        elif problems := member.get("problems"):
+            rows.append(_summary(member, problems[0]["reason"], describe_state(member)))
+    return rows
 
 
-def _summary(member: Document) -> Summary:
-    message = describe_state(member)
+def _summary(member: Document, reason: str, message: str) -> Summary:
     document = {
         "apiVersion": "rmctl/v1",
         "kind": "server",
         "metadata": {"name": member["name"], "creationTimestamp": member["startedAt"]},
-        "status": {"conditions": [{"type": "Ready", "status": "False", "reason": "Lost", "message": message}]},
+        "status": {"conditions": [{"type": "Ready", "status": "False", "reason": reason, "message": message}]},
     }
-    return Summary(document, "False", "Lost", detail=message)
+    return Summary(document, "False", reason, detail=message)

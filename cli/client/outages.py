@@ -9,11 +9,14 @@ from http import HTTPStatus
 from typing import TypeVar
 
 from rmctl.cli.client.session import Session
-from rmctl.cli.errors import ApiStatusError, CliError, Unreachable
+from rmctl.cli.errors import ApiStatusError, CliError, OutOfDate, Unreachable
 from rmctl.cli.output.terminal import print_info
+from rmctl.resources.records.problem import DISK_FULL
 
 RETRY_SECONDS = 0.5
 MAX_OUTAGE_SECONDS = 60.0
+MAX_FULL_DISK_SECONDS = 5.0
+"""Long enough for a server to notice that space has been freed."""
 UNAVAILABLE = (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE)
 """The responses of a load balancer that has no server, and of a server that has no database."""
 T = TypeVar("T")
@@ -65,6 +68,7 @@ class Outage:
         self._deadline = deadline or Deadline(None)
         self._is_reported = report
         self._since: float | None = None
+        self._out_of_date_since: float | None = None
 
     @property
     def is_ongoing(self) -> bool:
@@ -90,8 +94,23 @@ class Outage:
                 raise
             time.sleep(RETRY_SECONDS)
 
+    def await_writes(self, reason: str) -> None:
+        """Pause after a response from a server that cannot write. Raises OutOfDate if that lasts, or time is up."""
+        now = time.monotonic()
+        if self._out_of_date_since is None:
+            self._out_of_date_since = now
+        error = OutOfDate(reason, hint=self._session.command("doctor"))
+        if now - self._out_of_date_since > (MAX_FULL_DISK_SECONDS if reason == DISK_FULL else MAX_OUTAGE_SECONDS):
+            raise error
+        try:
+            self._deadline.note_outage()
+        except TimeoutError:
+            raise error from None
+        time.sleep(RETRY_SECONDS)
+
     def end(self) -> None:
         """Record that the server has responded."""
+        self._out_of_date_since = None
         if self._since is not None:
             self._since = None
             self._report(f"rmctl: {self._session.address} is reachable again", is_down=False)

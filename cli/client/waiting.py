@@ -70,8 +70,9 @@ def await_goal(session: Session, targets: Sequence[Target], goal: Goal, seconds:
 
 def track(session: Session, tracker: WaitTracker, seconds: float | None) -> list[Document]:
     tracker.is_limited = session.client.is_limited
+    topics = [topic._replace(must_be_current=True) for topic in tracker.topics()]
     try:
-        with tracker.progress, closing(follow(session, tracker.topics(), Deadline(seconds))) as updates:
+        with tracker.progress, closing(follow(session, topics, Deadline(seconds))) as updates:
             for update in updates:
                 tracker.update(update)
                 if not tracker.pending:

@@ -33,6 +33,8 @@ class Topic(NamedTuple):
     """If true, the topic only adds detail, and the watch continues when it fails."""
     tables: bool = False
     """Request server-side summaries. Documents are then complete only if the query has `includeObject=Object`."""
+    must_be_current: bool = False
+    """If true, nothing is taken from a server that cannot write, and the watch fails with OutOfDate if that lasts."""
 
 
 class WatchChange(NamedTuple):
@@ -162,6 +164,9 @@ def _watch(session: Session, position: int, topic: Topic, deadline: Deadline) ->
         try:
             with outage.tolerated(), closing(table_client(session) if topic.tables else session.client) as client:
                 listed = client.get(path, topic.query)
+                if topic.must_be_current and client.out_of_date:
+                    outage.await_writes(client.out_of_date)
+                    continue
                 outage.end()
                 yield read("LISTED", listed)
                 for type_, body in _stream(client, path, topic, _revision_of(listed), deadline):
@@ -178,6 +183,8 @@ def _stream(
     while True:
         is_empty = True
         for line in client.stream(path, query, left=deadline.remaining_seconds):
+            if topic.must_be_current and client.out_of_date:
+                return
             event = json.loads(line)
             document = event.get("object") or {}
             if event.get("type") == "ERROR":

@@ -98,7 +98,7 @@ def list_resources(
 
     finished = sum(summary.health.is_finished for summary in results)
     is_overview = not query and what[0].lower() in ALL_KINDS_ALIASES and (problems or output_format in ("", "wide"))
-    results = select(results) + (_lost_servers(session) if is_overview else [])
+    results = select(results) + (_server_problems(session) if is_overview else [])
     if sort_by:
         results = _sorted(results, sort_by)
     if output_format in ("", "wide"):
@@ -137,10 +137,10 @@ def _mention_namesake(session: Session, what: list[str], *, all_projects: bool) 
         mention_bundle(session, word)
 
 
-def _lost_servers(session: Session) -> list[Summary]:
-    from rmctl.cli.client.members import lost_servers
+def _server_problems(session: Session) -> list[Summary]:
+    from rmctl.cli.client.members import server_problems
 
-    return lost_servers(session)
+    return server_problems(session)
 
 
 def _targets(session: Session, what: list[str]) -> list[Target]:

@@ -18,7 +18,9 @@ from rmctl.resources.durations import format_age
 
 
 def list_servers(session: Session, names: Sequence[str], output_format: str, *, headers: bool, problems: bool) -> int:
-    members = [member for member in fetch_members(session, names) if member["state"] == "lost" or not problems]
+    members = fetch_members(session, names)
+    if problems:
+        members = [member for member in members if member["state"] == "lost" or member.get("problems")]
     if output_format == "name":
         out_lines([safe(member["name"]) for member in members])
     elif output_format not in ("", "wide"):

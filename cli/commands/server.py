@@ -101,10 +101,10 @@ def status(
     for address, ip in info.get("loopbackOnly", {}).items():
         warn(LOOPBACK_ONLY.format(address=address, ip=ip))
     if "store" in info and info.get("ready"):  # only PostgreSQL has other servers
-        from rmctl.cli.client.members import lost_servers
+        from rmctl.cli.client.members import server_problems
 
-        for lost in lost_servers(session):
-            warn(safe(f"server/{lost.document['metadata']['name']} {lost.detail}"))
+        for row in server_problems(session):
+            warn(safe(f"server/{row.document['metadata']['name']} {row.detail}"))
     return 0
 
 

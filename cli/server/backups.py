@@ -23,7 +23,7 @@ from rmctl.store.cluster import roster
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
 from rmctl.store.errors import Refused, StoreError
-from rmctl.store.maintenance import backups, epochs, scheduled_backups
+from rmctl.store.maintenance import backups, clock_jumps, epochs, scheduled_backups
 from rmctl.store.maintenance.scheduled_backups import ScheduledBackups
 from rmctl.store.store import Store
 
@@ -58,7 +58,12 @@ class ServerBackups:
         state = state._replace(max_age_hours=settings.max_age_hours)
         if stored is None or (may_run and state != stored):
             self._record(state)
-        is_due = state.error or state.good_at is None or now >= settings.schedule.next_after(state.good_at)
+        # A backup in the future was taken before the clock was set back.
+        is_due = (
+            state.error
+            or state.good_at is None
+            or not state.good_at <= now < settings.schedule.next_after(state.good_at)
+        )
         if not (may_run and is_due):
             return None
         try:
@@ -70,7 +75,9 @@ class ServerBackups:
             verified = self._save(host_of(epoch))
             self._store.write(partial(backups.record_backup, verified=verified, where=settings.to))
             state = state._replace(good_at=now, error="")
-            if settings.keep:
+            with self._store.read() as tx:
+                is_clock_trusted = clock_jumps.find_in_doubt(tx) is None
+            if settings.keep and is_clock_trusted:
                 self._remove_expired(settings.keep, host_of(epoch))
         except (StoreError, OSError) as error:
             log.warning("cannot back up the server", error=str(error))

@@ -42,6 +42,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.upgrades.charge_upgrade import keep_former_charges
 from rmctl.controllers.fleet.upgrades.user_upgrade import rename_user_annotations
 from rmctl.controllers.fleet.upgrades.volume_upgrade import create_existing_volumes
+from rmctl.controllers.kinds.alert.unrecorded import UnrecordedAlerts
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.planning.explanation import explain
 from rmctl.controllers.planning.improvement.sweep import ImprovementSweeper
@@ -58,6 +59,7 @@ from rmctl.controllers.providers.machines.catalog_refresh import CatalogRefresh
 from rmctl.controllers.providers.machines.cloud import Cloud
 from rmctl.controllers.providers.message_delivery import MailServer, MessageDriver
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
+from rmctl.controllers.runtime.disk_watch import DiskWatch
 from rmctl.controllers.runtime.driver import EffectDriver
 from rmctl.controllers.runtime.environment import Threads, tune_interpreter
 from rmctl.controllers.runtime.housekeeping import Retention
@@ -175,6 +177,10 @@ class Server:
         self._survival = SurvivalSweeper(self._store, self._environment, self._manager.fleet)
         self._improvement = ImprovementSweeper(self._store, self._environment, self._manager.fleet)
         self._memory = PeriodicTask(self._environment, "memory", memory.release, memory.RELEASE_INTERVAL_SECONDS)
+        self._disk = DiskWatch(self._store, self._environment)
+        self._unrecorded_alerts = UnrecordedAlerts(
+            self._store, self._environment, self._message_driver(), dry=settings.effects == "record"
+        )
         definition_settings = settings.definitions
         self._definitions = DefinitionHost(
             self._store,
@@ -212,8 +218,9 @@ class Server:
         await asyncio.to_thread(self._audit.prepare)
         await asyncio.to_thread(self._certificates.prune)
         await asyncio.to_thread(self._manager.start)
-        for task in (self._audit, self._catalogs, self._survival, self._improvement, self._memory):
+        for task in (self._audit, self._catalogs, self._survival, self._improvement, self._memory, self._disk):
             task.start()
+        self._unrecorded_alerts.start()
         token = _listener_token(self._settings.directory) if http else ""
         credentials = self._authority.grpc_credentials if self._authority else None
         extra_handlers = [BlobDownloads(self._store).handler(), self._switchboard.handler()]
@@ -298,6 +305,8 @@ class Server:
         if self._plugins is not None:
             await asyncio.to_thread(self._plugins.close)
         await asyncio.to_thread(self._memory.stop)
+        await asyncio.to_thread(self._disk.stop)
+        await asyncio.to_thread(self._unrecorded_alerts.stop)
         await asyncio.to_thread(self._survival.stop)
         await asyncio.to_thread(self._improvement.stop)
         if self._backups:

@@ -46,7 +46,7 @@ from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.records.problem import ProblemCondition
 from rmctl.resources.records.task_rows import Slot, TaskCounts, TaskRow, TaskState
 from rmctl.resources.tier_catalog import TierCatalog
-from rmctl.store import effects, nodes, resources, tasks
+from rmctl.store import effects, nodes, resources, server_problems, tasks
 from rmctl.store.auth import certificates
 from rmctl.store.capacity import (
     device_bookings,
@@ -254,7 +254,8 @@ class FleetReader(Reader):
         """Return the end of the job's or its bundle's protection, which its status may not show yet."""
         bundle = self.by_name(Bundle, job.spec.bundle, job.project)
         protections = (protection_of(job), None if bundle is None else protection_of(bundle))
-        return max((each.until for each in protections if each and each.until > self.now), default=None)
+        ends = (each.despite(self.clock_jump).until for each in protections if each)
+        return max((end for end in ends if end > self.now), default=None)
 
     def move_slots(self, job: Job) -> Sequence[MoveSlot]:
         """Return the move slots that are taken in the job's pool, and its own place in their queue."""
@@ -293,7 +294,9 @@ class FleetReader(Reader):
         if project is not None:
             return problems
         of_servers = filter(None, (scheduled_backups.find_overdue(self._tx), *roster.list_problems(self._tx)))
-        return sorted([*problems, *of_servers], key=lambda problem: problem.since)
+        return sorted(
+            [*problems, *of_servers, *server_problems.list_stored(self._tx)], key=lambda problem: problem.since
+        )
 
     def survival(self, pool: Pool) -> SurvivalVerdict | None:
         return survival.find(self._tx, pool)

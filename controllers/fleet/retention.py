@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from rmctl.controllers.fleet.metering import record_usage
-from rmctl.controllers.runtime.housekeeping import DELETE_BATCH_SIZE
+from rmctl.controllers.runtime.housekeeping import DELETE_BATCH_SIZE, Chore
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.labels import SCHEDULE_LABEL
@@ -20,7 +20,7 @@ from rmctl.store import listing, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt
-from rmctl.store.maintenance import retention
+from rmctl.store.maintenance import clock_jumps, retention
 from rmctl.store.specs import blobs
 
 MOVE_RETENTION_SECONDS = 86_400.0
@@ -47,7 +47,11 @@ def drop_cron_runs(tx: Tx) -> list[Callable[[Tx], None]]:
     ]
 
 
-CHORES = (record_usage, delete_expired, drop_cron_runs, blobs.collect_garbage)
+def _unless_clock_in_doubt(chore: Chore) -> Chore:
+    return lambda tx: chore(tx) if clock_jumps.find_in_doubt(tx) is None else ()
+
+
+CHORES = (record_usage, *map(_unless_clock_in_doubt, (delete_expired, drop_cron_runs, blobs.collect_garbage)))
 
 
 def _migrations(tx: Tx, before: float) -> Iterator[Ref]:

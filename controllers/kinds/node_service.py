@@ -76,6 +76,7 @@ from rmctl.resources.labels import BUNDLE_LABEL
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.reasons import PROTECTED, ReadyReason
+from rmctl.resources.records.clock_jump import ClockJump
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.messages import abridged
@@ -100,6 +101,7 @@ class NodeServiceView:
     change: RolloutOrigin = field(default_factory=RolloutOrigin)
     good_version: GoodVersion | None = None
     """Read only if a job has to be created during a rollout."""
+    clock_jump: ClockJump | None = None
 
 
 class NodeServiceController:
@@ -132,6 +134,7 @@ class NodeServiceController:
             used,
             observe_change(resource, used, reader),
             find_good_version(resource, reader) if lacks_jobs else None,
+            reader.clock_jump,
         )
 
     def decide(self, resource: NodeService, view: NodeServiceView, facts: Facts) -> Decision:
@@ -233,7 +236,7 @@ def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob
     for index, member in enumerate(members):
         if (job := view.jobs.get(member.name)) and (member.state == "outdated" or job.status.deferred is not None):
             desired = expected.spec.model_copy(update={"node": job.spec.node})
-            members[index] = with_pending_change(member, job, desired, service, now)
+            members[index] = with_pending_change(member, job, desired, service, now, view.clock_jump)
     outdated = (view.jobs[member.name].spec for member in members if member.state == "outdated")
     policy = policy_of(
         service, view.change, ((spec, expected.spec.model_copy(update={"node": spec.node})) for spec in outdated)

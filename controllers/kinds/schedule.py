@@ -30,8 +30,7 @@ class ScheduleController:
         is_unchanged = status.observed_generation == resource.generation
         planned = status.next_run_at if is_unchanged else None
         due = planned is not None and planned <= facts.now
-        if planned is None or due:
-            planned = next_time(spec.cron, spec.time_zone, facts.now)
+        planned = next_time(spec.cron, spec.time_zone, facts.now)  # earlier than before if the clock was set back
         missing = len(spec.wakes) - len(view)
         absent = f"; {missing} of {len(spec.wakes)} not found" if missing else ""
         message = f"will next reconcile {counted(len(view), 'resource')} at {rfc3339(planned)}{absent}"

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
+from rmctl.resources.records.clock_jump import ClockJump
 from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.resource import ManagedResource, Spec, Status, Unchanged
@@ -93,6 +95,9 @@ class Facts:
     """The version of the fleet view, which allows the decision to be replayed."""
     clock_set_at: float | None = None
     """The time of the last wall clock jump since the server started, according to the new clock."""
+    clock_jump: ClockJump | None = None
+    undone_after: float = math.inf
+    """See `ClockEpoch.undone_after`."""
 
 
 @dataclass(frozen=True)

@@ -8,6 +8,7 @@ from functools import partial
 
 import structlog
 
+from rmctl.controllers.runtime.clock_changes import ClockEpoch
 from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.store import changes, workflow_runs
@@ -17,7 +18,7 @@ from rmctl.store.capacity import placement_log, usage
 from rmctl.store.cluster import servers
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
-from rmctl.store.maintenance import removal, retention
+from rmctl.store.maintenance import clock_jumps, removal, retention
 from rmctl.store.maintenance.retention import Keys
 from rmctl.store.specs import generations, texts
 from rmctl.store.store import Store
@@ -49,7 +50,9 @@ class Housekeeping:
         policy: Retention,
         chores: Sequence[Chore],
         secrets: SecretFiles | None = None,
+        epoch: ClockEpoch | None = None,
     ) -> None:
+        self._epoch = epoch
         self._secrets = secrets
         self._chores = chores
         self._store = store
@@ -70,12 +73,23 @@ class Housekeeping:
         if rescheduled := self._writer.write(retention.reschedule_after_clock_change):
             log.warning("system clock moved backwards", due_now=rescheduled)
         self._writer.write(usage.record)
+        self._store_clock_jump()
         self.run_chores()  # first, because one of them reads the placement log
         self.compact()
+        self._store_clock_jump()
         with self._store.read() as tx:
+            if clock_jumps.find_in_doubt(tx) is not None:
+                return
             swept = retention.swept_at(tx)
         if swept is None or not swept <= self._environment.now() < swept + DAY_SECONDS:
             self.sweep()
+
+    def _store_clock_jump(self) -> None:
+        """The reconcile loop may not have noticed it yet."""
+        if self._epoch is not None:
+            self._epoch.since()
+            if self._epoch.jump is not None:
+                self._writer.write(self._epoch.sync)
 
     def compact(self) -> int:
         """Delete the revisions that are beyond the watch retention limit, and return how many were deleted."""

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import cached_property
 from typing import Any, TypeVar
 
 from rmctl.resources.names import Ref
+from rmctl.resources.records.clock_jump import ClockJump
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.origin import Origin, Revision
 from rmctl.resources.registry import BY_CLASS
@@ -13,6 +15,7 @@ from rmctl.resources.resource import ManagedResource
 from rmctl.store import effects, resources
 from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
+from rmctl.store.maintenance import clock_jumps
 from rmctl.store.specs import generations
 
 R = TypeVar("R", bound=ManagedResource[Any, Any])
@@ -26,6 +29,11 @@ class Reader:
         self.server_started_at = server_started_at
         """The time of the server's start or its last wall clock jump. Heartbeat timeouts count from this time."""
         self._tx = tx
+
+    @cached_property
+    def clock_jump(self) -> ClockJump | None:
+        """The reconcile loop sets it, which saves the query."""
+        return clock_jumps.find(self._tx)
 
     def find(self, ref: Ref) -> ManagedResource[Any, Any] | None:
         return resources.find(self._tx, ref)

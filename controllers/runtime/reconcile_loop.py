@@ -27,7 +27,7 @@ from typing import Any
 import structlog
 
 from rmctl.controllers.runtime import pausing
-from rmctl.controllers.runtime.clock_changes import ClockEpoch
+from rmctl.controllers.runtime.clock_changes import DOUBTFUL_SECONDS, ClockEpoch
 from rmctl.controllers.runtime.commit import commit
 from rmctl.controllers.runtime.controller import Controller, Domain
 from rmctl.controllers.runtime.decision import Decision, Facts
@@ -41,6 +41,7 @@ from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment, Task
 from rmctl.store.errors import Failed, InsufficientCapacity, RetryTransaction
+from rmctl.store.maintenance import clock_jumps
 from rmctl.store.notifications import KeyDue
 from rmctl.store.queue import QueueClaim
 from rmctl.store.store import Store, notifications_of
@@ -86,6 +87,8 @@ class ReconcileLoop:
         self._gather_seconds = gather_seconds
         self._timer_slack_seconds = timer_slack_seconds
         self.epoch = ClockEpoch(environment, started_at)
+        self._stored_changes = self._followed_changes = -1
+        """How many clock changes the committed transactions have followed, and how many the open one has."""
         self._writer = RetryingWriter(store, environment)
         self._outcomes = Outcomes(environment, self._writer, is_logged=is_logged)
         self._trigger = domain.trigger
@@ -131,6 +134,9 @@ class ReconcileLoop:
         """Reconcile ready keys, including any that they enqueue. Returns the time at which the next key is ready."""
         budget = TimeBudget(self._environment, self._store.writer.is_awaited)
         try:
+            self._followed_changes = self._stored_changes
+            if self._followed_changes != self.epoch.change_count:
+                self._follow_clock(tx)
             self._trigger.run(tx, busy=self._in_bulk)
             remaining = self._max_per_tx
             while remaining > 0 and (count := self._run_next_batch(tx, min(remaining, CLAIM_BATCH_SIZE), budget)):
@@ -147,6 +153,15 @@ class ReconcileLoop:
             self._paused_until = budget.started_at + WRITE_ERROR_BACKOFF_SECONDS
             log.warning("cannot run reconciles", error=f"{type(error).__name__}: {error}")
             raise
+
+    def _follow_clock(self, tx: Tx) -> None:
+        """Store a clock change, in the same transaction as the first decision that depends on it."""
+        self._followed_changes, change = self.epoch.change_count, self.epoch.change
+        if change is not None:
+            tx.now = self._environment.now()  # it may have been read before the change
+            if change.seconds < -DOUBTFUL_SECONDS or self.epoch.undone_after < math.inf:
+                clock_jumps.enqueue_misled(tx)
+        self.epoch.sync(tx)
 
     def _run_next_batch(self, tx: Tx, limit: int, budget: TimeBudget) -> int:
         """Run a batch from the next lane. The bulk lane normally goes last, so that work in progress finishes first."""
@@ -171,6 +186,7 @@ class ReconcileLoop:
 
     def committed(self, next_due: float | None) -> None:
         """Let the dispatcher schedule the next transaction."""
+        self._stored_changes = self._followed_changes
         self._next_due = math.inf if next_due is None else next_due
         now = self._environment.monotonic()
         backlog = self._next_due <= self._environment.now()
@@ -241,12 +257,18 @@ class ReconcileLoop:
         paused = pausing.decide_paused(tx, resource)
         if paused is not None:
             return resource, paused
-        reader = self._domain.reader(tx, self._store.listening_since(self.epoch.since()))
+        stable_since = self.epoch.since()
+        if self._followed_changes != self.epoch.change_count:
+            self._follow_clock(tx)
+        reader = self._domain.reader(tx, self._store.listening_since(stable_since))
+        jump = reader.clock_jump = self.epoch.jump
         view = controller.observe(resource, reader)
         released = pausing.released(tx, resource)
         seed = self._environment.random().getrandbits(32)
         clock_set_at = None if self.epoch.change is None else self.epoch.change.at
-        facts = Facts(tx.now, seed, dict(excluded), conflicts, self._domain.seen(), clock_set_at)
+        facts = Facts(
+            tx.now, seed, dict(excluded), conflicts, self._domain.seen(), clock_set_at, jump, self.epoch.undone_after
+        )
         decision = controller.decide(resource, view, facts)
         return resource, replace(decision, enqueue=(*decision.enqueue, *released)) if released else decision
 

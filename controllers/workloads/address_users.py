@@ -33,7 +33,7 @@ def read_budget(owner: object, reader: Reader) -> Budget:
     protected = []
     for user in filter(_follows_addresses, candidates):
         # The stored status lags behind the annotations, indefinitely if the job is paused.
-        protection = protection_in_force(user, Budget.of(reader.find(user.belongs_to)), reader.now)
+        protection = protection_in_force(user, Budget.of(reader.find(user.belongs_to)), reader.now, reader.clock_jump)
         if protection is not None:
             protected.append((protection.until, changed(user, status=updated(user.status, protection=protection))))
     protected.sort(key=lambda pair: pair[0])

@@ -12,6 +12,7 @@ from pydantic import AfterValidator, Field, model_validator
 from rmctl.resources.kinds.job_entry import SecretKey
 from rmctl.resources.model import Bool, BrokenRule, Frozen, Instant, Int, Number, Text
 from rmctl.resources.quoting import quoted
+from rmctl.resources.records.problem import SERVER_DELAYS
 from rmctl.resources.resource import ManagedResource, Spec, Status
 from rmctl.resources.selectors import valid_selector
 
@@ -40,6 +41,7 @@ DEFAULT_DELAYS: dict[str, float] = {
     "Underflow": 600,
     "ResilienceDegraded": 900,
     "BackupFailed": 900,
+    **SERVER_DELAYS,
 }
 """How long each condition or reason must persist before it is reported, in seconds.
 

@@ -499,6 +499,15 @@ class Run(Frozen):
     """The number of scheduled times that were skipped while this run was active, or missed after it."""
 
 
+class ServedTimes(Frozen):
+    """A range of consecutive scheduled times."""
+
+    first: Instant
+    """The earliest one."""
+    last: Instant
+    """The latest one."""
+
+
 class Clock(Frozen):
     """The state of a cron job's schedule."""
 
@@ -514,6 +523,8 @@ class Clock(Frozen):
     """The last ten finished runs, newest first."""
     since: Instant = 0
     """The last scheduled time that was run or skipped, or when the schedule was set. Only later times are due."""
+    served: tuple[ServedTimes, ...] | None = None
+    """The times that do not run again if the clock is set back."""
     timetable: str = ""
     """The cron expression, time zone and `startDateTime` that `since` applies to."""
     restarted_at: Instant | None = None

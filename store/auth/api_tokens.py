@@ -12,6 +12,7 @@ from rmctl.store.auth import credentials
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import credentials as table
 from rmctl.store.db.transaction import Tx
+from rmctl.store.maintenance import clock_jumps
 from rmctl.store.queue import hashed
 
 Purpose = Literal["user", "certificate", "login", "page", "acting-page", "session", "node"]
@@ -58,7 +59,8 @@ def issue(
     A user has at most one token, one certificate and one login, so issuing any of them replaces the previous one.
     """
     replaced = 0
-    tx.write(delete(table).where(table.c.purpose.in_(USER_PURPOSES), table.c.expires_at <= tx.now))
+    if clock_jumps.find_in_doubt(tx) is None:
+        tx.write(delete(table).where(table.c.purpose.in_(USER_PURPOSES), table.c.expires_at <= tx.now))
     if purpose in LISTED_PURPOSES:
         replaced = tx.write(delete(table).where(table.c.node == name, table.c.purpose == purpose)).rowcount
     values = {

@@ -109,6 +109,7 @@ class SharedWriter(Writer):
         if error is None:
             return False
         self.failed_at = self._environment.monotonic()
+        self.outages.record_failure(error)
         for request in requests:
             request.error = Failed(str(error))
         return True
@@ -206,6 +207,7 @@ class SharedWriter(Writer):
                 raise
         self._read = position
         self._health.record_success()
+        self.outages.record_success()
         self._publish_foreign()
 
     def _was_stored(self, position: CommitPosition) -> bool:
@@ -226,6 +228,7 @@ class SharedWriter(Writer):
                 self.failed_at = self._environment.monotonic()
                 report = self._health.suspend if self.failed_at > deadline else self._health.record_failure
                 report(translate_error(error))
+                self.outages.record_failure(translate_error(error))
             else:
                 return stored
             if self._stopping:  # callers can no longer retry, and suspending stops this batch from rerunning

@@ -24,9 +24,11 @@ from threading import Lock, RLock
 from typing import Any, Protocol, TypeVar, cast
 
 from rmctl.store.db.cache import Cache
+from rmctl.store.db.outage import OutageTracker
+from rmctl.store.db.reserve import Reserve
 from rmctl.store.db.transaction import PinnedConnection, Tx, WatchTable, translate_error
 from rmctl.store.environment import Environment, Signal
-from rmctl.store.errors import Failed, RetryTransaction, StoreError, TransactionLost, WriteInsideWrite
+from rmctl.store.errors import Failed, Full, RetryTransaction, StoreError, TransactionLost, WriteInsideWrite
 
 T = TypeVar("T")
 MAX_BATCH = 256
@@ -136,6 +138,9 @@ class Writer:
         self.commits = 0
         self.failed_at = -math.inf
         """The monotonic time of the last failed write. Heartbeats before that time may not have been stored."""
+        self.outages = OutageTracker(environment)
+        self.reserve: Reserve | None = None
+        self._changes_at_begin = 0
 
     def write(self, fn: Callable[[Tx], T], *, background: bool = False) -> T:
         """Run `fn` in a shared transaction and return its result after COMMIT. If `fn` raises, it is rolled back.
@@ -225,6 +230,9 @@ class Writer:
                 self._record_failure(lost)
                 self._commit_together(requests, hooks=False)
         except TransactionLost as lost:
+            if isinstance(lost.__cause__, Full) and self.reserve is not None and self.reserve.release():
+                self._commit(requests)
+                return
             if len(requests) == 1:
                 requests[0].error = lost.__cause__ or lost
                 self._record_failure(lost)
@@ -235,6 +243,12 @@ class Writer:
     def _record_failure(self, lost: TransactionLost) -> None:
         if isinstance(lost.__cause__, Failed):
             self.failed_at = self._environment.monotonic()
+            self._record_outage(lost.__cause__)
+
+    def _record_outage(self, error: Failed) -> None:
+        self.outages.record_failure(error)
+        if self.reserve is not None:  # SQLite reports an exceeded quota as an I/O error
+            self.reserve.release()
 
     def _commit_together(self, requests: list[WriteRequest], *, hooks: bool = True) -> None:
         """Run one transaction, then notify listeners. Raises TransactionLost, with nothing stored, if it is aborted."""
@@ -267,12 +281,15 @@ class Writer:
 
     def _begin(self) -> None:
         self._connection.begin(writing=True)
+        self._changes_at_begin = self._connection.driver.total_changes
         if self._followed:
             self._reload_followers()
 
     def _store(self, _notes: Sequence[object], /) -> None:
         """Durably commit the transaction that produced these notifications."""
         self._connection.commit()
+        if self.outages.is_failing and self._connection.driver.total_changes != self._changes_at_begin:
+            self.outages.record_success()  # an empty transaction commits even on a full disk
 
     def _run_all(self, requests: list[WriteRequest], *, savepoints: bool, deferring: bool) -> bool:
         """Run the requests and leave the transaction open. Without savepoints, roll back and return False on a failure.
@@ -345,6 +362,8 @@ class Writer:
             if not self._connection.in_transaction:
                 raise TransactionLost from translate_error(error)
             request.error = translate_error(error)
+            if isinstance(request.error, Full):
+                self._record_outage(request.error)
         else:
             request.notifications = tx.notifications
 

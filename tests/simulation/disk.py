@@ -18,6 +18,7 @@ from rmctl.store.db.engine import READ, open_engine
 from rmctl.store.db.schema import prepare
 from rmctl.store.db.transaction import PinnedConnection, Tx
 from rmctl.store.db.writer import WriteRequest
+from rmctl.store.errors import Full, TransactionLost
 from rmctl.store.store import Store
 from tests.simulation.environment import Simulated
 from tests.simulation.scheduler import Scheduler
@@ -82,6 +83,16 @@ class Preemptible(Store):
         self._disk = disk
         self._inside = Publishing(disk.scheduler)
         self._simulated = environment
+        self.writer._store = functools.partial(self._store_unless_full, self.writer._store)
+
+    def _store_unless_full(self, store: Callable[[Sequence[object]], None], notifications: Sequence[object]) -> None:
+        """As with a write-ahead log that cannot grow, only a transaction without changes commits."""
+        writer = self.writer
+        if self._disk.rejects_commits and (
+            self.server or self._writing.driver.total_changes != writer._changes_at_begin
+        ):
+            raise TransactionLost from Full()
+        store(notifications)
 
     def write(self, fn: Callable[[Tx], T], *, background: bool = False) -> T:
         self._maybe_yield()
@@ -119,6 +130,7 @@ class Disk:
     def __init__(self, scheduler: Scheduler, seed: int, violated: Callable[[str], None], *, file: bool) -> None:
         self.scheduler = scheduler
         self.file = file
+        self.rejects_commits = False
         self._path = SHM / f"rmctl-simulation-{os.getpid()}-{seed}.db" if file else None
         if self._path is not None:
             self._path.write_bytes(_template())

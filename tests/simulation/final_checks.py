@@ -18,6 +18,7 @@ from rmctl.resources.resource import ManagedResource, Unchanged
 from rmctl.store import effects, events, nodes, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
+from rmctl.store.maintenance import clock_jumps
 from tests.simulation.disruption_laws import LASTING_DEFERRALS
 from tests.simulation.machine import always_exits, lacks_image_or_secret
 from tests.support.cached_rows import stale_rows
@@ -228,7 +229,7 @@ class FinalChecks:
         assert server.manager is not None
         controller = BY_KIND[resource.ref.kind]
         view = controller.observe(resource, FleetReader(tx, server.manager.fleet, server.manager.started_at))
-        return controller.decide(resource, view, Facts(now=tx.now, seed=1))
+        return controller.decide(resource, view, Facts(now=tx.now, seed=1, clock_jump=clock_jumps.find(tx)))
 
 
 def _undetected_silence(tx: Tx, server: SimServer) -> Iterator[str]:

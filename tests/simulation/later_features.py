@@ -28,7 +28,7 @@ from rmctl.store import resources
 from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
 from rmctl.store.pauses import PAUSED
-from tests.simulation import backup_features, drill_features, features, lab_mix, stories, undoing
+from tests.simulation import backup_features, drill_features, features, lab_mix, server_features, stories, undoing
 from tests.simulation.features import Feature, register
 from tests.simulation.machine import Machine, Process
 from tests.simulation.mix import BUNDLE
@@ -49,6 +49,8 @@ FIRST_SEEDS = {
     "shared_repository": 14_000,
     "whole_secret": 8_000_000,
     "short_pause": 14_000,
+    "full_disk": 32_000_000,
+    "wrong_clock": 32_000_000,
     "moved_address": 1_000_000,
     "narrowed_protection": 1_000_000,
     "restarted_halt": 1_000_000,
@@ -83,6 +85,17 @@ RESTART_LIMIT_SECONDS = 225.0
 def draw(seed: int) -> list[Feature]:
     known = (trait for trait in TRAITS if seed >= FIRST_SEEDS.get(trait.name, FIRST_SEED))
     return [trait for trait in known if Random(f"{trait.name} {seed}").random() < trait.weight]
+
+
+@register(TRAITS, 0.12)
+def full_disk(mix: EverythingMix) -> None:
+    mix.openings.append(partial(mix.later, partial(server_features.fill_the_disk, mix)))
+    mix.finales.append(partial(server_features.check_the_disk_is_forgotten, mix.world))
+
+
+@register(TRAITS, 0.08)
+def wrong_clock(mix: EverythingMix) -> None:
+    mix.finales.append(partial(server_features.set_the_clock_wrong, mix))
 
 
 @register(TRAITS, 0.2)

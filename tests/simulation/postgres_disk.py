@@ -56,6 +56,7 @@ class PostgresDisk:
 
     def __init__(self, scheduler: Scheduler, violated: Callable[[str], None]) -> None:
         self.scheduler = scheduler
+        self.rejects_commits = False
         self._violated = violated
         self._url = postgres.emptied(_database())
         self._hosts = Hosts(self._url, TIMEOUT_SECONDS)

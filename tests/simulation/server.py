@@ -11,11 +11,13 @@ from rmctl.api.agents.messages import Hello, parse_notice
 from rmctl.api.agents.reports import SequencedReport, SlotUpdate, Welcomed
 from rmctl.api.agents.service import follow_servers
 from rmctl.api.proto import agent_pb2 as wire
+from rmctl.controllers.kinds.alert.unrecorded import UnrecordedAlerts
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.planning.survival_sweep import SurvivalSweeper
 from rmctl.controllers.providers.agent_driver import AgentDriver, Connections
 from rmctl.controllers.providers.certificates import CertificateDriver
 from rmctl.controllers.registry import CONTROLLERS
+from rmctl.controllers.runtime.disk_watch import DiskWatch
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS
 from rmctl.resources.records.effect import ApplyResult
@@ -31,6 +33,7 @@ from tests.simulation.machines import join_token
 from tests.simulation.messages import Mailbox
 from tests.simulation.network import Ack, Beat, Result, Session
 from tests.simulation.scheduler import FairLock, SimSignal
+from tests.simulation.server_features import Pager
 from tests.simulation.volume_mix import BACKUP_SECRET
 from tests.simulation.volumes import CopyList
 from tests.support.agent_facts import UnbatchedFacts, hurry
@@ -83,6 +86,8 @@ class SimServer:
         self.manager: Manager | None = None
         self.booted_at = world.scheduler.monotonic
         self._locks: dict[str, FairLock] = {}
+        self._may_fill_up = world.mix is not None and "full_disk" in world.mix.traits
+        self._watchers: list[DiskWatch | UnrecordedAlerts] = []
         self.environment.spawn("boot", self._boot)
 
     def _text(self, digest: str) -> str | None:
@@ -101,12 +106,14 @@ class SimServer:
 
     def _boot(self) -> None:
         """Open the store, take over the previous server's work, and start the manager."""
+        while self.world.disk.rejects_commits:
+            self.world.scheduler.sleep(RESTART_SECONDS)
         self.store.start()
         machines = self.world.machines.drivers(self.environment)
         self.audit = self.world.machines.audit(self.store, self.environment, machines)
         self.catalogs = self.world.machines.catalogs(self.store, self.environment)
         rented = () if self.world.rented is None else (self.world.rented.driver(self.environment),)
-        messages = (Mailbox(self.world),) if self.world.profile.alerts else ()
+        messages = (Mailbox(self.world),) if self.world.profile.alerts or self._may_fill_up else ()
         agents = AgentDriver(
             self.connections, secrets=self._find_secret, whole_secrets=self.world.secrets.values, texts=self._text
         )
@@ -139,6 +146,13 @@ class SimServer:
             EagerSweeper(self).start()
         if self.world.profile.checks_survival:
             SurvivalSweeper(self.store, self.environment, self.manager.fleet).start()
+        if self._may_fill_up:
+            self._watchers = [
+                DiskWatch(self.store, self.environment),
+                UnrecordedAlerts(self.store, self.environment, Pager(self.world)),
+            ]
+        for watcher in self._watchers:
+            watcher.start()
         self.world.server = self
         if self.world.cluster is not None:
             self.world.cluster.servers.append(self)
@@ -147,6 +161,8 @@ class SimServer:
         """Stop in the same order as the real server. Runs as a task of the process."""
         assert self.manager is not None
         self.connections.close("the server stops")
+        for watcher in self._watchers:
+            watcher.stop()
         self.audit.stop()
         self.catalogs.stop()
         self.manager.stop()

@@ -36,6 +36,7 @@ from rmctl.resources.records.copies import Snapshot
 from rmctl.resources.resource import ManagedResource
 from rmctl.resources.version import VERSION
 from rmctl.store import resources
+from rmctl.store.db.outage import WriteOutage
 from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft
 
@@ -64,11 +65,13 @@ class Terminal:
     The server previews nothing, which would take longer than the run.
     """
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, outage: WriteOutage | None = None) -> None:
         self._world = world
         self._threads = InlineThreads()
         services = Services(
-            store=mock.Mock(["subscribe"], server="", directory=None, publishing=nullcontext()),
+            store=mock.Mock(
+                ["subscribe"], server="", directory=None, address="", outage=outage, publishing=nullcontext()
+            ),
             now=lambda: world.scheduler.now,
             server=ServerInfo(VERSION, 1, "", world.scheduler.now),
             stop=lambda: None,

@@ -29,6 +29,8 @@ JUDGED = (Job, Bundle, NodeService, Node, Volume, Route, Edge, Address)
 REACTION_SECONDS = 1.0
 """Covers the link's latency, which is at most 0.3 s, and the reconciles from a node to the last of its dependents."""
 
+CHECK_SECONDS = 2.0
+
 
 class Lie(NamedTuple):
     resource: AnyResource
@@ -99,6 +101,8 @@ class TruthLaws(Laws):
             self._blind_until = max(self._blind_until, now)
             return
         self._blind_until = max(self._blind_until, world.stalled_until)
+        if world.server.store.outage is not None:  # every response says that it is out of date
+            self._blind_until = max(self._blind_until, now + CHECK_SECONDS)
         if world.cluster is not None:
             if any(server not in world.cluster.servers for server in self._servers):
                 self._blind_until = max(self._blind_until, now + LEASE_SECONDS)

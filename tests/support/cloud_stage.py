@@ -44,12 +44,18 @@ class SeededClock(FakeClock):
     def __init__(self) -> None:
         super().__init__()
         self.draws = Random(1)
+        self._jumped_seconds = 0.0
+
+    def jump(self, seconds: float) -> None:
+        """Set only the wall clock."""
+        self.time += seconds
+        self._jumped_seconds += seconds
 
     def random(self) -> Random:
         return self.draws
 
     def monotonic(self) -> float:
-        return self.time
+        return self.time - self._jumped_seconds
 
 
 def join_token(effect: str) -> str:

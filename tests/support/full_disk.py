@@ -56,11 +56,16 @@ def _run_scenario(fleet: Fleet, disk: Disk) -> dict[str, Any]:
     server = fleet.server()
     fleet.agent("n1", "--data", str(fleet.directory / "agents" / "n1"))
     results["before"] = _apply(fleet, "before")
+    (reserve := fleet.directory / "data" / "reserve").write_bytes(BLOCK * 64)
     disk.fill()
     rejected = _apply_until_rejected(fleet)
     results["while it is full"] = [rejected.code, rejected.err]
     listed = fleet.rmctl("get", "bundle", "before", "-o", "name")
     results["reads go on"] = [listed.code, listed.out]
+    results["the reserve is left"] = reserve.exists()
+    for command in ("get jobs", "get resources --problems", "doctor", "server status", "wait bundle/before"):
+        result = fleet.rmctl(*command.split())
+        results[command] = [result.code, *(name for name in ("out", "err") if "is full" in getattr(result, name))]
     disk.free()
     results["after"] = _apply(fleet, "after")
     disk.fill()

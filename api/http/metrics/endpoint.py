@@ -21,7 +21,8 @@ from rmctl.controllers.fleet.status_index import ConditionKey, StatusSnapshot
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import to_display_name
-from rmctl.store import changes, effects, pauses, queue, resources
+from rmctl.resources.records.problem import SERVER_DELAYS
+from rmctl.store import changes, effects, pauses, queue, resources, server_problems
 from rmctl.store.cluster import roster, servers
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import backups
@@ -79,7 +80,7 @@ class Metrics:
         started = Gauge("rm_start_time_seconds", "Server start time, in Unix seconds.", registry=self._registry)
         started.set(services.server.started_at)
         ready = Gauge("rm_ready", "1 if the server is ready, otherwise 0.", registry=self._registry)
-        ready.set_function(lambda: float(services.ready()))
+        ready.set_function(lambda: float(services.ready() and services.store.outage is None))
         streams = Gauge("rm_http_streams", "Open watch and log streams.", registry=self._registry)
         streams.set_function(lambda: hub.open_streams)
         Gauge("rm_streams", "Open streams into jobs.", registry=self._registry).set_function(job_streams)
@@ -96,6 +97,7 @@ class Metrics:
         metrics = await self._threads.read(
             lambda tx: [
                 *store_metrics(tx, self._services.status_index.read(tx)),
+                _server_problems(tx, self._services.store),
                 *self._usage.read(tx),
                 *request_metrics(tx),
             ]
@@ -219,6 +221,12 @@ def store_metrics(tx: Tx, lines: StatusSnapshot) -> Iterator[Metric]:
     yield _family(
         "rm_pool_survives", "1 if a pool would survive the losses in its `survive`, else 0.", ("pool",), known
     )
+
+
+def _server_problems(tx: Tx, store: Store) -> Metric:
+    current = {problem.reason for problem in server_problems.list_all(tx, store)}
+    samples = [((reason,), float(reason in current)) for reason in SERVER_DELAYS]
+    return _family("rm_server_problem", "1 if the server has this problem, otherwise 0.", ("reason",), samples)
 
 
 def _volume_metrics(tx: Tx) -> Iterator[Metric]:

@@ -28,7 +28,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.copies import RESTIC, RSYNC, VOLUMES_DRIVER
 from rmctl.resources.status.health import SERVER_ERRORS, health_of
-from rmctl.store import diagnosis, listing, nodes, resources
+from rmctl.store import diagnosis, listing, nodes, resources, server_problems
 from rmctl.store.capacity import device_bookings, ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt
@@ -47,6 +47,8 @@ class DiagnosisRoutes(RouteGroup):
             raise Problem(503, "ServiceUnavailable", problem, retry_after=1)
         content = await self._threads.read(_describe_content)
         database = await asyncio.to_thread(diagnosis.file, self._services.store)
+        problems = await self._threads.read(server_problems.list_stored)
+        database["serverProblems"] = {problem.reason: problem.message for problem in problems}
         server = self._services.server
         if self._services.store.server:
             database["servers"] = await self._threads.read(lambda tx: member_documents(tx, server))
@@ -73,11 +75,12 @@ def _describe_content(tx: Tx) -> Document:
 
 def describe_agents(tx: Tx) -> Document:
     """Return each agent's version, and the disconnected or silent agents whose nodes have not been declared lost."""
-    agents = nodes.all_facts(tx)
+    agents, skews = nodes.all_facts(tx), nodes.list_clock_skews(tx)
     disconnected = (facts for facts in agents if _is_missing(tx, facts))
     return {
         "agents": {facts.node: facts.inventory.agent_version for facts in agents},
         "disconnected": {facts.node: facts.mismatch for facts in disconnected},
+        "clockSkews": {facts.node: skews[facts.node] for facts in agents if facts.connected and facts.node in skews},
         "refusedAgents": refused_agents.list_names(tx),
         "cgroupProblems": {facts.node: problem for facts in agents if (problem := facts.inventory.cgroup_problem)},
         "addressProblems": {facts.node: facts.address_problem for facts in agents if facts.address_problem},

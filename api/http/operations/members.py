@@ -20,7 +20,8 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
-from rmctl.store import nodes
+from rmctl.resources.records.problem import ProblemCondition
+from rmctl.store import nodes, server_problems
 from rmctl.store.cluster import roster, servers, streams
 from rmctl.store.cluster.roster import ClusterMember
 from rmctl.store.db.transaction import Tx
@@ -37,7 +38,8 @@ class MemberRoutes(RouteGroup):
         ]
 
     async def list_members(self, _request: Request) -> Response:
-        items = await self._threads.read(lambda tx: member_documents(tx, self._services.server))
+        store, own = self._services.store, self._services.server
+        items = await self._threads.read(lambda tx: member_documents(tx, own, server_problems.list_all(tx, store)))
         return messages.json_response({"kind": "MemberList", "apiVersion": "rmctl/v1", "items": items})
 
     async def remove_member(self, request: Request) -> Response:
@@ -46,15 +48,17 @@ class MemberRoutes(RouteGroup):
         return messages.json_response({"kind": "Status", "apiVersion": "v1", "status": "Success"})
 
 
-def member_documents(tx: Tx, own: ServerInfo) -> list[Document]:
-    """Return the servers sorted by name."""
+def member_documents(tx: Tx, own: ServerInfo, problems: Sequence[ProblemCondition] = ()) -> list[Document]:
+    """Return the servers sorted by name. `problems` are those of this server."""
     if not tx.server:
         standalone = ClusterMember("", socket.gethostname(), "", own.version, own.started_at, "".join(own.agents[-1:]))
-        return [_document(standalone, [standalone], tx.now, sum(facts.connected for facts in nodes.all_facts(tx)))]
+        connected = sum(facts.connected for facts in nodes.all_facts(tx))
+        return [_document(standalone, [standalone], tx.now, connected) | _problem_fields(problems)]
     counts, members = streams.count_by_server(tx), roster.list_all(tx)
     renewals = {server.id: server.renewed_at for server in servers.list_all(tx)}
     return [
         _document(member, members, renewals.get(member.id, member.ended_at), counts.get(member.id, 0))
+        | _problem_fields(problems if member.id == tx.server else ())
         for member in sorted(members, key=lambda member: (member.name, member.address))
     ]
 
@@ -71,6 +75,16 @@ def _document(member: ClusterMember, members: Sequence[ClusterMember], renewed_a
         "renewedAt": rfc3339(renewed_at),
         "message": "is running" if is_running else roster.describe_absence(member, members),
         "next": [] if is_running else [f"start it again or, if it is gone for good, run `{_removal(member)}`"],
+    }
+
+
+def _problem_fields(problems: Sequence[ProblemCondition]) -> Document:
+    if not problems:
+        return {}
+    return {
+        "problems": [{"reason": problem.reason, "message": problem.message} for problem in problems],
+        "message": "is running, but " + "; also, ".join(problem.message for problem in problems),
+        "next": [command("doctor")],
     }
 
 

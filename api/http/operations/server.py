@@ -23,7 +23,7 @@ from rmctl.api.http.threads import Hub, Threads
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kind import KindSchema
-from rmctl.store import changes, pauses, queue
+from rmctl.store import changes, pauses, queue, server_problems
 from rmctl.store.cluster import servers
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Failed, OutcomeUnknown
@@ -144,7 +144,9 @@ class ServerRoutes(RouteGroup):
 
 
 async def find_write_problem(store: Store, threads: Threads) -> str | None:
-    """Return why this server cannot write to its shared database, such as an expired lease, or None if it can write."""
+    """Return why this server cannot write to its database, such as an expired lease, or None if it can write."""
+    if (outage := server_problems.find_outage(store)) is not None and not store.write_problem:
+        return outage.message
     if not store.server or store.write_problem:
         return store.write_problem
     try:

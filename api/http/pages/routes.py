@@ -23,7 +23,7 @@ from rmctl.api.http.pages.etag_cache import ETagCache, stamp
 from rmctl.api.http.pages.failover_actions import FAILOVER_ACTIONS
 from rmctl.api.http.pages.fleet import fleet
 from rmctl.api.http.pages.forms import viewer_id
-from rmctl.api.http.pages.frame import read_frame
+from rmctl.api.http.pages.frame import read_frame, read_server_notices
 from rmctl.api.http.pages.moves import moves
 from rmctl.api.http.pages.overview import PAGE_LOGIN_AUDIT_VERB, kinds, overview, resources
 from rmctl.api.http.pages.parts.causes import lost_servers
@@ -287,7 +287,8 @@ class Pages:
         done = await self._actions.forms.open_message(viewer_id(request), request.query_params.get("done", ""))
 
         def snapshot(tx: Tx) -> str | Document | None:
-            version = stamp(tx, read_unversioned(tx))
+            server_notices = read_server_notices(tx, self._services.store)
+            version = stamp(tx, (read_unversioned(tx), server_notices))
             if not as_json and self._etags.is_fresh(page, tag, version):
                 return None
             statuses = self._index.read(tx).within(caller.projects)
@@ -295,6 +296,7 @@ class Pages:
             if as_json:
                 return {"kind": name.capitalize(), "apiVersion": "rmctl/v1", **to_json(data)}
             frame = {**read_frame(tx, statuses), "place": nav_entry, "caller": caller, "done": done}
+            frame["server_notices"] = server_notices
             match data:
                 case Detail() if caller.role != READ_ONLY_ROLE:
                     target = read_target(tx, ActionTarget(data.document, tx.now).ref)

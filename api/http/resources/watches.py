@@ -105,6 +105,8 @@ async def _lines(
                 yield _bookmark(watch, position.revision)
             wait = POLL_SECONDS if deadline is None else min(POLL_SECONDS, max(0.0, deadline - loop.time()))
             await changed_within(changed, wait)
+            if hub.is_out_of_date:  # only the headers of a new response can tell the client
+                break
         if watch.bookmarks:
             yield _bookmark(watch, position.revision)
 

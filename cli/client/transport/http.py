@@ -128,6 +128,8 @@ class ApiClient:
         self._last_request_at = 0.0
         self.server = ServerFacts()
         self.outcome = ""  # the outcome of the last write, such as `unchanged`
+        self.out_of_date = ""
+        """The reason why the server could not write at the time of the last response, if any."""
         self.is_limited = False
         """True once the server has reported that the token is restricted to specific projects."""
         self.printed_warnings: set[str] = set()
@@ -503,6 +505,7 @@ class ApiClient:
                 self.printed_warnings.add(text)
                 warn(text.partition('"')[2].rstrip('"').replace('\\"', '"') or text)
         self.outcome = response.headers.get("Rmctl-Outcome", "")
+        self.out_of_date = response.headers.get("Rmctl-Out-Of-Date", "")
         self.is_limited = "Rmctl-Limited" in response.headers
         self.server.knows_member = "Rmctl-Member" in response.headers
         server = response.headers.get(VERSION_HEADER)

@@ -119,9 +119,14 @@ def _watched_problems(
     A problem is omitted if another problem that describes the same failure is due, or will be by the next poll.
     """
     delays = ((after.get(problem.reason, after.get(problem.condition)), problem) for problem in problems)
-    watched = [(problem.since + seconds, problem) for seconds, problem in delays if seconds is not None]
+    watched = [(_due_at(problem, seconds, now), problem) for seconds, problem in delays if seconds is not None]
     imminent = {key(problem) for at, problem in watched if at <= now + POLL_SECONDS}
     return [(at, problem) for at, problem in watched if imminent.isdisjoint(covered_by(problem))]
+
+
+def _due_at(problem: ProblemCondition, seconds: float, now: float) -> float:
+    """The age of a problem that began before the clock was set back is unknown, so it is due immediately."""
+    return 0.0 if problem.since > now + MESSAGE_INTERVAL_SECONDS else problem.since + seconds
 
 
 def _with_causes(due: Sequence[ProblemCondition], problems: Sequence[ProblemCondition]) -> list[ProblemCondition]:
@@ -146,7 +151,7 @@ def _next_message(
     updates = pending_updates(delivery, alert.spec, due, now)
     has_new_cause = alert.spec.per_cause and any(problem.root for problem in updates.fresh)
     is_urgent = changed or (has_new_cause and not delivery.problem)
-    if delivery.sent_at is not None and now < delivery.sent_at + MESSAGE_INTERVAL_SECONDS and not is_urgent:
+    if delivery.sent_at is not None and abs(now - delivery.sent_at) < MESSAGE_INTERVAL_SECONDS and not is_urgent:
         return delivery, None
     if has_new_cause:
         updates = for_first_cause(updates)

@@ -76,7 +76,7 @@ def with_clearing(
         problem = current.get(key(record))
         group = record.group or ("" if problem is None else failure_of(problem, spec))  # older releases stored none
         is_open = problem is not None or (group in active_groups and record.condition != OUTAGE)
-        cleared_at = None if is_open else record.cleared_at or now
+        cleared_at = None if is_open else min(record.cleared_at or now, now)
         reported.append(record.model_copy(update={"group": group, "cleared_at": cleared_at}))
     return delivery.model_copy(update={"reported": tuple(reported)})
 

@@ -148,15 +148,15 @@ def _find_cause(
     for job in own:
         deferred = job.status.deferred
         if deferred and deferred.reason == "Active" and replicas.can_take_over(other_role(active.role), deferred.cause):
-            if any(_is_newly_protected(each, bundle, replicas.now) for each in own):
+            if any(_is_newly_protected(each, bundle, replicas) for each in own):
                 return None  # the request predates that, and is about to be withdrawn unless it is forced
             return "Planned", f"before the {deferred.cause} of {job_display_name(job.name)}"
     return None
 
 
-def _is_newly_protected(job: Job, bundle: Bundle, now: float) -> bool:
+def _is_newly_protected(job: Job, bundle: Bundle, replicas: _Replicas) -> bool:
     is_unaware = job.status.protection is None and is_serving(job) and not was_paused(job)
-    return is_unaware and protection_in_force(job, Budget.of(bundle), now) is not None
+    return is_unaware and protection_in_force(job, Budget.of(bundle), replicas.now, replicas.clock_jump) is not None
 
 
 def _counts(gap: Gap, active: Active, replicas: _Replicas) -> bool:
@@ -181,7 +181,7 @@ class _Replicas:
     """Assesses the two replicas. `checks` collects the times at which the verdict could change without a write."""
 
     def __init__(self, expected: Sequence[ExpectedJob], view: BundleView, now: float) -> None:
-        self._view, self.now = view, now
+        self._view, self.now, self.clock_jump = view, now, view.clock_jump
         self._jobs = [job for job in view.jobs if not job.deleting]
         self.after_seconds = expected[0].spec.failover_seconds
         self.checks: list[float] = []

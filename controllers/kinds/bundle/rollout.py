@@ -80,13 +80,13 @@ def plan_rollout(
     version = _version(expected)
     before = _with_changed_replicas(bundle.status.rollout, expected, version)
     first = before.first if before.is_active and before.target == version.target else standby
-    jobs, neighbours = {job.name: job for job in view.jobs}, view.peers
+    jobs = {job.name: job for job in view.jobs}
     desired = {
         expected_job.key.wire: _desired_spec(expected_job, documents[expected_job.key.wire])
         for expected_job in expected
     }
     members = [
-        _member(bundle, expected_job, desired[expected_job.key.wire], jobs.get(expected_job.key.wire), neighbours, now)
+        _member(bundle, expected_job, desired[expected_job.key.wire], jobs.get(expected_job.key.wire), view, now)
         for expected_job in expected
     ]
     if first == "primary":
@@ -211,9 +211,9 @@ def _desired_spec(expected_job: ExpectedJob, document: Document) -> JobSpec:
 
 
 def _member(
-    bundle: Bundle, expected_job: ExpectedJob, desired: JobSpec, job: Job | None, neighbours: Peers, now: float
+    bundle: Bundle, expected_job: ExpectedJob, desired: JobSpec, job: Job | None, view: BundleView, now: float
 ) -> RolloutMember:
-    label, group = expected_job.key.display_name, desired.entry
+    label, group, neighbours = expected_job.key.display_name, desired.entry, view.peers
     if job is None or job.deleting:
         return RolloutMember(
             expected_job.key.wire, label, group, "missing", backup=desired.role == "backup", exempt=is_exempt(desired)
@@ -222,7 +222,7 @@ def _member(
     excused = job.status.consecutive_failures > 0 and _uses_disturbed_job(expected_job, neighbours)
     member = member_of(job, label, group, outdated=outdated, excused=excused)
     if outdated or (job.status.deferred is not None and bundle.status.rollout.groups):
-        member = with_pending_change(member, job, desired, bundle, now)
+        member = with_pending_change(member, job, desired, bundle, now, view.clock_jump)
     if outdated and expected_job.references:
         member = changed(member, blocked=hold_reason(expected_job, job, neighbours) or "")
     if not job.spec.active and not is_exempt_after_change(job, desired):

@@ -32,6 +32,7 @@ from rmctl.resources.kinds.template import Template, TemplateSpec
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.labels import uses_label
 from rmctl.resources.names import job_key
+from rmctl.resources.records.clock_jump import ClockJump
 from rmctl.resources.values import changed
 
 EXITED: Final = "Exited"
@@ -88,6 +89,7 @@ class BundleView:
     """The replica that those references resolve to."""
     hearing: Hearing = field(default_factory=Hearing)
     epoch: int = 0
+    clock_jump: ClockJump | None = None
     good_version: GoodVersion | None = None
     """Read only if a job has to be created during a rollout."""
 
@@ -122,6 +124,7 @@ def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
         data_nodes=data_nodes,
         obstacles=obstacles,
         volumes=volumes,
+        clock_jump=reader.clock_jump,
         good_version=read_good_version(bundle, jobs, reader),
     )
     if (

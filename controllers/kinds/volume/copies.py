@@ -224,14 +224,17 @@ def command_nodes(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
 
 def _keep_retired(builder: VolumeDecisionBuilder, copy: Copy) -> VolumeDecisionBuilder:
     report, is_kept = builder.view.report_of(copy), builder.status.persistent and not copy.deleted
+    expires_at, jump = copy.expires_at, builder.view.clock_jump
+    if expires_at is not None and jump is not None:
+        expires_at = max(expires_at, jump.doubted_until)
     if is_kept:
         builder = builder.with_copy(copy, expires_at=None)
-    elif copy.expires_at is not None and copy.expires_at <= builder.now:
+    elif expires_at is not None and expires_at <= builder.now:
         expired = builder.with_copy(copy.entering("removing", builder.now))
         return expired.noting(f"retired copy {copy.id} on {copy.node} has expired")
     if report is not None and report.state != "retired" and not (report.missing or _may_be_resumed(builder, copy)):
         builder, _ = builder.send("retire", copy, SetCopy(copy_ref(builder.volume, copy), "retired"))
-    return builder.requeue_at(None if is_kept else copy.expires_at)
+    return builder.requeue_at(None if is_kept else expires_at)
 
 
 def _may_be_resumed(builder: VolumeDecisionBuilder, copy: Copy) -> bool:

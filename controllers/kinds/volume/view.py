@@ -16,6 +16,7 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import Copy, Operation, Volume
 from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.clock_jump import ClockJump
 from rmctl.resources.records.copies import CopyReport
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
 
@@ -41,6 +42,7 @@ class VolumeView:
     for an image's `VOLUME`, to have been opened."""
     effects: Mapping[str, EffectRecord]
     retired_seconds: float
+    clock_jump: ClockJump | None
     shares: Mapping[str, Operation | None]
     """The operation as each of the other volumes in its group has it, by name. None if that volume was deleted."""
     target: TargetNode | None
@@ -88,6 +90,7 @@ def observe(volume: Volume, reader: FleetReader) -> VolumeView:
         starts=tuple(_creating_starts(volume, users, reader)),
         effects={record.key: record for record in reader.effects(volume.uid)},
         retired_seconds=retired_days(None if home is None else home.name, reader) * 86_400,
+        clock_jump=reader.clock_jump,
         shares=shares,
         target=target,
         clearance=read_clearance(volume, users, reader),

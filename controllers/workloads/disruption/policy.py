@@ -41,6 +41,7 @@ from rmctl.resources.kinds.migration import Strategy
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import job_display_name
 from rmctl.resources.reasons import PROTECTED, meaning_of
+from rmctl.resources.records.clock_jump import ClockJump
 from rmctl.resources.records.event import Event
 from rmctl.resources.status.health import health_of
 from rmctl.resources.values import changed
@@ -337,10 +338,13 @@ def cost_of_move(job: Job) -> str | None:
     return "its address's open connections may break" if job.spec.address and not job.spec.is_standby else None
 
 
-def protection_in_force(job: Job, budget: Budget, now: float) -> Protection | None:
+def protection_in_force(job: Job, budget: Budget, now: float, jump: ClockJump | None) -> Protection | None:
     """Return the job's or its bundle's protection, whichever ends later."""
-    current = [each for each in (protection_of(job), budget.protection) if each is not None and each.until > now]
-    return max(current, key=lambda protection: protection.until) if current else None
+    protections = [each for each in (protection_of(job), budget.protection) if each is not None]
+    if not protections:
+        return None
+    longest = max(protections, key=lambda protection: protection.until).despite(jump)
+    return longest if longest.until > now else None
 
 
 def _is_ahead(member: Job, subject: Subject) -> bool:

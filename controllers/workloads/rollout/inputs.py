@@ -34,6 +34,7 @@ from rmctl.resources.kinds.job import Job, JobSpec, LastExit
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.rollout import GUARDED_MIN_READY_SECONDS, RolloutCause, RolloutProgress
 from rmctl.resources.reasons import PROTECTED, meaning_of
+from rmctl.resources.records.clock_jump import ClockJump
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import FAILURE_CAUSES, exit_status
 from rmctl.resources.records.image_pin import ImagePin
@@ -137,7 +138,7 @@ def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool
 
 
 def with_pending_change(
-    member: RolloutMember, job: Job, desired: JobSpec, owner: Bundle | NodeService, now: float
+    member: RolloutMember, job: Job, desired: JobSpec, owner: Bundle | NodeService, now: float, jump: ClockJump | None
 ) -> RolloutMember:
     """Add the facts that matter only while a job is outdated, or has deferred a change.
 
@@ -149,7 +150,7 @@ def with_pending_change(
     is_later = (desired.restarted_at or 0.0) > (job.spec.restarted_at or 0.0)
     return changed(
         member,
-        protected=member.serving and protection_in_force(job, Budget.of(owner), now) is not None,
+        protected=member.serving and protection_in_force(job, Budget.of(owner), now, jump) is not None,
         untried=awaits_reload or job.status.run_fingerprint != run_fingerprint(job.spec),
         only_restarts=is_later and owner.status.rollout.is_active and is_restart(job.spec, desired),
     )

@@ -8,6 +8,7 @@ from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import timestamp, whole_milliseconds
 from rmctl.resources.model import Frozen, Instant
 from rmctl.resources.quoting import quoted
+from rmctl.resources.records.clock_jump import ClockJump
 from rmctl.resources.resource import ManagedResource
 
 PROTECTED_UNTIL = "rmctl/protected-until"
@@ -22,6 +23,10 @@ class Protection(Frozen):
     """When it ends."""
     by: str
     """The resource that has the annotation: the job itself, or its bundle."""
+
+    def despite(self, jump: ClockJump | None) -> Protection:
+        """Return the protection with its end postponed, so that a jump of the clock does not shorten it."""
+        return self if jump is None else Protection(until=whole_milliseconds(jump.postponed(self.until)), by=self.by)
 
 
 def protection_of(resource: ManagedResource[Any, Any]) -> Protection | None:

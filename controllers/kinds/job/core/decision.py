@@ -104,7 +104,7 @@ class DecisionBuilder(Builder[JobStatus]):
         status = after_clock_change(job.status, facts.clock_set_at, now)
         if status.wait or status.deferred or status.blocker or status.queue:  # recomputed by every reconcile
             status = updated(status, wait=None, deferred=None, blocker=None, queue=None)
-        protection = protection_in_force(job, view.budget, now)
+        protection = protection_in_force(job, view.budget, now, facts.clock_jump)
         if protection != status.protection:
             status = updated(status, protection=protection)
         ends_at = None if protection is None else protection.until

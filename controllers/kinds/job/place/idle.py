@@ -90,6 +90,9 @@ def ended(builder: DecisionBuilder, detail: str) -> DecisionBuilder:
     message = f"completed: reached its endDateTime, {rfc3339(builder.status.ends_at or 0)}"
     if detail:
         message += f",{detail}"
+    if not builder.job.spec.is_over(builder.now):
+        message += "; the server's clock has since been set back, but only another endDateTime runs it again"
+        builder = builder.requeue_at(builder.status.ends_at)
     return builder.transition(to_completed).report(condition("Ready", True, COMPLETED, message))
 
 

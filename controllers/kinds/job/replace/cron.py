@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any, Literal
 
-from rmctl.controllers.kinds.job.core import messages
+from rmctl.controllers.kinds.job.core import messages, served_times
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import InstanceId, NodeLost
 from rmctl.controllers.kinds.job.core.life import MAY_BE_RUNNING
@@ -22,7 +22,7 @@ from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.cron import latest_time, next_time
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.job import Clock, Job, JobStatus, Run, Verdict
+from rmctl.resources.kinds.job import Clock, Job, JobStatus, Run, ServedTimes, Verdict
 from rmctl.resources.kinds.job_entry import Schedule
 from rmctl.resources.reasons import PROTECTED
 from rmctl.resources.records.event import Event
@@ -30,8 +30,6 @@ from rmctl.resources.records.exits import exit_status
 from rmctl.resources.values import changed
 
 RUN_HISTORY_LIMIT = 10
-MAX_CLOCK_SKEW_SECONDS = 86_400.0
-"""If the last processed run time is this far in the future, the system clock was wrong, and the schedule is reset."""
 PREVIOUS_RUN_ACTIVE = "the previous run is still in progress"
 SERVER_UNAVAILABLE = "the server was down or paused"
 BY_USER = "by a user"
@@ -127,19 +125,23 @@ def _initialize_schedule(builder: DecisionBuilder, *, is_running: bool) -> Decis
     started_at = builder.status.started_at
     run = Run(time=builder.now if started_at is None else started_at, requested=True) if is_running else None
     builder = builder.with_status(
-        schedule=Clock(since=builder.now, run=run, restarted_at=builder.job.spec.restarted_at)
+        schedule=Clock(since=builder.now, served=(), run=run, restarted_at=builder.job.spec.restarted_at)
     )
     is_new_run = builder.status.run_generation != builder.job.status.run_generation
     return builder if is_running or is_new_run else _new_attempt(builder)
 
 
 def _reset_if_changed(builder: DecisionBuilder, schedule: Schedule) -> DecisionBuilder:
-    """Reset the schedule after it changes or the job is resumed, so that earlier runs are not backfilled."""
+    """Reset the schedule after it changes, the job is resumed or the clock is set back. No run is backfilled."""
     cron_status, active, now = _cron_status(builder), builder.job.spec.active, builder.now
     begin = builder.job.spec.start_date_time
     timetable = f"{schedule.cron} {schedule.time_zone}" + ("" if begin is None else f" from {rfc3339(begin)}")
     resumed = cron_status.suspended and active
-    if cron_status.timetable != timetable or resumed or cron_status.since > now + MAX_CLOCK_SKEW_SECONDS:
+    if cron_status.served is None:
+        builder = _update_cron_status(builder, served=_served(builder))
+    if cron_status.timetable != timetable:
+        builder = _update_cron_status(builder, served=served_times.for_new_timetable(_cron_status(builder), now))
+    if cron_status.timetable != timetable or resumed or cron_status.since > now + _lead_seconds(builder):
         builder = _update_cron_status(builder, timetable=timetable, since=now, next_run_time=None)
     return _update_cron_status(builder, suspended=not active)
 
@@ -168,15 +170,17 @@ def _skip_late_run(builder: DecisionBuilder, schedule: Schedule, *, is_running: 
 
 
 def _open_due_run(builder: DecisionBuilder, schedule: Schedule, *, is_running: bool) -> DecisionBuilder:
-    run, pool = open_run(builder.status), builder.view.pool
-    lead = 0.0 if run is not None or pool is None else pool.spec.lead_seconds
+    run = open_run(builder.status)
+    lead = _lead_seconds(builder) if run is None else 0.0
     time = due_time(schedule, last_handled(builder.job.spec, _cron_status(builder)), builder.now, lead)
     if time is None or builder.job.spec.is_over(time):
         return builder
     builder = _update_cron_status(builder, since=time)
+    if served_times.find_end(_cron_status(builder), time) is not None:
+        return builder
     if run is not None and is_running and schedule.overlap == "skip":
         skipped = run.model_copy(update={"skipped": run.skipped + 1})
-        return _update_cron_status(builder, run=skipped).adding(
+        return _update_cron_status(_mark_served(builder, time), run=skipped).adding(
             events=(Event("RunSkipped", PREVIOUS_RUN_ACTIVE, "Warning"),)
         )
     if builder.now - time >= schedule.start_within_seconds:
@@ -235,6 +239,9 @@ def _close_run(builder: DecisionBuilder, outcome: RunOutcome, detail: str) -> De
         builder = _update_cron_status(builder, last_success_time=run.time)
     if run.started_at is not None:
         builder = _update_cron_status(builder, last_run_time=run.time)
+    was_only_prepared = run.started_at is None and now < run.time <= now + _lead_seconds(builder)
+    if not (run.requested or outcome == "missed" or was_only_prepared):
+        builder = _mark_served(builder, run.time)
     if outcome in EVENTS:
         severity: Literal["Normal", "Warning"] = "Normal" if outcome == "succeeded" else "Warning"
         builder = builder.adding(events=(Event(EVENTS[outcome], _event_message(builder.status, run), severity),))
@@ -242,6 +249,24 @@ def _close_run(builder: DecisionBuilder, outcome: RunOutcome, detail: str) -> De
     if _invalid_spec(builder.status) is None:
         builder = builder.with_status(verdict=None, terminal=None)
     return builder.transition(to_pending_without_backoff)
+
+
+def _mark_served(builder: DecisionBuilder, time: float) -> DecisionBuilder:
+    if (schedule := builder.job.spec.schedule) is None:
+        return builder
+    return _update_cron_status(builder, served=served_times.add(_served(builder), time, schedule, builder.now))
+
+
+def _served(builder: DecisionBuilder) -> served_times.Ranges:
+    """Before 0.5.0, a status had only the time of the last run."""
+    cron_status = _cron_status(builder)
+    if cron_status.served is None and cron_status.last_run_time is not None:
+        return (ServedTimes(first=int(builder.job.created_at), last=cron_status.last_run_time),)
+    return cron_status.served or ()
+
+
+def _lead_seconds(builder: DecisionBuilder) -> float:
+    return 0.0 if builder.view.pool is None else builder.view.pool.spec.lead_seconds
 
 
 def _invalid_spec(status: JobStatus) -> Verdict | None:

@@ -1,4 +1,4 @@
-"""Ends a job at its `endDateTime`, and runs it again if that time is then postponed or removed."""
+"""Ends a job at its `endDateTime`, and runs it again if that time is postponed, removed, or was never reached."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def follow_allocations(builder: DecisionBuilder, allocations: Iterable[Allocatio
     if end is None and status.ends_at is None:
         return builder
     builder = builder.with_status(ends_at=end)
-    if spec.is_over(builder.now) or (status.ended and status.ends_at == end):  # the clock may have been set back
+    if spec.is_over(builder.now) or (status.ended and status.ends_at == end and not _resumes(builder)):
         return builder.with_status(ended=True) if spec.tasks is not None else _end(builder)
     if status.ended:
         builder = builder.with_status(ended=False, run_fingerprint="")  # begins a new run
@@ -40,6 +40,18 @@ def follow_allocations(builder: DecisionBuilder, allocations: Iterable[Allocatio
         if not allocation.is_reserved and allocation.tenure != "borrowed":
             builder = _move_estimate(builder, allocation)
     return builder.requeue_at(end)
+
+
+def _resumes(builder: DecisionBuilder) -> bool:
+    """Whether a job runs again now that the clock has been set back to before its end.
+
+    That setting may be the wrong one, so it must undo a jump. Finite work would be repeated, but a cron job only
+    resumes its schedule.
+    """
+    spec, status = builder.job.spec, builder.status
+    if (spec.runs_to_completion and not spec.is_cron) or status.verdict or status.cancellation:
+        return False
+    return status.ends_at is not None and status.ends_at > builder.facts.undone_after
 
 
 def _end(builder: DecisionBuilder) -> DecisionBuilder:

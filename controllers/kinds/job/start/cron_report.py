@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rmctl.controllers.kinds.job.core import served_times
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.transitions import to_dormant, to_scheduled
 from rmctl.controllers.messages import counted
@@ -73,6 +74,8 @@ def _next_time(spec: JobSpec, cron_status: Clock, now: float) -> float | None:
     assert spec.schedule is not None
     if stored is None or stored <= after:
         stored = next_time(spec.schedule.cron, spec.schedule.time_zone, after)
+    while (served_until := served_times.find_end(cron_status, stored)) is not None:
+        stored = next_time(spec.schedule.cron, spec.schedule.time_zone, served_until)
     return None if spec.is_over(stored) else stored
 
 
