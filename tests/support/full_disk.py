@@ -23,7 +23,7 @@ class Disk:
         self._filler = directory / "filler"
 
     def fill(self) -> None:
-        with self._filler.open("wb", buffering=0) as file:
+        with self._filler.open("ab", buffering=0) as file:
             try:
                 while True:
                     file.write(BLOCK)

@@ -157,6 +157,7 @@ def test_a_paused_server_sends_nothing(store, clock):
 @pytest.mark.parametrize(("error", "reason"), [(Full(), "DiskFull"), (Failed("disk I/O error"), "WriteFailed")])
 def test_every_response_tells_of_the_outage(error, reason):
     with serving() as served:
+        served.client.headers["accept"] = "text/html, application/json"
         get = served.client.get
         tag = get("/ui").headers["etag"]
         served.store.writer.outages.record_failure(error)
