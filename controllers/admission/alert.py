@@ -7,10 +7,11 @@ from rmctl.controllers.admission.missing_references import check_secret
 from rmctl.resources.kinds.alert import AlertSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.reasons import list_names
+from rmctl.resources.records.problem import SERVER_DELAYS
 from rmctl.resources.suggestions import closest, did_you_mean
 from rmctl.resources.validation import MAX_ERRORS
 
-CONDITION_NAMES = list_names()
+CONDITION_NAMES = frozenset((*list_names(), *SERVER_DELAYS))
 
 
 def validate_alert(ref: Ref, spec: AlertSpec, lookups: Lookups) -> ErrorsAndWarnings:

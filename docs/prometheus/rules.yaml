@@ -9,6 +9,13 @@ groups:
         annotations:
           summary: The rmctl server is down or not ready. Jobs keep running, but none are started or replaced.
           command: rmctl server status
+      - alert: RmctlServerProblem
+        expr: rm_server_problem > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "The rmctl server has a problem with its disk, database or clock: {{ $labels.reason }}"
+          command: rmctl doctor
       - alert: RmctlServerLost
         expr: max(rm_servers_lost) > 0
         for: 1m

@@ -15,6 +15,7 @@ from rmctl.resources.kinds.alert import Alert, AlertStatus, Delivery
 from rmctl.resources.model import updated
 from rmctl.resources.records.effect import Applied, Effect, EffectRecord
 from rmctl.resources.records.problem import ProblemCondition
+from rmctl.resources.values import changed
 from rmctl.store import pauses, resources, server_problems
 from rmctl.store.environment import Environment
 from rmctl.store.store import Store
@@ -81,7 +82,7 @@ class UnrecordedAlerts:
         deliveries = tuple(
             updated(known.get(to.label) or Delivery(to=to.label), generation=alert.generation) for to in alert.spec.to
         )
-        alert = replace(alert, uid=incident.uid, status=updated(incident.status, deliveries=deliveries))
+        alert = changed(alert, uid=incident.uid, status=updated(incident.status, deliveries=deliveries))
         view, now = AlertView([outage] if outage else [], dict(incident.messages)), self._environment.now()
         decision = AlertController().decide(alert, view, Facts(now))
         assert isinstance(decision.status, AlertStatus)
