@@ -11,6 +11,7 @@ from rmctl.controllers.fleet.liveness.overdue import OverdueDetector
 from rmctl.controllers.fleet.liveness.silence import SilenceDetector
 from rmctl.controllers.fleet.retention import CHORES
 from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.runtime.clock_changes import ClockEpoch
 from rmctl.controllers.runtime.controller import Controller
 from rmctl.controllers.runtime.driver import EffectDriver
 from rmctl.controllers.runtime.effect_workers import EffectWorkers
@@ -96,7 +97,7 @@ class Manager:
         if not self._taken_over:
             if self._membership is not None:
                 self._membership.start()
-            self.store.write(partial(_take_over, dry=self._dry))
+            self.store.write(partial(_take_over, epoch=self.reconciler.epoch, dry=self._dry))
             self._taken_over = True
 
     def start(self) -> None:
@@ -122,9 +123,10 @@ class Manager:
             workers.stop()
 
 
-def _take_over(tx: Tx, *, dry: bool) -> None:
+def _take_over(tx: Tx, epoch: ClockEpoch, *, dry: bool) -> None:
     """Expire old claims and await every node's agent afresh, unless other servers are running."""
     resources.ensure_indexed(tx)
+    epoch.sync(tx)
     servers.expire_overdue(tx)
     if all(server.id == tx.server for server in servers.list_live(tx)):
         queue.expire_all(tx)

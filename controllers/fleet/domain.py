@@ -8,7 +8,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
-from rmctl.store import queue, resources
+from rmctl.store import listing, queue, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
 
@@ -30,6 +30,10 @@ class FleetDomain:
 
     def reader(self, tx: Tx, server_started_at: float) -> FleetReader:
         return FleetReader(tx, self._fleet, server_started_at)
+
+    def enqueue_expired(self, tx: Tx) -> None:
+        for project, name, _ends_at in listing.list_fields(tx, "job", "status.endsAt"):
+            queue.enqueue(tx, Ref("job", name, project))
 
     def seen(self) -> Document:
         return self._fleet.seen()

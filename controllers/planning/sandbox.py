@@ -37,6 +37,7 @@ from rmctl.store import queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft
+from rmctl.store.maintenance import clock_jumps
 from rmctl.store.notifications import EffectDue, EventRecorded, ResourceWritten
 from rmctl.store.partial_copy import apply_draft, open_copy
 from rmctl.store.resource_rows import AnyResource
@@ -107,6 +108,7 @@ class Sandbox:
             started_at=0.0,
             is_logged=False,
         )
+        self._loop.epoch.jump = clock_jumps.find(tx.snapshot if isinstance(tx, Draft) else tx)
         self._is_running = False
         self._store.add_commit_hook(self)
 

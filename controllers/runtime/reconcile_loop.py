@@ -41,7 +41,7 @@ from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment, Task
 from rmctl.store.errors import Failed, InsufficientCapacity, RetryTransaction
-from rmctl.store.maintenance import clock_jumps
+from rmctl.store.maintenance import retention
 from rmctl.store.notifications import KeyDue
 from rmctl.store.queue import QueueClaim
 from rmctl.store.store import Store, notifications_of
@@ -87,7 +87,7 @@ class ReconcileLoop:
         self._gather_seconds = gather_seconds
         self._timer_slack_seconds = timer_slack_seconds
         self.epoch = ClockEpoch(environment, started_at)
-        self._stored_changes = self._followed_changes = -1
+        self._stored_changes = self._followed_changes = 0
         """How many clock changes the committed transactions have followed, and how many the open one has."""
         self._writer = RetryingWriter(store, environment)
         self._outcomes = Outcomes(environment, self._writer, is_logged=is_logged)
@@ -160,7 +160,8 @@ class ReconcileLoop:
         if change is not None:
             tx.now = self._environment.now()  # it may have been read before the change
             if change.seconds < -DOUBTFUL_SECONDS or self.epoch.undone_after < math.inf:
-                clock_jumps.enqueue_misled(tx)
+                retention.reschedule_after_clock_change(tx)
+                self._domain.enqueue_expired(tx)
         self.epoch.sync(tx)
 
     def _run_next_batch(self, tx: Tx, limit: int, budget: TimeBudget) -> int:

@@ -1,4 +1,4 @@
-"""Tracks since when a server has been unable to write. It is in memory, because nothing can be stored meanwhile."""
+"""Tracks since when a server has been unable to write, in memory, because nothing can be stored meanwhile."""
 
 from __future__ import annotations
 

@@ -1,13 +1,10 @@
-"""The latest forward jump of the clock. It is stored for other servers, for previews, and to outlast a restart."""
+"""The latest forward jump of the clock, stored for other servers, for previews, and to outlast a restart."""
 
 from __future__ import annotations
 
-from rmctl.resources.names import Ref
 from rmctl.resources.records.clock_jump import ClockJump
-from rmctl.store import listing, queue
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
-from rmctl.store.maintenance import retention
 
 NAME = f"{meta.CLUSTER_PREFIX}clock-jump"
 
@@ -27,10 +24,3 @@ def put(tx: Tx, jump: ClockJump | None) -> None:
         meta.remove(tx, NAME)
     else:
         meta.put(tx, NAME, jump._asdict())
-
-
-def enqueue_misled(tx: Tx) -> None:
-    """Enqueue whatever was decided while the clock was ahead. A job that has ended is no longer in the queue."""
-    retention.reschedule_after_clock_change(tx)
-    for project, name, _ends_at in listing.list_fields(tx, "job", "status.endsAt"):
-        queue.enqueue(tx, Ref("job", name, project))

@@ -1,4 +1,4 @@
-"""Tells the alerts' destinations that the server cannot write. These are the only effects that are not recorded."""
+"""Tells the alerts' destinations that the server cannot write, with the only effects that are not recorded."""
 
 from __future__ import annotations
 

@@ -12,22 +12,15 @@ from rmctl.resources.instants import rfc3339, timestamp
 from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from rmctl.store import resources
 from rmctl.store.maintenance import retention
+from tests.fixtures.controller_fleets import one_node_fleet  # noqa: F401
 from tests.support.alert_stage import AlertStage
-from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.elastic_fleet import elastic_fleet, ref_of
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.elastic_fleet import ref_of
 from tests.support.shop_volume import WEEK, copies, run, shop_with_data
 
 JOB, BUNDLE = "job/a/primary/run", "bundle/a"
 EVERY_MINUTE = {"cron": "* * * * *"}
-
-
-@pytest.fixture
-def fleet(tmp_path, clouds):
-    """The clock begins at 1000, which is 20 seconds before a full minute."""
-    with elastic_fleet(tmp_path, clouds) as fleet:
-        fleet.apply("pool/local", a_pool())
-        fleet.join("a")
-        yield fleet
+"""The clock begins at 1000, so the first run is due at 1020."""
 
 
 def jump(fleet, seconds):
