@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import io
 from collections import Counter
+from contextlib import redirect_stderr
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -135,6 +137,6 @@ def _runs(world: World) -> dict[str, str]:
 
 def _reported_problems(world: World) -> set[str]:
     assert world.server is not None
-    with world.committed() as tx:
+    with world.committed() as tx, redirect_stderr(io.StringIO()):
         members = Terminal(world, world.server.store.outage).get(tx, "/apis/rmctl/v1/server/members")["items"]
     return {problem["reason"] for member in members for problem in member.get("problems", ())}
