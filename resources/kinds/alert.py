@@ -13,6 +13,7 @@ from rmctl.resources.kinds.job_entry import SecretKey
 from rmctl.resources.model import Bool, BrokenRule, Frozen, Instant, Int, Number, Text
 from rmctl.resources.quoting import quoted
 from rmctl.resources.reasons import list_alerting
+from rmctl.resources.records.problem import SERVER_DELAYS
 from rmctl.resources.resource import ManagedResource, Spec, Status
 from rmctl.resources.selectors import valid_selector
 
@@ -37,6 +38,7 @@ DEFAULT_DELAYS: dict[str, float] = {
     "ResilienceDegraded": 900,
     "BackupFailed": 900,
     **{reason.rule: reason.seconds for reason in list_alerting()},
+    **SERVER_DELAYS,
 }
 """How long each condition or reason must persist before it is reported, in seconds.
 

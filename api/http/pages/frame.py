@@ -7,8 +7,9 @@ from typing import Any
 from rmctl.api.http.notices import pause_notice
 from rmctl.api.http.pages.render import NAVIGATION
 from rmctl.controllers.fleet.status_index import StatusSnapshot
-from rmctl.store import workflow_runs
+from rmctl.store import server_problems, workflow_runs
 from rmctl.store.db.transaction import Tx
+from rmctl.store.store import Store
 
 
 def read_frame(tx: Tx, lines: StatusSnapshot) -> dict[str, Any]:
@@ -35,3 +36,8 @@ def _list_places(tx: Tx, lines: StatusSnapshot) -> list[tuple[str, str]]:
         "cost": any(pool.elastic for pool in lines.of("pool")),
     }
     return [(name, title) for name, title in NAVIGATION if has_content.get(name, True)]
+
+
+def read_server_notices(tx: Tx, store: Store) -> tuple[str, ...]:
+    """Return a sentence for each of the server's own problems. They change without a new revision."""
+    return tuple(f"{each.message[0].upper()}{each.message[1:]}." for each in server_problems.list_all(tx, store))
