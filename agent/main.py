@@ -254,6 +254,7 @@ class Agent:
             watching.start_soon(supervised, self._watch_tools)
             watching.start_soon(supervised, self._ranks.watch, self._connection.reconnect)
             watching.start_soon(supervised, self._supervisor.backends.watch)
+            watching.start_soon(supervised, self._supervisor.edge.watch, lambda: self._ranks.reports)
             watching.start_soon(supervised, self._watch_directory)
             watching.start_soon(supervised, self._supervisor.job_data.watch)
             watching.start_soon(supervised, self._supervisor.networks.watch)
@@ -272,6 +273,8 @@ class Agent:
 
     def _needs_address(self, instance_id: str) -> bool:
         """A ready instance does, and keeps it while it is stopping, so that it can close its connections."""
+        if instance_id in self._supervisor.edge.closing:
+            return True
         instance = self._supervisor.find(instance_id)
         return instance is not None and instance.facts.state in ("ready", "stopping") and instance.facts.ready
 

@@ -84,17 +84,23 @@ def find_hosts_without_backend(directory: Path) -> tuple[str, ...] | None:
 
 
 def _ask(directory: Path, timeout_seconds: float = 1.0) -> bytes:
-    """Return what the proxy says on its revision socket, which is nothing if it is not listening."""
+    return exchange(directory, REVISION_SOCKET, b"GET / HTTP/1.0\r\n\r\n", timeout_seconds)
+
+
+def exchange(
+    directory: Path, name: str, request: bytes, timeout_seconds: float = 1.0, max_bytes: int = MAX_RESPONSE_BYTES
+) -> bytes:
+    """Return what the proxy says on one of its sockets, which is nothing if it is not listening."""
     handle = os.open(directory, os.O_PATH | os.O_CLOEXEC)  # the full path may be too long for a socket
-    response = b""
+    response = bytearray()
     try:
         with suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(timeout_seconds)
-            connection.connect(f"/proc/self/fd/{handle}/{REVISION_SOCKET}")
+            connection.connect(f"/proc/self/fd/{handle}/{name}")
             with suppress(OSError):  # nginx responds and closes without waiting for a request
-                connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
-            while len(response) < MAX_RESPONSE_BYTES and (chunk := connection.recv(MAX_RESPONSE_BYTES)):
+                connection.sendall(request)
+            while len(response) < max_bytes and (chunk := connection.recv(MAX_RESPONSE_BYTES)):
                 response += chunk
-        return response
+        return bytes(response)
     finally:
         os.close(handle)

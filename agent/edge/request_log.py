@@ -16,6 +16,8 @@ from rmctl.resources.records.requests import LoggedRequest, RequestCounts, parse
 MAX_BYTES_PER_SAMPLE = 8 * 1024 * 1024
 RECENT_SECONDS = 60.0
 FIRST_SERVER_ERROR = 500
+CUT_BY_AGENT = "K"
+"""A request with this termination state says nothing about its job."""
 IDLE_ROUTE_SECONDS = 24 * HOUR
 """A route's totals are dropped after this long without a request, because the agent is not told of its deletion."""
 
@@ -34,7 +36,7 @@ class Interval:
 
     def count(self, request: LoggedRequest) -> None:
         self.counts[request.route_uid, request.job].count(request)
-        if request.instance:
+        if request.instance and not request.termination.startswith(CUT_BY_AGENT):
             key = request.route_uid, request.lineup, request.instance
             self.responses[key] += request.weight
             if request.status >= FIRST_SERVER_ERROR:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import socket
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from rmctl.agent.errors import PORT_TAKEN, JobRejected
@@ -50,14 +50,17 @@ def admit(
             raise JobRejected(PORT_TAKEN, f"{held} is already declared by {claimed[held]}")
 
 
-def find_taken_port(request: StartRequest, node_address: str) -> str | None:
+def find_taken_port(request: StartRequest, node_address: str, inherited: Collection[str] = ()) -> str | None:
     """Return the job's first port that cannot be bound, along with the reason, or None if all are free.
 
-    The engine binds a container's ports, and may have privileges that the agent lacks.
+    The engine binds a container's ports, and may have privileges that the agent lacks. The agent itself is
+    listening on the `inherited` ports, until the job takes them over.
     """
     addresses = {declared: request.container.address_of(declared, node_address) for declared in request.ports}
     ports = {port: address for declared, address in addresses.items() for port in single_ports(declared)}
     for port, address in ports.items():
+        if port in inherited:
+            continue
         try:
             _bind(port, address)
         except OSError as error:

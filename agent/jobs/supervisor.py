@@ -49,6 +49,7 @@ from rmctl.agent.jobs.adoption import initial_facts, is_copy, read_instance
 from rmctl.agent.jobs.cgroup_source import shim_unit
 from rmctl.agent.jobs.core_isolation import CoreIsolation
 from rmctl.agent.jobs.edge_backends import BackendMonitor
+from rmctl.agent.jobs.edge_drain import EdgeDrain
 from rmctl.agent.jobs.fork_client import LAUNCHER_VARIABLE, ForkClient
 from rmctl.agent.jobs.handover import SOCKET, remove_sockets, socket_path, trim_handover_payloads
 from rmctl.agent.jobs.instance import JobInstance
@@ -157,6 +158,7 @@ class Supervisor:
         self.shims = ForkClient(launcher_address="" if self._has_owners else os.environ.get(LAUNCHER_VARIABLE, ""))
         self._table = InstanceTable()
         self.backends = BackendMonitor(self.instances)
+        self.edge = EdgeDrain(self.instances)
         self.usage = UsageSampler(self.instances, images, self.logs)
         self._prepared: dict[str, Prepared] = {}
         self._directory_locks: WeakValueDictionary[str, Lock] = WeakValueDictionary()
@@ -676,7 +678,8 @@ class Supervisor:
         with acting_as(request.account):
             cwd = directories.open_directory(job_directory.parent, job_directory.name, relative_cwd)
         try:
-            if (problem := admission.find_taken_port(request, self._address)) is not None:
+            inherited = self.edge.vacated_ports if request.proxy else ()
+            if (problem := admission.find_taken_port(request, self._address, inherited)) is not None:
                 raise JobRejected(PORT_TAKEN, problem)  # noqa: TRY301 - the handler only closes the descriptor
             instance.directory.create(request.to_document())
             instance.directory.set_dependencies(request.after)

@@ -101,7 +101,7 @@ class CommandExecutor:
         if command.WhichOneof("action") == "copy":
             return _result(command.effect_id, await self.copies.execute(command.effect_id, command.copy))
         if command.WhichOneof("action") == "set_rank" and self.ranks is not None:
-            return _result(command.effect_id, await self.ranks.grant(rank_from_wire(command.set_rank)))
+            return _result(command.effect_id, await self._set_rank(self.ranks, command.set_rank))
         if command.WhichOneof("action") == "handover":
             return _result(command.effect_id, await self._hand_over(command.handover))
         if command.WhichOneof("action") == "pull":
@@ -218,6 +218,12 @@ class CommandExecutor:
                 return await self._supervisor.forget(folder.project, folder.job, folder.job_uid)
             case other:
                 return _unsupported(other or "(unknown type)")
+
+    async def _set_rank(self, ranks: Ranks, rank: wire.Rank) -> Outcome:
+        if not rank.HasField("close_seconds"):
+            return await ranks.grant(rank_from_wire(rank))
+        await self._supervisor.edge.before_move(rank.ip, rank.close_seconds)
+        return Applied()
 
     async def _pull(self, command: wire.Command) -> Outcome:
         pull = command.pull

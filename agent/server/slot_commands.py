@@ -12,6 +12,7 @@ import anyio
 from rmctl.agent.containers.images import ImageRequest
 from rmctl.agent.errors import InvalidSpec, JobRejected
 from rmctl.agent.jobs.adoption import initial_facts
+from rmctl.agent.jobs.edge_drain import CLOSE_SECONDS
 from rmctl.agent.jobs.slot import SlotInstance
 from rmctl.agent.jobs.supervisor import RETRY_SECONDS, Supervisor
 from rmctl.agent.server.outbox import Outbox
@@ -123,7 +124,11 @@ async def stop_instance(supervisor: Supervisor, stop: wire.Stop | wire.SlotComma
         grace = instance.request.stop_grace_seconds + min(instance.request.warning_seconds, MAX_WARNED_STOP_SECONDS)
     drain = None
     if isinstance(stop, wire.Stop) and stop.drain_seconds > 0 and instance is not None:
-        drain = await instance.locate_drain(stop.drain_seconds, stop.drain_ports)
+        seconds = stop.drain_seconds
+        if instance.request.proxy:
+            await supervisor.edge.before_stop(instance, seconds, restarts=stop.restarts)
+            seconds += CLOSE_SECONDS
+        drain = await instance.locate_drain(seconds, stop.drain_ports)
     return await supervisor.stop(stop.instance_id, STOPPED, grace, drain)
 
 

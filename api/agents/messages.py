@@ -331,6 +331,7 @@ def command_to_wire(command: Command) -> wire.Command:  # noqa: C901 - one case 
             if drain is not None:
                 message.stop.drain_seconds = drain.seconds
                 message.stop.drain_ports.extend(drain.ports)
+                message.stop.restarts = drain.restarts
         case SignalJob(instance=instance, signal=signal, task=task):
             message.signal.CopyFrom(wire.Signal(instance_id=instance, signal=signal, task=task))
         case SetTimeLimit(instance=instance, seconds=seconds):
@@ -347,8 +348,10 @@ def command_to_wire(command: Command) -> wire.Command:  # noqa: C901 - one case 
             message.exec.argv.extend(command.argv)
             message.exec.timeout_seconds = command.timeout_seconds
             message.exec.input = command.input
-        case SetRank(rank=rank):
+        case SetRank(rank=rank, close_seconds=close_seconds):
             message.set_rank.CopyFrom(rank_to_wire(rank))
+            if close_seconds is not None:
+                message.set_rank.close_seconds = close_seconds
         case WriteFiles(instance=instance, files=files, signal=signal, revision=revision):
             write_files = wire.WriteFiles(
                 instance_id=instance, files=map(_file, files), signal=signal, revision=revision

@@ -2199,6 +2199,7 @@ class Stop(_message.Message):
     WARN_FIELD_NUMBER: _builtins.int
     DRAIN_SECONDS_FIELD_NUMBER: _builtins.int
     DRAIN_PORTS_FIELD_NUMBER: _builtins.int
+    RESTARTS_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     grace_seconds: _builtins.float
     """If absent, the instance's own grace period applies."""
@@ -2208,6 +2209,8 @@ class Stop(_message.Message):
     """Delay SIGTERM until the TCP host ports in `drain_ports` have no open connection, for at most this long. A later
     Stop can only shorten the wait. An older agent or shim does not wait.
     """
+    restarts: _builtins.bool
+    """For a proxy that drains: another instance follows, so new connections keep waiting after the exit."""
     @_builtins.property
     def drain_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
@@ -2218,10 +2221,11 @@ class Stop(_message.Message):
         warn: _builtins.bool = ...,
         drain_seconds: _builtins.float = ...,
         drain_ports: _abc.Iterable[_builtins.int] | None = ...,
+        restarts: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "grace_seconds", b"grace_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "drain_ports", b"drain_ports", "drain_seconds", b"drain_seconds", "grace_seconds", b"grace_seconds", "instance_id", b"instance_id", "warn", b"warn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "drain_ports", b"drain_ports", "drain_seconds", b"drain_seconds", "grace_seconds", b"grace_seconds", "instance_id", b"instance_id", "restarts", b"restarts", "warn", b"warn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_seconds: _TypeAlias = _typing.Literal["grace_seconds"]  # noqa: Y015
     _WhichOneofArgType__grace_seconds: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds"]  # noqa: Y015
@@ -3461,12 +3465,17 @@ class Rank(_message.Message):
     INSTANCES_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
     STOPPED_FIELD_NUMBER: _builtins.int
+    CLOSE_SECONDS_FIELD_NUMBER: _builtins.int
     ip: _builtins.str
     rank: _builtins.int
     held: _builtins.bool
     """In a report: the address is on one of the node's interfaces."""
     stopped: _builtins.bool
     """In a report: the address's keepalived is not running."""
+    close_seconds: _builtins.float
+    """In a command, which then changes no rank: the edge's address is about to move. Give the proxies' open requests this
+    long, and respond once their connections are closed. An older agent responds immediately.
+    """
     @_builtins.property
     def instances(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -3477,11 +3486,14 @@ class Rank(_message.Message):
         instances: _abc.Iterable[_builtins.str] | None = ...,
         held: _builtins.bool = ...,
         stopped: _builtins.bool = ...,
+        close_seconds: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_close_seconds", b"_close_seconds", "close_seconds", b"close_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "instances", b"instances", "ip", b"ip", "rank", b"rank", "stopped", b"stopped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_close_seconds", b"_close_seconds", "close_seconds", b"close_seconds", "held", b"held", "instances", b"instances", "ip", b"ip", "rank", b"rank", "stopped", b"stopped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__close_seconds: _TypeAlias = _typing.Literal["close_seconds"]  # noqa: Y015
+    _WhichOneofArgType__close_seconds: _TypeAlias = _typing.Literal["_close_seconds", b"_close_seconds"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__close_seconds) -> _WhichOneofReturnType__close_seconds | None: ...
 
 Global___Rank: _TypeAlias = Rank  # noqa: Y015

@@ -29,7 +29,7 @@ from rmctl.cli.client.waiting import (
 from rmctl.cli.client.watching import Topic, Update, WatchChange
 from rmctl.cli.errors import CliError, Stalled, WaitTimedOut
 from rmctl.cli.output.progress import open_progress
-from rmctl.cli.output.terminal import print_info
+from rmctl.cli.output.terminal import print_info, warn
 from rmctl.cli.views.deploy_lines import job_addresses, rollout_of, route_address, undo_targets
 from rmctl.cli.views.logs import shown_attempt
 from rmctl.cli.views.wire import (
@@ -56,6 +56,7 @@ NODE_SERVICE_PROJECT = "default"
 OUTPUT_LINES = 10
 OUTPUT_BYTES = 4096
 MAX_ADDRESSES = 8
+MAX_EVENTS = 100
 
 
 class DeployReport:
@@ -89,6 +90,7 @@ class DeployReport:
         self._topics: list[Topic] = []
         self._reached: list[Document] = []
         self._unready: list[Target] = []
+        self._holds: dict[Target, int] = {}
         self._started_at = time.monotonic()
 
     def __enter__(self) -> Self:
@@ -97,6 +99,8 @@ class DeployReport:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        if error is None or isinstance(error, Stalled | WaitTimedOut):
+            self._print_expired_holds()
         if error is None:
             self._conclude()
         elif isinstance(error, Stalled) and not self._unready:  # it was undone before the wait saw it stall
@@ -119,6 +123,7 @@ class DeployReport:
             raise
         finally:
             self._reached += tracker.reached
+            self._holds = tracker.holds | self._holds
             self._unready = list(tracker.pending.values())
         return documents
 
@@ -217,6 +222,14 @@ class DeployReport:
                 scope = SAMPLE_NOTE if quotes_counts(verdict) else ""
                 print_info(f"Requests to {name(owner)}/{entry}: {text}{scope}")
 
+    def _print_expired_holds(self) -> None:
+        for job, since in self._holds.items():
+            query = {"for": f"{JOB.name}/{job.name}", "project": job.project, "limit": str(MAX_EVENTS)}
+            with suppress(CliError):
+                for event in self._session.client.get(paths.EVENTS, query).get("items", ()):
+                    if event.get("type") == "HoldExpired" and _revision_of(event) > since:
+                        warn(f"{job} {event.get('message')}")
+
     def _explain(self, unready: Sequence[Document]) -> None:
         """Tell what became of the resource that has ended the wait."""
         if not unready:
@@ -285,6 +298,10 @@ class DeployReport:
         return False
 
 
+def _revision_of(document: Document) -> int:
+    return int(metadata(document).get("resourceVersion") or 0)
+
+
 def _is_undone(job: Document, owner: Document) -> bool:
     """Return True if the job already has a later spec than the one with which its owner has failed."""
     return owner.get("kind") in OWNERS and owner_generation(job) > integer(metadata(owner).get("generation"))
@@ -300,6 +317,8 @@ class _DeployTracker(WaitTracker):
         self._jobs, self._topics = jobs, topics
         self._probations: dict[tuple[str, str, str], Document] = {}
         """The owners that are waiting for `minReadySeconds`."""
+        self.holds: dict[Target, int] = {}
+        """The jobs whose requests were held, each with the revision at which that was first seen."""
 
     def _job_topics(self, groups: Mapping[tuple[str, str], Sequence[Target]]) -> list[Topic]:
         """A second list of jobs would make an awaited job look deleted."""
@@ -320,6 +339,8 @@ class _DeployTracker(WaitTracker):
             self._jobs.remove(job)
         elif change.kind == JOB.name and self._is_followed(job):
             self._jobs.observe(job)
+            if status(job).get("holdUntil"):
+                self.holds.setdefault(Target(JOB, name(job), namespace(job)), _revision_of(job))
             if _is_long_wait(job):
                 super()._report(job)
         super().observe(change)

@@ -104,5 +104,11 @@ def _describe_downtime(row: Document) -> str:
         return duration
     if not hold_seconds:
         return f"{duration}, and its route does not hold requests"
-    outcome = ", so some will fail" if seconds > hold_seconds else ""
-    return f"{duration}, and its route holds requests for {format_duration(hold_seconds)}{outcome}"
+    held = f"{duration}, and its route holds requests for {format_duration(hold_seconds)}"
+    if seconds > hold_seconds:
+        return f"{held}, so some will fail"
+    wait, grace = row.get("drainSeconds") or 0, row.get("stopGraceSeconds") or 0
+    if wait + grace + seconds > hold_seconds:
+        stop = f"up to {format_duration(wait)} for open requests, then {format_duration(grace)} of stopGraceSeconds"
+        return f"{held}; a slow stop would outlast that ({stop})"
+    return held

@@ -10,11 +10,13 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.planning.job_history import JobHistories
 from rmctl.controllers.planning.sandbox import Sandbox
 from rmctl.controllers.workloads.disruption.policy import is_serving
+from rmctl.controllers.workloads.disruption.stop_time import StopTime
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_fields.references import changed_peers
+from rmctl.resources.kinds.route import SHARE_OF_HOLD
 from rmctl.resources.names import Ref
 
 
@@ -27,6 +29,8 @@ class Downtime(NamedTuple):
     """None if it is still down when the preview ends."""
     hold_seconds: int | None
     """How long all of its routes hold requests. None if it has no route."""
+    stop: StopTime | None
+    """How much of the hold the old instance can use up. `seconds` assumes that it exits immediately."""
 
 
 def list_interrupted(sandbox: Sandbox, reader: FleetReader, changed: Collection[Ref]) -> list[Job]:
@@ -82,7 +86,15 @@ def list_downtimes(sandbox: Sandbox, reader: FleetReader, affected: Sequence[Job
         if seconds is None or (seconds == math.inf and sandbox.problem):
             continue
         hold_seconds = min((route.max_hold_seconds for route in routes), default=None)
-        yield Downtime(owner, name, None if seconds == math.inf else seconds, hold_seconds)
+        stop = _stop_within(hold_seconds, before[0], jobs[0]) if hold_seconds else None
+        yield Downtime(owner, name, None if seconds == math.inf else seconds, hold_seconds, stop)
+
+
+def _stop_within(hold_seconds: int, old: Job, new: Job) -> StopTime | None:
+    """The old instance has the grace period that it was started with. After a handover, it exits outside the hold."""
+    if new.spec.migration_strategy == "handover":
+        return None
+    return StopTime(min(new.spec.max_drain_seconds, SHARE_OF_HOLD * hold_seconds), old.spec.stop_grace_seconds)
 
 
 def _interrupted(histories: JobHistories) -> list[Job]:

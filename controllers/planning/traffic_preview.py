@@ -9,12 +9,14 @@ from rmctl.controllers.fleet.traffic import describe_obstacles, find_edge, find_
 from rmctl.controllers.planning.sandbox import Reconcile, Sandbox
 from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.address import Address, AddressStatus
 from rmctl.resources.kinds.drain import DrainStatus, StayingAddress
 from rmctl.resources.kinds.edge import service_name
 from rmctl.resources.kinds.node_service import PROJECT
 from rmctl.resources.kinds.route import HTTP, Route
 from rmctl.resources.records.allocation import DRAINING
+from rmctl.resources.records.proxies import PROXY_DRAIN_SECONDS
 
 NO_JOB = "no ready job is left for it"
 
@@ -99,6 +101,8 @@ class EdgeDrainPreview:
         self._last_nodes = sorted(serving - others) if is_needed else []
         sandbox.on_reconcile.append(self._note)
         self._nodes = nodes
+        self._address = find_edge_address(reader)
+        self._replaced = sorted(serving - others) if is_replaced else []
 
     def _note(self, reconcile: Reconcile) -> None:
         node, status = reconcile.resource.name, reconcile.decision.status
@@ -112,6 +116,20 @@ class EdgeDrainPreview:
             yield f"every route goes down with {node}: {address.ref} {address.reason}"
         if self._last_nodes and not self.staying:
             yield f"every route goes down with {', '.join(self._last_nodes)}: no other edge node is in service"
+        for node in self._replaced:
+            if self._address is None:
+                yield f"the proxies on {node} keep serving: take it out of DNS or the load balancer before it goes down"
+            elif node in self._address.status.holders and node not in self.staying:
+                yield f"{self._address.ref} leaves {node}: {_describe_cut(self._address)}"
+
+
+def _describe_cut(address: Address) -> str:
+    if address.spec.aws is not None:
+        return "its open connections are cut"
+    return (
+        f"new connections wait while open requests get up to {format_duration(PROXY_DRAIN_SECONDS)} to finish; longer"
+        " ones, WebSockets, event streams and connections to port routes are then cut"
+    )
 
 
 def _edge_nodes(proxy: str, reader: FleetReader) -> set[str]:

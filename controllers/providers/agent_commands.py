@@ -172,6 +172,8 @@ class ConnectionDrain:
 
     seconds: float
     ports: tuple[int, ...]
+    restarts: bool = False
+    """For a proxy, whether new connections should wait for its next instance."""
 
 
 @dataclass(frozen=True)
@@ -304,6 +306,8 @@ class SetRank:
     effect: str
     fingerprint: str
     rank: Rank
+    close_seconds: float | None = None
+    """If set, the node instead closes its proxies' connections, after waiting this long for open requests."""
 
 
 @dataclass(frozen=True)
@@ -414,7 +418,9 @@ def stop_command(effect: EffectRecord) -> StopJob:
 
 def drain_of(stop: EffectRecord) -> ConnectionDrain | None:
     request = stop.request
-    return ConnectionDrain(request["drainSeconds"], tuple(request["drainPorts"])) if "drainSeconds" in request else None
+    if "drainSeconds" not in request:
+        return None
+    return ConnectionDrain(request["drainSeconds"], tuple(request["drainPorts"]), request.get("restarts", False))
 
 
 def control_command(effect: EffectRecord) -> SignalJob | SetTimeLimit:
@@ -439,7 +445,8 @@ def write_files_command(effect: EffectRecord, files: tuple[File, ...]) -> WriteF
 
 def set_rank_command(effect: EffectRecord) -> SetRank:
     request = effect.request
-    return SetRank(effect.id, effect.fingerprint, Rank(request["ip"], request["rank"], tuple(request["instances"])))
+    rank = Rank(request["ip"], request["rank"], tuple(request["instances"]))
+    return SetRank(effect.id, effect.fingerprint, rank, request.get("closeSeconds"))
 
 
 def pull_request(job: Job, resolved_digest: str | None = None) -> Document:

@@ -53,6 +53,8 @@ frontend outer
     http-request set-header X-Forwarded-Proto %[ssl_fc,iif(https,http)]
 {trust}
 {challenge}
+{host}
+{streams}
     use_backend hop if {{ stopping }}
 {routing}
 
@@ -65,6 +67,8 @@ backend hop
 frontend inner
     bind unix@inner.sock mode 600
 {log}
+{host}
+{streams}
 {routing}
 
 backend unknown
@@ -75,6 +79,7 @@ backend unknown
 RESET_CREDIT = """\
     http-request set-var({route.credit}) int({full}) unless {{ var({route.credit}) -m found }}
     http-request set-var({route.credit}) int({full}) if {{ nbsrv({route.backend}) eq 0 }}"""
+READ_HOST = "    http-request set-var(txn.host) req.hdr(host),field(1,:),lower,rtrim(.)"
 BINDS = """\
     bind {address}:{http}{option}
     bind {address}:{https}{option} ssl strict-sni alpn h2,http/1.1 crt-list {certificates}"""
@@ -125,6 +130,8 @@ def proxy_files(table: Document, secrets: Secrets) -> tuple[File, ...]:
         binds=_binds(table),
         forwarded=READ_FORWARDED if trusted else "",
         trust=KEEP_FORWARDED if trusted else "",
+        host=READ_HOST,
+        streams=proxy_hold.MARK_STREAMS,
         routing="\n".join(_routing(routes)),
         hold=proxy_hold.global_lines(table),
         log=proxy_log.frontend_lines(table),
@@ -159,7 +166,6 @@ def _routing(routes: Sequence[HostRoute]) -> Iterator[str]:
 
     A backend is named after its route, so the dynamic rule finds a whole host's. Otherwise it selects the default.
     """
-    yield "    http-request set-var(txn.host) req.hdr(host),field(1,:),lower,rtrim(.)"
     longest_first = sorted(routes, key=lambda route: -len(route.path))
     yield from (_rule(route) for route in longest_first if route.path and not route.is_wildcard)
     yield f"    use_backend host_%[var(txn.host)] if {{ var(txn.host) -m str -f {HOSTS} }}"
@@ -179,11 +185,12 @@ def _nginx(table: Document) -> str:
     port, protocol = check_listen(table["proxy"]).split("/")
     route = next(iter(table["routes"].values()), {"backends": ()})
     addresses = (port, f"[::]:{port}") if table.get("ipv6") else (port,)
+    option = "udp" if protocol == "udp" else "reuseport"  # a draining agent listens beside the proxy
     return NGINX.format(
         socket=REVISION_SOCKET,
         revision=table["revision"],
         shutdown="1s" if route.get("cuts") else "24h",
         servers="\n".join(f"        server {each} max_fails=0;" for each in endpoints(route) or ["127.0.0.1:1 down"]),
-        listen=" ".join(f"listen {each} udp;" if protocol == "udp" else f"listen {each};" for each in addresses),
+        listen=" ".join(f"listen {each} {option};" for each in addresses),
         idle="1m" if protocol == "udp" else "24h",
     )

@@ -6,8 +6,12 @@ An HAProxy without Lua responds with 503 instead.
 
 from __future__ import annotations
 
+import json
+
 from rmctl.controllers.providers.agent_commands import File
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.route import SHARE_OF_HOLD
+from rmctl.resources.records.proxies import HELD_BACKENDS, STREAM_NICE
 
 SCRIPT = File(
     "hold.lua",
@@ -20,9 +24,16 @@ end, 1)
 )
 GLOBAL = f"""\
 .if feature(LUA)
+.if version_atleast(3.1.2)
+    tune.lua.bool-sample-conversion normal
+.endif
     lua-load {SCRIPT.path}
 .endif
 """
+# The response to a POST ends by itself, even if it is an event stream.
+MARK_STREAMS = f"""\
+    acl event_stream res.hdr(content-type) -m beg -i text/event-stream
+    http-response set-nice {STREAM_NICE} if {{ status 101 }} || METH_GET event_stream"""
 BACKEND = """\
     option abortonclose
 .if feature(LUA)
@@ -36,7 +47,10 @@ BACKEND = """\
 
 
 def files(table: Document) -> tuple[File, ...]:
-    return (SCRIPT,) if "holdLimits" in table else ()
+    if "holdLimits" not in table:
+        return ()
+    waits = {f"host_{name}": SHARE_OF_HOLD * table["routes"][name]["holdSeconds"] for name in table["holdLimits"]}
+    return SCRIPT, File(HELD_BACKENDS, json.dumps(waits))
 
 
 def global_lines(table: Document) -> str:

@@ -237,6 +237,7 @@ def remove_other_job(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
         if node.capacity.covers(request.asked) and {rejection.filter for rejection in rejections} <= removable
         for allocation, claim in _removal_candidates(node, request)
         if claim.owner not in request.allies and claim.owner not in request.members
+        if not _is_in_other_replica(claim.owner, request)
     ]
     for _, _, allocation, node, claim in sorted(others, key=lambda entry: entry[:3]):
         remaining = {key: other for key, other in node.claims.items() if key != allocation}
@@ -251,6 +252,12 @@ def remove_other_job(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
         yield diagnosis.trial(
             f"{visible_owner_name(request, claim.owner)} was removed from {node.name}{reason}", fleet=fleet
         )
+
+
+def _is_in_other_replica(owner: str, request: Request) -> bool:
+    """That replica is serving while this job has no node."""
+    bundle = f"{project_of(request.owner)}/{request.bundle}."
+    return owner.startswith(bundle) and not owner.startswith(f"{bundle}{request.role}.")
 
 
 def _removal_candidates(node: NodeView, request: Request) -> list[tuple[str, Claim]]:

@@ -44,6 +44,19 @@ class AddressSpec(Spec):
         return self.ip or (self.aws.allocation if self.aws else "")
 
 
+class ClosingHolder(Frozen):
+    """An edge node that closes its connections before the address leaves it."""
+
+    node: str
+    """The node's name."""
+    since: Instant
+    """When the move began to wait."""
+    is_requested: bool = False
+    """Whether the node has been asked to. A proxy that is being stopped needs no request."""
+    is_over: bool = False
+    """Whether the move has stopped waiting."""
+
+
 class AddressStatus(Status):
     """The observed state of an address."""
 
@@ -55,6 +68,8 @@ class AddressStatus(Status):
     """Why each other edge node cannot take the edge's address. If none can, the holder stays listed."""
     holders: tuple[str, ...] = ()
     """The responding nodes that hold the address. There is one, except during a move or a network fault."""
+    closing: ClosingHolder | None = None
+    """Set during a planned move of the edge's address."""
     contested_since: Instant | None = None
     """Since when several nodes' latest reports have claimed the address."""
     ranks: dict[str, int] = Field(default_factory=dict)

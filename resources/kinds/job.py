@@ -39,6 +39,7 @@ from rmctl.resources.reasons import meaning_of
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import ExitCause, legacy_cause
 from rmctl.resources.records.messages import NOT_READY
+from rmctl.resources.records.proxies import PROXY_DRAIN_SECONDS
 from rmctl.resources.resource import ManagedResource, Spec, Status
 
 REFUSAL_SECONDS = 3600.0
@@ -298,7 +299,7 @@ class JobSpec(EntryFields, Work, Spec):
     def max_drain_seconds(self) -> float:
         """The `drainSeconds` in force. The expansion sets the field to 0 for an entry that has only port routes."""
         if not self.routed:
-            return 0.0
+            return PROXY_DRAIN_SECONDS if self.proxy else 0.0
         return DEFAULT_DRAIN_SECONDS if self.drain_seconds is None else self.drain_seconds
 
     @property

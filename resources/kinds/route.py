@@ -24,6 +24,8 @@ MAX_USERS = 100
 WILDCARD = "*."
 PATH_SEGMENT = re.compile(r"[-A-Za-z0-9._~@]+", re.ASCII)
 DEFAULT_HOLD_SECONDS = 30
+SHARE_OF_HOLD = 1 / 3
+"""The part of a hold for open requests. The rest is for the old instance's exit and the new one's start."""
 LISTEN = re.compile(r"([1-9][0-9]{0,4})/(tcp|udp)", re.ASCII)
 CHAIN_KEY, PRIVATE_KEY = "tls.crt", "tls.key"
 HTTP = "http"

@@ -11,6 +11,13 @@ REVISION_SOCKET = "revision.sock"
 HAProxy adds a body with a word `HOST=N` per host, where N is 0 if no backend passes its health check, or if the
 latest requests all got no HTTP response.
 """
+MASTER_SOCKET = "master.sock"
+HELD_BACKENDS = "held.json"
+"""Maps each HAProxy backend that is holding requests to the seconds after which the agent closes its streams."""
+STREAM_NICE = 1
+"""The priority that marks WebSockets and event streams, because HAProxy's list of sessions shows no headers."""
+PROXY_DRAIN_SECONDS = 5.0
+"""How long an edge node waits for open requests. It is short, because new connections are waiting meanwhile."""
 
 
 class Program(NamedTuple):
@@ -24,6 +31,6 @@ class Program(NamedTuple):
 
 _NGINX = ("-p", ".", "-c")
 PROGRAMS = {
-    "haproxy": Program(("-W", "-db", "-f"), ("-c", "-f"), "USR2", "haproxy"),
+    "haproxy": Program(("-W", "-db", "-S", f"unix@{MASTER_SOCKET},mode,600", "-f"), ("-c", "-f"), "USR2", "haproxy"),
     "nginx": Program(_NGINX, ("-t", *_NGINX), "HUP", "nginx libnginx-mod-stream"),
 }

@@ -12,9 +12,11 @@ from typing import NamedTuple
 STATUS_CLASSES = ("1xx", "2xx", "3xx", "4xx", "5xx")
 BUCKET_MILLISECONDS = (5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000, 30_000)
 """The exclusive upper bounds of the duration buckets. One more bucket holds the rest. Agents and servers must agree."""
-SWITCHING_PROTOCOLS, CLIENT_LEFT = 101, 499
+SWITCHING_PROTOCOLS, UNDELIVERED = 101, 499
 LEFT_BEFORE_RESPONSE = ("CR", "CQ", "CC", "CH")
 """HAProxy's termination states for a client that did not wait for the response, which it may log as a 503."""
+DURING_BODY = "DL"
+"""The second letter of the termination state if the response broke off."""
 
 # The line is not anchored, because HAProxy writes its notices to the same pipe, in several parts.
 LINE = re.compile(
@@ -74,13 +76,14 @@ def parse_requests(output: bytes) -> Iterator[LoggedRequest]:
     for match in LINE.finditer(output.decode("latin-1")):
         at, route_uid, server, weight, status, milliseconds, size, termination, client_text = match.groups()
         has_left = int(status) < 100 or termination.startswith(LEFT_BEFORE_RESPONSE)
+        broke_off = termination[1] in DURING_BODY and SWITCHING_PROTOCOLS < int(status) < UNDELIVERED
         job, _, suffix = server.rpartition("_")
         yield LoggedRequest(
             int(at) / 1000,
             route_uid,
             job,
             1 if weight == "-" else int(weight),
-            CLIENT_LEFT if has_left else int(status),
+            UNDELIVERED if has_left or broke_off else int(status),
             max(0, int(milliseconds)),
             int(size),
             termination[:2],

@@ -47,6 +47,9 @@ class TrafficFleet(ElasticFleet):
         self.unheard: set[str] = set()
         self.executed: list[str] = []
         """The type of each command so far."""
+        self.closings: list[tuple[str, float]] = []
+        """Each node that was asked to close the address's connections, with the time that its requests got."""
+        self.closes_connections = True
         self.orders: list[float] = []
         self.ec2: Any = None
         super().__init__(directory, clouds)
@@ -99,6 +102,11 @@ class TrafficFleet(ElasticFleet):
             if isinstance(command, SetRank) and agent.name in self.unheard:
                 self._connections.resolve(agent.name, command.effect, Deferred("the agent has not responded", 1.0))
                 continue
+            if isinstance(command, SetRank) and command.close_seconds is not None:
+                self.closings.append((agent.name, command.close_seconds))
+                if not self.closes_connections:
+                    self._connections.resolve(agent.name, command.effect, Deferred("requests are open", 1.0))
+                    continue
             self.executed.append(type(command).__name__)
             if isinstance(command, StartJob | WriteFiles):
                 self.files[command.instance] = {file.path: file.text for file in command.files}

@@ -203,6 +203,8 @@ def _read_disruptions(
             "entry": f"{each.bundle.name}/{each.entry}",
             "seconds": None if each.seconds is None else round(each.seconds, 1),
             "holdSeconds": each.hold_seconds,
+            "drainSeconds": each.stop and round(each.stop.wait_seconds, 1),
+            "stopGraceSeconds": each.stop and each.stop.grace_seconds,
         }
         for each in list_downtimes(sandbox, reader, affected)
         if caller.can_access(each.bundle.project)

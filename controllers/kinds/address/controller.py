@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.traffic import describe_obstacles
+from rmctl.controllers.kinds.address.closing import awaited_holder, follow_closing
 from rmctl.controllers.kinds.address.ranks import next_ranks
 from rmctl.controllers.kinds.address.view import AddressView, is_about_to_stop, is_drained, is_heard, observe
 from rmctl.controllers.providers.agent_driver import SET_RANK
@@ -84,6 +85,7 @@ class AddressController:
         state = state.requeue_at(None if view.closing_until == math.inf else view.closing_until).requeue_at(
             view.next_check
         )
+        state = follow_closing(state, resource, view)
         state = _associate(state, spec.aws, view) if spec.aws else _rank(state, spec.ip or "", listed, view)
         status, others = state.status, tuple(name for name in resource.finalizers if name != RANKS_FINALIZER)
         if resource.deleting:
@@ -100,6 +102,8 @@ class AddressController:
 
 def _rank(state: State, ip: str, listed: Mapping[str, tuple[str, ...]], view: AddressView) -> State:
     """Send one command at a time per node. A command that has not been confirmed may have been applied."""
+    if (closing := awaited_holder(state.status)) is not None:
+        listed = {**listed, closing: view.reports[closing].instances}  # so that no other node outranks it yet
     sent = {record.target: record.request["rank"] for record in view.effects if not record.final}
     ranks = {node: max(report.rank, sent.get(node, 0)) for node, report in view.reports.items()}
     claimants = [node for node, report in sorted(view.reports.items()) if report.held and is_heard(view.nodes[node])]
@@ -108,7 +112,7 @@ def _rank(state: State, ip: str, listed: Mapping[str, tuple[str, ...]], view: Ad
     desired = next_ranks(ip, listed, ranks | confirmed, holders) if view.user else dict.fromkeys(ranks, Rank(ip))
     for node, rank in sorted(desired.items()) if view.closing_until is None else ():
         reported = replace(view.reports.get(node, rank), held=False, stopped=False)
-        if node in view.connected and node not in sent and reported != rank:
+        if node in view.connected and node not in (*sent, closing) and reported != rank:
             request = {"ip": ip, "rank": rank.rank, "instances": list(rank.instances)}
             state, ranks[node] = _send(state, SET_RANK, effects.AGENTS, request, node), max(ranks[node], rank.rank)
     state = state.with_status(ranks={node: rank for node, rank in sorted(ranks.items()) if rank})
@@ -134,7 +138,7 @@ def _associate(state: State, ip: ElasticIp, view: AddressView) -> State:
     for record in view.effects:
         if record.state == "applied":
             state = state.with_status(holders=(record.target,), checked_at=state.now)
-    if view.closing_until is not None:
+    if view.closing_until is not None or awaited_holder(state.status):
         return state
     status = state.status
     target = next((node for node in (*status.holders, *status.listed) if node in status.listed), None)
@@ -194,6 +198,8 @@ def _state(address: Address, status: AddressStatus, view: AddressView) -> tuple[
         return reason, f"cannot move, because {describe_obstacles(address.spec, stopped)}"
     if len(holders) > 1:
         return reason, _describe_contest(holders)
+    if closing := awaited_holder(status):
+        return reason, f"is moving to {' or '.join(listed)} once {closing} has finished its open requests"
     hint = f"; if this lasts, check `systemctl status {unit_name(ip)}` there" if ip else ""
     return reason, f"is moving to {' or '.join(listed)}" + (f": {error}" if error else hint)
 

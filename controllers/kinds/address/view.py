@@ -14,6 +14,7 @@ from rmctl.placement import driver_label
 from rmctl.resources.instants import earliest
 from rmctl.resources.kinds.address import Address, AddressObstacle
 from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.edge import SERVICE
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
@@ -46,6 +47,8 @@ class AddressView:
     """The edge nodes that have gone unheard for long enough to lose a replica."""
     next_check: float | None = None
     """When another node could become overdue."""
+    evicted_at: Mapping[str, float] = field(default_factory=dict)
+    """When the forced drain of a node times out."""
 
     def obstacles(self) -> dict[str, AddressObstacle]:
         """Return the edge nodes that are not candidates for the address."""
@@ -97,6 +100,7 @@ def observe(address: Address, reader: FleetReader) -> AddressView:
     facts = list(filter(None, (reader.facts(node.name) for node in nodes)))
     closing_until = max((_closing_until(job, reader) for job in jobs), default=0.0)
     overdue, next_check = _find_overdue(address, [each for each in facts if each.node in edge_nodes], reader)
+    drains = filter(None, (reader.by_name(Drain, node.name) for node in nodes if is_drained(node)))
     return AddressView(
         user,
         jobs,
@@ -108,6 +112,7 @@ def observe(address: Address, reader: FleetReader) -> AddressView:
         heard_at={each.node: each.last_heartbeat for each in facts},
         overdue=overdue,
         next_check=next_check,
+        evicted_at={drain.spec.node: drain.status.ends_at or math.inf for drain in drains if drain.status.force},
     )
 
 

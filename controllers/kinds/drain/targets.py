@@ -12,11 +12,12 @@ from rmctl.controllers.messages import missing_pool, refused_start
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, owner_of, request_for
 from rmctl.controllers.scheduling.preemption import schedule_preempting
 from rmctl.controllers.scheduling.schedule import Ask, Granted, NoFit, Trial
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.placement import FleetView, PoolPolicy, Request
 from rmctl.placement.explain.suggestions import would_fit
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.names import Ref
+from rmctl.resources.names import Ref, job_display_name
 
 BEING_DRAINED = "it is draining"
 MAX_SUGGESTIONS_PER_RECONCILE = 3
@@ -62,7 +63,7 @@ def find_targets(
                 targets[job.ref] = MoveTarget(result.placed.node if machine is None else machine.describe())
                 continue
             policy = trial.remaining(provisioner).policy
-            reason, before = result.describe(fleet, policy), known.get(job.ref)
+            reason, before = result.describe(fleet, policy) + _standby_note(job, siblings, view), known.get(job.ref)
             if before is not None and before == _no_target(reason, before.would_fit):
                 targets[job.ref] = before
                 continue
@@ -77,6 +78,19 @@ def _request(job: Job, siblings: Sequence[Job], fleet: FleetView, node: str, now
     others = list(map(SiblingSpec.of, siblings))
     request = request_for(job.ref, job.spec, others, fleet, ever_ran=True, excluded=excluded, now=now)
     return replace(request, spare="any")
+
+
+def _standby_note(job: Job, siblings: Sequence[Job], view: DrainView) -> str:
+    """`--force` evicts every remaining job, so it is harmless only if all of them are this bundle's standby."""
+    active = [other for other in siblings if other.spec.role != job.spec.role and other.spec.entry == job.spec.entry]
+    serving = next((other for other in active if is_serving(other) and other.status.node != job.status.node), None)
+    if not job.spec.is_standby or serving is None:
+        return ""
+    note = f". It is the standby, and {job_display_name(serving.name)} keeps serving on {serving.status.node}"
+    remaining = (observed.job for observed in view.jobs if observed.job and observed.on_node)
+    if all(other.spec.is_standby and other.owner == job.owner for other in remaining):
+        return f"{note}, so `--force` costs only the standby"
+    return note
 
 
 def _no_target(reason: str, change: str | None) -> MoveTarget:

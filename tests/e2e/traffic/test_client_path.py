@@ -12,9 +12,11 @@ from rmctl.api.http.resources.hooks import hooks_of
 from rmctl.cli.client.waiting import READY
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.incident_text import describe
+from rmctl.controllers.providers.agent_commands import ConnectionDrain, StopJob
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.certificate import StoredCertificate
+from rmctl.resources.records.effect import Applied
 from rmctl.resources.records.proxies import CONFIG
 from rmctl.resources.status.health import health_of
 from rmctl.resources.status.incidents import Harm, find_incidents, state_of
@@ -45,6 +47,7 @@ from tests.support.failover_bundle import (
 from tests.support.traffic_fleet import IP, TrafficFleet
 
 SITE = "job/shop/primary/web"
+PROXY = "job/rmctl-edge/primary/a"
 LISTEN = [{"listen": "7000/tcp"}]
 
 
@@ -152,11 +155,83 @@ def test_no_certificate_is_ordered_without_a_holder(fleet: TrafficFleet) -> None
 
 def test_a_drain_waits_until_another_node_reports_the_address(fleet: TrafficFleet) -> None:
     serve(fleet)
-    assert fleet.preview_drain("a") == {"jobs": [], "warnings": []}
+    cut = (
+        "address/front leaves a: new connections wait while open requests get up to 5s to finish; longer ones,"
+        " WebSockets, event streams and connections to port routes are then cut"
+    )
+    assert [fleet.preview_drain(node) for node in "ab"] == [{"jobs": [], "warnings": each} for each in ([cut], [])]
     drain(fleet, "a")
     assert fleet.get("drain/a").status.phase == "migrating"
     fleet.advance(0.5)
     assert (fleet.get("drain/a").status.phase, holders(fleet)) == ("done", ("b",))
+
+
+@pytest.mark.parametrize("ending", ["closed", "timeout", "eviction"])
+def test_a_drained_holder_keeps_the_address_while_it_closes_its_connections(fleet: TrafficFleet, ending: str) -> None:
+    serve(fleet)
+    fleet.closes_connections = False
+    drain(fleet, "a")
+    fleet.advance(4)
+    assert (holders(fleet), set(fleet.closings)) == (("a",), {("a", 5)})
+    assert fleet.condition(FRONT) == ("Moving", "is moving to b once a has finished its open requests")
+    fleet.closes_connections = ending == "closed"
+    if ending == "eviction":
+        drain(fleet, "a", force=True, reason="fire", timeoutMs=0)
+    fleet.advance(9 if ending == "timeout" else 3)
+    assert (holders(fleet), fleet.get(FRONT).status.ranks) == (("b",), {"b": 100})
+
+
+def test_an_evicted_holder_closes_its_connections_without_waiting_for_requests(fleet: TrafficFleet) -> None:
+    serve(fleet)
+    drain(fleet, "a", force=True, reason="fire", timeoutMs=0)
+    fleet.advance(0.5)
+    assert (holders(fleet), fleet.closings) == (("b",), [("a", 0)])
+
+
+def test_an_edge_that_gives_up_its_address_closes_its_connections_first(fleet: TrafficFleet) -> None:
+    serve(fleet)
+    fleet.apply(EDGE, {"nodes": "edge=yes", "address": None})
+    fleet.advance(1)
+    assert (holders(fleet), fleet.closings) == ((), [("a", 5)])
+
+
+@pytest.mark.parametrize("cause", ["restart", "update", "label"])
+def test_a_stopping_proxy_drains_and_is_not_outranked_until_it_exits(fleet: TrafficFleet, cause: str) -> None:
+    serve(fleet)
+    agent, proxy, stops = fleet.agents["a"], fleet.get(PROXY).status.instance_id, []
+    execute = agent.execute
+
+    def keep_running(command: Any) -> Any:
+        if not isinstance(command, StopJob) or command.instance != proxy:
+            return execute(command)
+        stops.append(command.drain)
+        return Applied(proxy)
+
+    agent.execute = keep_running
+    if cause == "restart":
+        fleet.apply(PROXY, {"restartedAt": rfc3339(int(fleet.clock.time))})
+    elif cause == "update":
+        fleet.apply(EDGE, {"nodes": "edge=yes", "address": "front", "httpPort": 81})
+    else:
+        node = fleet.get("node/a")
+        fleet.write(lambda tx: resources.replace(tx, node, labels={**node.labels, "edge": "no"}))
+    fleet.advance(4)
+    assert stops == [ConnectionDrain(5, (80, 443), restarts=cause != "label")]
+    assert (holders(fleet), fleet.closings) == (("a",), [])
+    fleet.becomes_ready = False
+    agent.report(proxy, state="exited", signal=15, cause="stopped")
+    fleet.advance(1)
+    assert holders(fleet) == ("b",)
+
+
+def test_a_drain_does_not_advise_removing_the_replica_that_has_taken_over(fleet: TrafficFleet) -> None:
+    run(fleet)
+    drain(fleet, "c")
+    drain(fleet, "a", timeoutMs=3000)
+    fleet.advance(5)
+    message = fleet.condition("drain/a", "Stalled")[1]
+    assert "was removed" not in message
+    assert "It is the standby, and tv/backup/web keeps serving on b, so `--force` costs only the standby" in message
 
 
 @pytest.mark.parametrize("fault", ["keepalived", "drain"])

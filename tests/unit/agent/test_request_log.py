@@ -97,7 +97,13 @@ def test_a_busy_route_logs_every_error_and_a_sample_whose_weights_add_up(tmp_pat
 
 def test_a_client_that_leaves_is_not_a_server_error():
     lines = a_line(status=503, state="CC--") + a_line(status=-1, ms=-1, state="CR--") + a_line(status=200, state="CD--")
-    assert [each.status for each in parse_requests(lines + a_line(status=503, state="SC--"))] == [499, 499, 200, 503]
+    assert [each.status for each in parse_requests(lines + a_line(status=503, state="SC--"))] == [499, 499, 499, 503]
+
+
+@pytest.mark.parametrize("state", ["CD--", "cD--", "CL--", "SD--", "sD--", "KD--"])
+def test_a_response_that_broke_off_is_not_a_success(state):
+    lines = b"".join(a_line(status=status, state=state) for status in (200, 101, 500))
+    assert [each.status for each in parse_requests(lines)] == [499, 101, 500]
 
 
 def test_a_proxys_notices_are_separated_from_its_requests():

@@ -117,6 +117,8 @@ def stop(
         request["warn"] = True
     elif drain is not None:
         request |= {"drainSeconds": drain.seconds, "drainPorts": list(drain.ports)}
+        if drain.restarts:
+            request["restarts"] = True
     return Effect(STOP, key, PROVIDER, request, target=node)
 
 

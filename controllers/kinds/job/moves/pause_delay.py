@@ -11,7 +11,7 @@ from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.kinds.job.stop import delisting, open_requests, request_hold
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Move
-from rmctl.resources.kinds.route import Route
+from rmctl.resources.kinds.route import SHARE_OF_HOLD, Route
 from rmctl.resources.names import job_display_name
 
 
@@ -54,4 +54,4 @@ def _timeout_seconds(builder: DecisionBuilder, move: Move, routes: list[Route]) 
     limits = [max(open_requests.latest_sigterm(builder, move.source, move.source_node) - move.steps[-1].started_at, 0)]
     if not request_hold.has_ready_fellow(builder):
         limits += (route.spec.max_hold_seconds for route in routes)
-    return round(min(delisting.SIGNAL_TIMEOUT_SECONDS, open_requests.SHARE_OF_HOLD * min(limits)), 3)
+    return round(min(delisting.SIGNAL_TIMEOUT_SECONDS, SHARE_OF_HOLD * min(limits)), 3)

@@ -17,12 +17,9 @@ from rmctl.controllers.workloads.disruption.stop_time import longest_stop
 from rmctl.controllers.workloads.expansion.traffic_fields import backend_port, port_index
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import next_after
-from rmctl.resources.kinds.route import Route
+from rmctl.resources.kinds.route import SHARE_OF_HOLD, Route
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
-
-SHARE_OF_HOLD = 1 / 3
-"""The rest of a hold is for the old instance to exit, and for the new one to become ready."""
 
 
 def may_drain(builder: DecisionBuilder, instance: str) -> bool:
@@ -52,7 +49,8 @@ def drain_for(builder: DecisionBuilder, instance: str, node: str) -> ConnectionD
         seconds = min(seconds, SHARE_OF_HOLD * min(holds, default=math.inf))
     seconds = round(min(seconds, latest_sigterm(builder, instance, node) - builder.now), 3)
     ports = _routed_ports(builder, row)
-    return ConnectionDrain(seconds, ports) if seconds > 0 and ports else None
+    restarts = builder.job.spec.proxy is not None and not builder.job.deleting
+    return ConnectionDrain(seconds, ports, restarts) if seconds > 0 and ports else None
 
 
 def own_routes(builder: DecisionBuilder) -> list[Route]:
@@ -62,6 +60,8 @@ def own_routes(builder: DecisionBuilder) -> list[Route]:
 def _routed_ports(builder: DecisionBuilder, row: Instance) -> tuple[int, ...]:
     """An entry that was removed or renamed has no routes any more, so its default port is assumed."""
     spec = builder.job.spec
+    if spec.proxy:
+        return tuple(sorted(int(port.removesuffix("/tcp")) for port in row.ports if port.endswith("/tcp")))
     members = (other.spec for other in builder.view.sibling_jobs if other.spec.entry == spec.entry)
     first = min((spec, *members), key=lambda member: member.member).requirements.required_host_ports
     indexes = {port_index(route.spec, first) or 0 for route in own_routes(builder) if route.spec.protocol == "tcp"}
@@ -96,7 +96,11 @@ def _find_drain(builder: DecisionBuilder, instance: str) -> ConnectionDrain | No
 
 def report(builder: DecisionBuilder) -> DecisionBuilder:
     """Say that a stop may be waiting for open requests, and watch for the changes that would end that wait."""
-    rows = (row for row in builder.view.instances if row.alive) if builder.job.spec.routed else ()
+    rows = (
+        (row for row in builder.view.instances if row.alive)
+        if builder.job.spec.routed or builder.job.spec.proxy
+        else ()
+    )
     for row in rows:
         if (drain := _find_drain(builder, row.id)) is not None:
             on = (Ref("drain", row.node), *((builder.job.belongs_to,) if builder.job.deleting else ()))

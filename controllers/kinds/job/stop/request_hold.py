@@ -14,12 +14,16 @@ from rmctl.controllers.kinds.job.stop import open_requests
 from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.controllers.workloads.peers import is_listed_as_ready
 from rmctl.resources import conditions
+from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.route import Route
 from rmctl.resources.names import job_display_name
+from rmctl.resources.records.event import Event
+from rmctl.resources.records.messages import abridged
 from rmctl.resources.values import changed
 
 RESTARTING_PHASES = ("stopping", "pending", "starting", "running")
+MAX_NAMED_ROUTES = 3
 CHECKPOINT_SECONDS = 10.0
 """An instance that takes longer to pause may be blocked until its next request, so the hold ends."""
 
@@ -44,7 +48,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
             return builder.with_status(hold_until=None)
         builder = builder.requeue_at(move.pause_at + CHECKPOINT_SECONDS)
     if hold_until is None or builder.now >= hold_until:
-        return builder.with_status(hold_until=None)
+        return _end(builder)
     return builder.with_status(hold_until=min(hold_until, builder.now + seconds))  # the clock may have been set back
 
 
@@ -98,5 +102,22 @@ def settle(builder: DecisionBuilder) -> DecisionBuilder:
     unschedulable = conditions.find(status.conditions, "Unschedulable")
     is_stuck = status.phase not in RESTARTING_PHASES or (unschedulable is not None and unschedulable.status == "True")
     if (is_stuck and not builder.view.expects_undo) or is_serving(changed(builder.job, status=status)):
-        return builder.with_status(hold_until=None)
+        return _end(builder)
     return builder.requeue_at(status.hold_until)
+
+
+def _end(builder: DecisionBuilder) -> DecisionBuilder:
+    """End the hold, which lasts as long as the most patient route's, and name the routes whose own has expired."""
+    hold_until, ended = builder.status.hold_until, builder.with_status(hold_until=None)
+    if hold_until is None or has_ready_fellow(builder):
+        return ended
+    holds = {route.spec.claim: route.spec.max_hold_seconds for route in open_requests.own_routes(builder)}
+    elapsed = builder.now - hold_until + max(holds.values(), default=0)
+    expired = [f"{claim} ({format_duration(seconds)})" for claim, seconds in holds.items() if 0 < seconds <= elapsed]
+    if not expired:
+        return ended
+    remedy = "Raise holdSeconds, or run a second job with `count`"
+    if builder.status.phase == "stopping":
+        remedy = "Its old instance was still stopping: make it exit sooner after SIGTERM, or raise holdSeconds"
+    message = f"was not ready within the hold of {abridged(expired, MAX_NAMED_ROUTES)}, so requests got 503. {remedy}"
+    return ended.adding(events=(Event("HoldExpired", message, "Warning"),))

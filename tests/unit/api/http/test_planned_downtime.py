@@ -21,6 +21,8 @@ from tests.support.elastic_fleet import ElasticFleet
 from tests.support.traffic_fleet import TRAFFIC_DRIVERS
 
 DOWN = "downtime: shop/web has no ready job for about 40s"
+HELD = f"{DOWN}, and its route holds requests for 1m"
+OUTLASTED = "; a slow stop would outlast that (up to 20s for open requests, then 30s of stopGraceSeconds)"
 ROUTE = {"host": "shop.example.com", "tls": False}
 PORT = {"requiredHostPorts": ["8000/tcp"]}
 
@@ -51,7 +53,8 @@ def plan(fleet: ElasticFleet, spec: dict[str, Any]) -> list[str]:
     [
         ({}, {}, [DOWN]),
         ({"routes": [ROUTE]}, {}, [f"{DOWN}, and its route holds requests for 30s, so some will fail"]),
-        ({"routes": [{**ROUTE, "holdSeconds": 60}]}, {}, [f"{DOWN}, and its route holds requests for 1m"]),
+        ({"routes": [{**ROUTE, "holdSeconds": 60}]}, {}, [f"{HELD}{OUTLASTED}"]),
+        ({"routes": [{**ROUTE, "holdSeconds": 60}], "drainSeconds": 5, "stopGraceSeconds": 10}, {}, [HELD]),
         ({"routes": [{"listen": "9000/tcp"}]}, {}, [f"{DOWN}, and its route does not hold requests"]),
         ({"count": 2}, {}, []),
         ({"count": 2}, {"update": {"strategy": "allAtOnce"}}, [DOWN]),

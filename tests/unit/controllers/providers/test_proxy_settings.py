@@ -387,3 +387,10 @@ def test_any_response_of_the_job_ends_the_report(tmp_path, jobs):
                 assert get(edge, "app.lan", path, secure=False).status == 502
             down.append(proxies.find_hosts_without_backend(tmp_path))
     assert down == [("app.lan",), ()]
+
+
+def test_haproxy_has_no_warning_about_its_configuration(edge):
+    result = subprocess.run(
+        [command_of("haproxy")[0], "-c", "-f", CONFIG], cwd=edge.directory, capture_output=True, check=True
+    )
+    assert b"WARNING" not in result.stdout + result.stderr

@@ -239,6 +239,17 @@ def test_a_hold_ends_when_the_replacement_fails(shop, failure):
         assert shop.holds() == HELD
         fleet.advance(3)
     assert (shop.holds(), fleet.get(WEB).status.hold_until) == ([], None)
+    assert ("HoldExpired" in str(fleet.why(WEB).sections)) == (failure == "timeout")
+
+
+@pytest.mark.parametrize("seconds", [1, 8])
+def test_a_routes_shorter_hold_expires_by_itself(shop, seconds):
+    shop.apply(routes=[{"host": HOST}, {"host": "b.example.com", "holdSeconds": 6}])
+    shop.request("restart")
+    shop.fleet.advance(seconds)
+    shop.finish_stops()
+    expired = re.findall(r"was not ready within the hold of (.*?), so", str(shop.fleet.why(WEB).sections))
+    assert expired == (["b.example.com (6s)"] if seconds == 8 else [])
 
 
 def test_a_crash_and_a_postponed_update_hold_nothing(shop):

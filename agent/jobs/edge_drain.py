@@ -1,0 +1,174 @@
+"""Drains the node's proxies before one stops, or before the edge's address moves away.
+
+A connection cannot follow the address, and nothing can tell its client afterwards. So new connections are delayed, open
+requests get a few seconds, and the rest is closed while the node still has the address.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+
+import anyio
+import psutil
+from anyio import to_thread
+from anyio.abc import TaskGroup, TaskStatus
+
+from rmctl.agent.edge import proxies
+from rmctl.agent.edge.connection_delay import delaying_connections, list_local_addresses
+from rmctl.agent.edge.sessions import close_sessions, list_sessions
+from rmctl.agent.jobs.instance import JobInstance
+from rmctl.agent.shim.connections import OPEN, read_states
+from rmctl.agent.shim.processes import is_running
+from rmctl.resources.records.floating import Rank
+
+POLL_SECONDS = 0.2
+IDLE_POLL_SECONDS = 1.0
+HANDSHAKE_SECONDS = 0.5
+"""A connection that has just been accepted has no request yet."""
+CLOSE_SECONDS = 3.0
+"""Allowed for the reload before the wait for requests, and for closing the connections after it."""
+TAKEOVER_SECONDS = 10.0
+"""How much longer new connections are delayed if neither another node nor a new proxy takes over."""
+
+
+class EdgeDrain:
+    def __init__(self, instances: Callable[[], Iterable[JobInstance]]) -> None:
+        self._instances = instances
+        self._ranks: Callable[[], Iterable[Rank]] = tuple
+        self._tasks: TaskGroup | None = None
+        self.closing: set[str] = set()
+        """The stopped instances whose address must stay, even if they have exited."""
+        self._vacated_ports: dict[str, Sequence[str]] = {}
+
+    @property
+    def vacated_ports(self) -> set[str]:
+        """The ports on which connections are waiting for the next proxy."""
+        return {port for ports in list(self._vacated_ports.values()) for port in ports}
+
+    async def watch(self, ranks: Callable[[], Iterable[Rank]]) -> None:
+        """Run the drains, and close the requests that an unplanned move of the address has left without a client."""
+        self._ranks = ranks
+        held: set[str] = set()
+        lost: set[str] = set()
+        async with anyio.create_task_group() as self._tasks:
+            while True:
+                await anyio.sleep(IDLE_POLL_SECONDS)
+                current = {rank.ip for rank in ranks() if rank.held}
+                if gone := lost - current:  # connections survive a shorter absence
+                    for proxy in self._list_proxies():
+                        await to_thread.run_sync(_close_requests_to, gone, proxy)
+                held, lost = current, held - current
+
+    async def before_move(self, ip: str, seconds: float) -> None:
+        """Return once the connections are closed. New ones keep waiting until the address has moved."""
+        if self._tasks is not None and ip in list_local_addresses():
+            await self._tasks.start(self._leave_address, ip, seconds)
+
+    async def before_stop(self, proxy: JobInstance, seconds: float, *, restarts: bool) -> None:
+        """Return once new connections are waiting. The shim stops the proxy when the others have been closed."""
+        if self._tasks is not None and proxy.facts.alive and proxy.facts.id not in self._vacated_ports:
+            await self._tasks.start(self._leave_ports, proxy, seconds, restarts)
+
+    async def _leave_address(self, ip: str, seconds: float, *, task_status: TaskStatus[None]) -> None:
+        running = self._list_proxies()
+        with delaying_connections([ip], _tcp_ports(running)):
+            await _close_connections(running, seconds)
+            task_status.started()
+            await _await_takeover(lambda: ip not in list_local_addresses())
+
+    async def _leave_ports(
+        self, proxy: JobInstance, seconds: float, restarts: bool, *, task_status: TaskStatus[None]
+    ) -> None:
+        """If the address leaves with this proxy, the other proxies lose their connections too."""
+        instance = proxy.facts.id
+        ips = {rank.ip for rank in self._ranks() if rank.held and instance in rank.instances}
+        affected = self._list_proxies() if ips else [proxy]
+        self._vacated_ports[instance] = [port for each in affected for port in each.request.ports]
+        if ips:
+            self.closing.add(instance)
+        with delaying_connections(ips, _tcp_ports(affected)):
+            with delaying_connections(list_local_addresses(), _tcp_ports([proxy])):
+                task_status.started()
+                await _close_connections(affected, seconds)
+                self.closing.discard(instance)
+                await _await_takeover(lambda: self._has_successor(proxy) if restarts else not proxy.facts.alive)
+            if not restarts:
+                await _await_takeover(lambda: ips.isdisjoint(list_local_addresses()))
+        del self._vacated_ports[instance]
+
+    def _has_successor(self, proxy: JobInstance) -> bool:
+        return not proxy.facts.alive and proxies.is_responding(proxy.target.directory, POLL_SECONDS)
+
+    def _list_proxies(self) -> list[JobInstance]:
+        return [each for each in self._instances() if each.request.proxy and each.facts.alive and _tcp_ports([each])]
+
+
+def _tcp_ports(running: Iterable[JobInstance]) -> list[int]:
+    return [int(port.removesuffix("/tcp")) for each in running for port in each.request.ports if port.endswith("/tcp")]
+
+
+async def _await_takeover(is_done: Callable[[], bool]) -> None:
+    with anyio.move_on_after(TAKEOVER_SECONDS):
+        while not await to_thread.run_sync(is_done):  # noqa: ASYNC110 - neither keepalived nor a proxy notifies
+            await anyio.sleep(POLL_SECONDS)
+
+
+async def _close_connections(running: Sequence[JobInstance], seconds: float) -> None:
+    async with anyio.create_task_group() as tasks:
+        for proxy in running:
+            tasks.start_soon(_drain_haproxy if proxy.request.proxy == "haproxy" else _drain_nginx, proxy, seconds)
+
+
+async def _drain_haproxy(proxy: JobInstance, seconds: float) -> None:
+    """After a reload, the old workers close each connection with its response. Only their exit closes the idle ones."""
+    directory, workers = proxy.target.directory, _list_workers(proxy)
+    pids = {worker.pid for worker in workers}
+
+    def has_requests() -> bool:
+        sessions = list_sessions(directory)
+        return sessions is None or any(each.worker in pids and not each.is_stream for each in sessions)
+
+    with anyio.move_on_after(CLOSE_SECONDS / 2):
+        while proxy.facts.alive and _list_workers(proxy) <= workers:
+            await proxy.signal(signal.SIGUSR2)  # it is ignored during another reload
+            await anyio.sleep(HANDSHAKE_SECONDS)
+    with anyio.move_on_after(seconds):
+        while any(each.is_running() for each in workers) and await to_thread.run_sync(has_requests):  # noqa: ASYNC110
+            await anyio.sleep(POLL_SECONDS)
+    remaining = await to_thread.run_sync(list_sessions, directory) or ()
+    await to_thread.run_sync(close_sessions, directory, [each for each in remaining if each.worker in pids])
+    await anyio.sleep(POLL_SECONDS)  # for the last responses and log lines
+    if _list_workers(proxy) - workers:  # HAProxy would exit with its current worker
+        await _terminate(workers)
+
+
+async def _drain_nginx(proxy: JobInstance, seconds: float) -> None:
+    """A port's connections show no requests, so all of them get the time. nginx replaces its worker by itself."""
+    with anyio.move_on_after(seconds):
+        while any(state in OPEN for state in read_states(os.getpid(), _tcp_ports([proxy]))):  # noqa: ASYNC110
+            await anyio.sleep(POLL_SECONDS)
+        return
+    await _terminate(_list_workers(proxy))
+
+
+def _list_workers(proxy: JobInstance) -> set[psutil.Process]:
+    job = proxy.directory.job()
+    with suppress(psutil.Error):
+        if job is not None and is_running(job.pid, job.start_time):
+            return set(psutil.Process(job.pid).children())
+    return set()
+
+
+async def _terminate(workers: Iterable[psutil.Process]) -> None:
+    for worker in workers:
+        with suppress(psutil.Error):
+            worker.terminate()
+    await anyio.sleep(POLL_SECONDS)  # the clients must hear of it before the address leaves
+
+
+def _close_requests_to(ips: Collection[str], proxy: JobInstance) -> None:
+    directory = proxy.target.directory
+    close_sessions(directory, (each for each in list_sessions(directory) or () if each.address in ips))

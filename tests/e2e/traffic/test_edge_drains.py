@@ -1,0 +1,104 @@
+"""Planned work behind the real HAProxy and keepalived, with an app that waits for its connections before it exits."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from tests.support.lan import a_lan
+from tests.support.traffic_scenarios import FRONT, HOST, OWN
+from tests.support.visitors import HANG_SECONDS, a_graceful_site, await_end, open_stream, visiting
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.needs("root", "ip", "haproxy", "keepalived"), pytest.mark.timeout(600)]
+WAIT = ("--wait", "--timeout=120s")
+ROUTE = f"route/{HOST}"
+
+
+@pytest.fixture
+def lan():
+    with a_lan() as lan:
+        lan.set_certificate("lan", HOST)
+        yield lan
+
+
+def serve(lan, **entry):
+    """Return the holder of the edge's address. The job runs on the other edge node."""
+    for name in "ab":
+        lan.join(name, "edge=yes", addresses=(FRONT,))
+    lan.apply("address", "front", {"ip": FRONT})
+    lan.apply("edge", "edge", {"nodes": "edge=yes", "address": "front"}, *WAIT)
+    (holder,) = until(lambda: lan.holders(FRONT), lambda holders: len(holders) == 1)
+    lan.apply("bundle", "shop", a_graceful_site(1, node=other_than(holder), **entry), *WAIT)
+    lan.wait(ROUTE, "Serving")
+    return holder
+
+
+def other_than(node):
+    return "b" if node == "a" else "a"
+
+
+def post(lan, seconds):
+    connection = lan.connect(FRONT, HOST, HANG_SECONDS)
+    connection.request("POST", f"/{seconds}")
+    return closing(connection)
+
+
+def test_a_deploy_closes_only_the_streams_and_a_drain_leaves_no_connection_hanging(lan):
+    holder = serve(lan)
+    streams = [open_stream(lan, FRONT, path) for path in ("/socket", "/events")]
+    with post(lan, 3) as short:
+        lan.apply("bundle", "shop", a_graceful_site(2, node=other_than(holder)), *WAIT)
+        assert short.getresponse().status == 200
+    assert "ConnectionsCut" not in lan.ok("events")
+    streams.append(open_stream(lan, FRONT, "/socket"))
+    with post(lan, 4) as short, post(lan, 600) as endless, closing(lan.connect(FRONT, HOST)) as idle:
+        lan.ok("drain", holder, *WAIT)
+        assert [each.getresponse().status for each in (short, endless)] == [200, 502]
+        for stream in (*streams, idle.sock):
+            await_end(stream)
+    assert lan.holders(FRONT) == [other_than(holder)]
+
+
+@pytest.mark.night
+@pytest.mark.needs("nginx", "nginx-stream")
+def test_a_restart_a_drain_and_a_removed_label_fail_no_request(lan):
+    first = serve(lan, routes=[OWN, {"listen": "7000/tcp"}])
+    lan.wait("route/7000-tcp", "Serving")
+
+    def move(*command):
+        port = lan.connect(f"{FRONT}:7000", timeout=HANG_SECONDS).sock
+        stream = open_stream(lan, FRONT, "/socket")
+        lan.ok(*command)
+        await_end(port)
+        await_end(stream)
+        visitors.await_more()
+
+    with visiting(lan, FRONT) as visitors:
+        move("drain", first, *WAIT)
+        lan.ok("uncordon", first)
+        move("restart", "node-service/rmctl-edge", *WAIT)
+        move("label", f"node/{lan.holders(FRONT)[0]}", "edge-")
+    assert visitors.failures == {}
+
+
+@pytest.mark.night
+def test_a_restart_of_the_only_proxy_fails_no_request(lan):
+    ip = lan.join("a", "edge=yes").ip
+    lan.apply("edge", "edge", {"nodes": "edge=yes"})
+    lan.apply("bundle", "shop", a_graceful_site(1), *WAIT)
+    lan.wait(ROUTE, "Serving")
+    with visiting(lan, ip) as visitors:
+        lan.ok("restart", "node-service/rmctl-edge", *WAIT)
+    assert visitors.failures == {}
+
+
+@pytest.mark.night
+def test_a_request_is_logged_as_failed_if_its_node_loses_the_address(lan):
+    holder = serve(lan)
+    with post(lan, 30), open_stream(lan, FRONT, "/socket"):
+        for process in [each for each in lan.machines[holder].processes() if each.name() == "keepalived"][:1]:
+            process.terminate()
+        log = until(lambda: lan.ok("logs", ROUTE), lambda text: "POST" in text and "/socket" in text)
+    assert sorted(line.split()[3] for line in log.splitlines()) == ["101", "502"]
