@@ -125,22 +125,20 @@ async def _close_connections(running: Sequence[JobInstance], seconds: float) -> 
 async def _drain_haproxy(proxy: JobInstance, seconds: float) -> None:
     """After a reload, the old workers close each connection with its response. Only their exit closes the idle ones."""
     directory, workers = proxy.target.directory, _list_workers(proxy)
-    pids = {worker.pid for worker in workers}
-
-    def has_requests() -> bool:
-        sessions = list_sessions(directory)
-        return sessions is None or any(each.worker in pids and not each.is_stream for each in sessions)
-
     with anyio.move_on_after(CLOSE_SECONDS / 2):
         while proxy.facts.alive and _list_workers(proxy) <= workers:
             await proxy.signal(signal.SIGUSR2)  # it is ignored during another reload
             await anyio.sleep(HANDSHAKE_SECONDS)
-    with anyio.move_on_after(seconds):
-        while any(each.is_running() for each in workers) and await to_thread.run_sync(has_requests):  # noqa: ASYNC110
-            await anyio.sleep(POLL_SECONDS)
-    remaining = await to_thread.run_sync(list_sessions, directory) or ()
-    await to_thread.run_sync(close_sessions, directory, [each for each in remaining if each.worker in pids])
-    await anyio.sleep(POLL_SECONDS)  # for the last responses and log lines
+    deadline, is_late = anyio.current_time() + seconds, False
+    while not is_late and (pids := {worker.pid for worker in workers if worker.is_running()}):
+        is_late = anyio.current_time() >= deadline
+        if (sessions := await to_thread.run_sync(list_sessions, directory)) is not None:
+            remaining = [each for each in sessions if each.worker in pids]
+            if not remaining:
+                break
+            if is_late or all(each.is_stream for each in remaining):
+                await to_thread.run_sync(close_sessions, directory, remaining)
+        await anyio.sleep(POLL_SECONDS)
     if _list_workers(proxy) - workers:  # HAProxy would exit with its current worker
         await _terminate(workers)
 
