@@ -22,9 +22,10 @@ core.register_action("hold", {"http-req"}, function(txn, seconds)
 end, 1)
 """,
 )
+# HAProxy warns unless the conversion is chosen, but the first releases of 3.1 do not know the option.
 GLOBAL = f"""\
 .if feature(LUA)
-.if version_atleast(3.1.2)
+.if version_atleast(3.1.6)
     tune.lua.bool-sample-conversion normal
 .endif
     lua-load {SCRIPT.path}

@@ -793,7 +793,8 @@ class EntryFields(Declared):
     clients reconnect without waiting for their own timeout. Requires `failover`."""
     drain_seconds: Annotated[Annotated[Number, Field(ge=0, le=600)] | None, Use("live", "revert")] = None
     """How long an update, restart, move or scale-down waits for the connections to the job's routed ports to close,
-    before SIGTERM. Requires a TCP route. Defaults to 30 if a route has a `host`, and otherwise to 0."""
+    before SIGTERM. During a hold, at most a third of `holdSeconds`. Requires a TCP route. Defaults to 30 with a `host`,
+    otherwise 0."""
 
 
 class JobEntry(EntryFields, GivenWork):

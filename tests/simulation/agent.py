@@ -454,10 +454,14 @@ class SimAgent:
     def _set_rank(self, session: Session, command: SetRank) -> None:
         """Ranks are stored in the order in which they arrive, and need no journal."""
         fault = self.world.command_fault()
+        if command.close_seconds is not None:
+            if seconds := min(command.close_seconds, self.world.lan.request_seconds):
+                self.world.scheduler.sleep(seconds)
+            self.ranks.has_closed = True
         with self._locks.setdefault(command.rank.ip, FairLock(self.world.scheduler)):
             if fault == "slow disk":
                 self._delay()
-            if fault != "torn before":
+            if fault != "torn before" and command.close_seconds is None:
                 self.ranks.grant(command.rank)
         if fault in ("torn before", "torn after"):
             session.reset()

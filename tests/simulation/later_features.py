@@ -49,6 +49,7 @@ FIRST_SEEDS = {
     "shared_repository": 14_000,
     "whole_secret": 8_000_000,
     "short_pause": 14_000,
+    "drained_edge": 33_000_000,
     "moved_address": 1_000_000,
     "narrowed_protection": 1_000_000,
     "restarted_halt": 1_000_000,
@@ -671,6 +672,21 @@ def removed_active_backup(mix: EverythingMix) -> None:
         for document, name, value in removed:
             document[name] = value
         mix.release()
+
+    mix.openings.append(opening)
+
+
+@register(TRAITS, 0.8, requires=("edge_address",))
+def drained_edge(mix: EverythingMix) -> None:
+    """The holder of the edge's address is drained while it has open requests."""
+    world = mix.world
+    world.lan.request_seconds = mix.pick(1.0, 3.0, 60.0)
+
+    def opening() -> None:
+        for name in [node.name for node in world.nodes if node.ranks.held][:1]:
+            mix.movers.drain([name])
+            world.scheduler.sleep(mix.pick(2.0, 10.0))
+            mix.movers.uncordon(name)
 
     mix.openings.append(opening)
 

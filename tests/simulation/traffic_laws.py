@@ -30,6 +30,8 @@ from tests.simulation.readiness_laws import ready_instance
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
+CLOSING_TIMEOUT_SECONDS = 10.0
+
 
 class TrafficLaws(Laws):
     """A commit can hold several reconciles, so what it records may match any state that it has passed through."""
@@ -38,6 +40,8 @@ class TrafficLaws(Laws):
         super().__init__(world)
         self._routes: dict[str, Route] = {}
         self._front: Address | None = None
+        self._unlisted_at: dict[str, float] = {}
+        self._forced: set[str] = set()
         self._former_roles: set[tuple[str | None, str]] = set()
         """By bundle UID, the roles that stopped being active in the current commit."""
         self._tables: list[dict[str, list[str]]] = [{}]
@@ -57,10 +61,16 @@ class TrafficLaws(Laws):
                 self.world.authority.abandoned.add(route.spec.entrance)
                 self._note_table()
             case ResourceWritten(resource=Drain() as drain, before=Drain() as before):
+                if drain.status.force:
+                    self._forced.add(drain.spec.node)
                 if drain.status.phase == "done" != before.status.phase:
                     self._check_drained(drain)
-            case ResourceWritten(resource=Address() as address):
+            case ResourceWritten(resource=Address() as address, before=before):
                 self._front = address if address.status.user.startswith("edge/") else None
+                now = self.world.scheduler.now
+                self._unlisted_at = {node: self._unlisted_at.get(node, now) for node in address.status.obstacles}
+                if isinstance(before, Address):
+                    self._check_closed_first(address, before)
             case ResourceDeleted(resource=Edge()):
                 self.world.authority.abandoned.update(route.spec.entrance for route in self._routes.values())
             case _:
@@ -74,6 +84,25 @@ class TrafficLaws(Laws):
         holders = [node.name for node in self.world.nodes if node.ranks.held]
         if holders == [name] and any(job.spec.job_name != name and ready_instance(job) for job in proxies):
             self.world.fail(f"{drain.ref} is done, although {name} still holds {self._front.ref}")
+
+    def _check_closed_first(self, address: Address, before: Address) -> None:
+        """A reachable holder that is drained without force closes its connections before it is outranked."""
+        world, status = self.world, address.status
+        if not world.lan.request_seconds or [status.obstacles.get(name) for name in status.holders] != ["Drained"]:
+            return
+        node = world.node(status.holders[0])
+        waited = world.scheduler.now - self._unlisted_at[node.name]
+        is_undisturbed = node.link.open and node.connected_at is not None and world.seconds_since_fault() > waited
+        if (
+            not is_undisturbed
+            or waited > CLOSING_TIMEOUT_SECONDS
+            or node.name in self._forced
+            or _is_outranked(node.name, before)
+        ):
+            return
+        world.counts["checks of a closing holder"] += 1
+        if node.ranks.held and not node.ranks.has_closed and _is_outranked(node.name, address):
+            world.fail(f"{address.ref} is taken from {node.name}, whose connections are open: {status.ranks}")
 
     def _note_table(self) -> None:
         self._tables.append({name: list(map(str, route.spec.backends)) for name, route in self._owned().items()})
@@ -186,6 +215,11 @@ class TrafficLaws(Laws):
             is_active = job.spec.role == active_role(self.world.watcher.owners.get(job.owner or ""))
             if is_active and process is not None and process.facts.state == "ready" and process.facts.ready:
                 yield job, process
+
+
+def _is_outranked(node: str, address: Address) -> bool:
+    ranks = address.status.ranks
+    return any(rank > ranks.get(node, 0) for rank in ranks.values())
 
 
 def _section_of(route: Route, config: str) -> str:

@@ -26,6 +26,8 @@ class RankFile:
         self.held = False
         self.stopped = False
         """Whether keepalived is not running."""
+        self.has_closed = False
+        """Whether the node has closed its connections since it got the address."""
 
     @property
     def reports(self) -> tuple[Rank, ...]:
@@ -55,7 +57,7 @@ class RankFile:
 
     def hold(self, *, held: bool) -> None:
         if held != self.held:
-            self.held = held
+            self.held, self.has_closed = held, False
             self._on_change()
 
 
@@ -65,6 +67,8 @@ class Lan:
     def __init__(self, world: World) -> None:
         self._world = world
         self.isolated: set[str] = set()
+        self.request_seconds = 0.0
+        """How long the requests to the edge's address take."""
 
     def call_election(self) -> None:
         self._world.scheduler.later(ELECTION_SECONDS, self._elect)

@@ -83,6 +83,23 @@ def test_it_ends_with_routes_and_requests(api: FakeApi, apply: Apply, outcome: s
     ]
 
 
+def test_it_warns_of_a_hold_that_has_expired_during_the_wait(api: FakeApi, rmctl: Rmctl, tmp_path: Path) -> None:
+    job = a_running_job("shop/primary/web", "a", 7, holdUntil=ago(1))
+    job["metadata"]["resourceVersion"] = "5"
+    api.lists("jobs", job)
+    api.on("GET events", Response({"items": [expiry(6, "was too late"), expiry(4, "was late last week")]}))
+    item = {"kind": "job", "name": "shop.primary.web", "project": "default", "outcome": "configured", "object": job}
+    api.on("POST batch", Response({"items": [item]}))
+    manifest = tmp_path / "job.yaml"
+    manifest.write_text("apiVersion: rmctl/v1\nkind: job\nmetadata: {name: shop.primary.web}\nspec: {}")
+    lines = rmctl("apply", "-f", str(manifest), "--wait").err.splitlines()
+    assert [line for line in lines if "warning" in line] == ["rmctl: warning: job/shop/primary/web was too late"]
+
+
+def expiry(revision: int, message: str) -> dict[str, Any]:
+    return {"type": "HoldExpired", "message": message, "metadata": {"resourceVersion": str(revision)}}
+
+
 @pytest.mark.parametrize(("phase", "is_restart"), [("starting", True), ("running", False)])
 def test_a_job_gets_one_line(capsys: pytest.CaptureFixture[str], phase: str, is_restart: bool) -> None:
     progress, done = JobProgress(lambda text, _: text), a_running_job("shop/primary/web", "a", 7, instanceId="i")
