@@ -38,6 +38,11 @@ class ProxySession(NamedTuple):
     """True for a WebSocket or an event stream, neither of which ends by itself."""
     has_response: bool
 
+    @property
+    def is_closable(self) -> bool:
+        """HAProxy would log a half-sent response as complete."""
+        return self.is_stream or not self.has_response
+
 
 def list_sessions(directory: Path, *, only_old_workers: bool = False) -> list[ProxySession] | None:
     """Return None if they are unknown: during a reload, or if an agent before 0.5 has started the proxy."""
@@ -65,9 +70,8 @@ def list_sessions(directory: Path, *, only_old_workers: bool = False) -> list[Pr
 
 
 def close_sessions(directory: Path, sessions: Iterable[ProxySession]) -> None:
-    """End streams, and answer waiting requests with 502. HAProxy would log a half-sent response as complete."""
-    closable = (each for each in sessions if each.is_stream or not each.has_response)
-    commands = [f"@!{each.worker} shutdown session {each.id}" for each in closable]
+    """End streams, and answer waiting requests with 502."""
+    commands = [f"@!{each.worker} shutdown session {each.id}" for each in sessions if each.is_closable]
     for start in range(0, len(commands), COMMANDS_PER_LINE):
         _ask(directory, ";".join(commands[start : start + COMMANDS_PER_LINE]))
 

@@ -10,6 +10,7 @@ import os
 import signal
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
+from pathlib import Path
 
 import anyio
 import psutil
@@ -23,6 +24,7 @@ from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.shim.connections import OPEN, read_states
 from rmctl.agent.shim.processes import is_running
 from rmctl.resources.records.floating import Rank
+from rmctl.resources.records.proxies import REQUEST_DRAIN_SECONDS
 
 POLL_SECONDS = 0.2
 IDLE_POLL_SECONDS = 1.0
@@ -124,28 +126,37 @@ async def _close_connections(running: Sequence[JobInstance], seconds: float) -> 
 
 async def _drain_haproxy(proxy: JobInstance, seconds: float) -> None:
     """After a reload, the old workers close each connection with its response. Only their exit closes the idle ones."""
-    directory, workers = proxy.target.directory, _list_workers(proxy)
+    workers = _list_workers(proxy)
     with anyio.move_on_after(CLOSE_SECONDS / 2):
         while proxy.facts.alive and _list_workers(proxy) <= workers:
             await proxy.signal(signal.SIGUSR2)  # it is ignored during another reload
             await anyio.sleep(HANDSHAKE_SECONDS)
-    deadline, is_late = anyio.current_time() + seconds, False
-    while not is_late and (pids := {worker.pid for worker in workers if worker.is_running()}):
-        is_late = anyio.current_time() >= deadline
-        if (sessions := await to_thread.run_sync(list_sessions, directory)) is not None:
-            remaining = [each for each in sessions if each.worker in pids]
-            if not remaining:
-                break
-            if is_late or all(each.is_stream for each in remaining):
-                await to_thread.run_sync(close_sessions, directory, remaining)
-        await anyio.sleep(POLL_SECONDS)
+    await _finish_requests(proxy.target.directory, workers, seconds)
     if _list_workers(proxy) - workers:  # HAProxy would exit with its current worker
         await _terminate(workers)
 
 
+async def _finish_requests(directory: Path, workers: Collection[psutil.Process], seconds: float) -> None:
+    """Wait while one of the workers' requests may still be a short one, or they are unknown. Then close the rest."""
+    deadline, is_late = anyio.current_time() + seconds, False
+    seen_at: dict[tuple[int, str], float] = {}
+    while not is_late and (pids := {worker.pid for worker in workers if worker.is_running()}):
+        now = anyio.current_time()
+        is_late = now >= deadline
+        if (sessions := await to_thread.run_sync(list_sessions, directory)) is not None:
+            remaining = [each for each in sessions if each.worker in pids]
+            requests = ((each.worker, each.id) for each in remaining if not each.is_stream)
+            seen_at = {request: seen_at.get(request, now) for request in requests}
+            if is_late or all(now - at >= REQUEST_DRAIN_SECONDS for at in seen_at.values()):
+                if not any(each.is_closable for each in remaining):
+                    return
+                await to_thread.run_sync(close_sessions, directory, remaining)
+        await anyio.sleep(POLL_SECONDS)
+
+
 async def _drain_nginx(proxy: JobInstance, seconds: float) -> None:
     """A port's connections show no requests, so all of them get the time. nginx replaces its worker by itself."""
-    with anyio.move_on_after(seconds):
+    with anyio.move_on_after(min(seconds, REQUEST_DRAIN_SECONDS)):
         while any(state in OPEN for state in read_states(os.getpid(), _tcp_ports([proxy]))):  # noqa: ASYNC110
             await anyio.sleep(POLL_SECONDS)
         return

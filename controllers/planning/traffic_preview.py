@@ -16,7 +16,7 @@ from rmctl.resources.kinds.edge import service_name
 from rmctl.resources.kinds.node_service import PROJECT
 from rmctl.resources.kinds.route import HTTP, Route
 from rmctl.resources.records.allocation import DRAINING
-from rmctl.resources.records.proxies import PROXY_DRAIN_SECONDS
+from rmctl.resources.records.proxies import REQUEST_DRAIN_SECONDS
 
 NO_JOB = "no ready job is left for it"
 
@@ -127,7 +127,7 @@ def _describe_cut(address: Address) -> str:
     if address.spec.aws is not None:
         return "its open connections are cut"
     return (
-        f"new connections wait while open requests get up to {format_duration(PROXY_DRAIN_SECONDS)} to finish; longer"
+        f"new connections wait while open requests get up to {format_duration(REQUEST_DRAIN_SECONDS)} to finish; longer"
         " ones, WebSockets, event streams and connections to port routes are then cut"
     )
 

@@ -16,8 +16,10 @@ HELD_BACKENDS = "held.json"
 """Maps each HAProxy backend that is holding requests to the seconds after which the agent closes its streams."""
 STREAM_NICE = 1
 """The priority that marks WebSockets and event streams, because HAProxy's list of sessions shows no headers."""
-PROXY_DRAIN_SECONDS = 5.0
-"""How long an edge node waits for open requests. It is short, because new connections are waiting meanwhile."""
+REQUEST_DRAIN_SECONDS = 5.0
+"""How long a draining edge node waits for a request. It is short, because new connections are waiting meanwhile."""
+PROXY_DRAIN_SECONDS = 10.0
+"""How long it waits altogether, since each idle connection can begin one more request."""
 
 
 class Program(NamedTuple):

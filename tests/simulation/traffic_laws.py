@@ -30,7 +30,7 @@ from tests.simulation.readiness_laws import ready_instance
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
-CLOSING_TIMEOUT_SECONDS = 10.0
+CLOSING_TIMEOUT_SECONDS = 15.0
 
 
 class TrafficLaws(Laws):

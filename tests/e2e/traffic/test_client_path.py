@@ -172,12 +172,12 @@ def test_a_drained_holder_keeps_the_address_while_it_closes_its_connections(flee
     fleet.closes_connections = False
     drain(fleet, "a")
     fleet.advance(4)
-    assert (holders(fleet), set(fleet.closings)) == (("a",), {("a", 5)})
+    assert (holders(fleet), set(fleet.closings)) == (("a",), {("a", 10)})
     assert fleet.condition(FRONT) == ("Moving", "is moving to b once a has finished its open requests")
     fleet.closes_connections = ending == "closed"
     if ending == "eviction":
         drain(fleet, "a", force=True, reason="fire", timeoutMs=0)
-    fleet.advance(9 if ending == "timeout" else 3)
+    fleet.advance(16 if ending == "timeout" else 3)
     assert (holders(fleet), fleet.get(FRONT).status.ranks) == (("b",), {"b": 100})
 
 
@@ -192,7 +192,7 @@ def test_an_edge_that_gives_up_its_address_closes_its_connections_first(fleet: T
     serve(fleet)
     fleet.apply(EDGE, {"nodes": "edge=yes", "address": None})
     fleet.advance(1)
-    assert (holders(fleet), fleet.closings) == ((), [("a", 5)])
+    assert (holders(fleet), fleet.closings) == ((), [("a", 10)])
 
 
 @pytest.mark.parametrize("cause", ["restart", "update", "label"])
@@ -216,7 +216,7 @@ def test_a_stopping_proxy_drains_and_is_not_outranked_until_it_exits(fleet: Traf
         node = fleet.get("node/a")
         fleet.write(lambda tx: resources.replace(tx, node, labels={**node.labels, "edge": "no"}))
     fleet.advance(4)
-    assert stops == [ConnectionDrain(5, (80, 443), restarts=cause != "label")]
+    assert stops == [ConnectionDrain(10, (80, 443), restarts=cause != "label")]
     assert (holders(fleet), fleet.closings) == (("a",), [])
     fleet.becomes_ready = False
     agent.report(proxy, state="exited", signal=15, cause="stopped")

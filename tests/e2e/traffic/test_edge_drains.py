@@ -7,6 +7,7 @@ from contextlib import closing
 import pytest
 
 from tests.support.lan import a_lan
+from tests.support.traffic_clients import in_background
 from tests.support.traffic_scenarios import FRONT, HOST, OWN
 from tests.support.visitors import HANG_SECONDS, a_graceful_site, await_end, open_stream, visiting
 from tests.support.waiting import until
@@ -81,6 +82,22 @@ def test_a_restart_a_drain_and_a_removed_label_fail_no_request(lan):
         move("restart", "node-service/rmctl-edge", *WAIT)
         move("label", f"node/{lan.holders(FRONT)[0]}", "edge-")
     assert visitors.failures == {}
+
+
+@pytest.mark.night
+def test_a_request_that_begins_on_an_idle_connection_during_a_drain_gets_its_own_time(lan):
+    holder = serve(lan)
+    probe, *idle = (lan.connect(FRONT, HOST, HANG_SECONDS) for _ in range(3))
+
+    def is_closed_after(connection, seconds):
+        connection.request("POST", f"/{seconds}")
+        response = connection.getresponse()
+        assert response.read() == b"done"
+        return response.will_close
+
+    with post(lan, 600), in_background(lambda _stop: lan.ok("drain", holder, *WAIT)):
+        until(lambda: is_closed_after(probe, 0))
+        assert [is_closed_after(connection, 3.5) for connection in idle] == [True, True]
 
 
 @pytest.mark.night
