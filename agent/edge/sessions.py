@@ -70,7 +70,7 @@ def list_sessions(directory: Path, *, only_old_workers: bool = False) -> list[Pr
 
 
 def close_sessions(directory: Path, sessions: Iterable[ProxySession]) -> None:
-    """End streams, and answer waiting requests with 502."""
+    """End streams, and fail the unanswered requests."""
     commands = [f"@!{each.worker} shutdown session {each.id}" for each in sessions if each.is_closable]
     for start in range(0, len(commands), COMMANDS_PER_LINE):
         _ask(directory, ";".join(commands[start : start + COMMANDS_PER_LINE]))

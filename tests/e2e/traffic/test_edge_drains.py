@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
@@ -56,7 +56,9 @@ def test_a_deploy_closes_only_the_streams_and_a_drain_leaves_no_connection_hangi
     streams.append(open_stream(lan, FRONT, "/socket"))
     with post(lan, 4) as short, post(lan, 600) as endless, closing(lan.connect(FRONT, HOST)) as idle:
         lan.ok("drain", holder, *WAIT)
-        assert [each.getresponse().status for each in (short, endless)] == [200, 502]
+        assert short.getresponse().status == 200
+        with suppress(ConnectionError):  # HAProxy 3.2 closes the connection without a response
+            assert endless.getresponse().status == 502
         for stream in (*streams, idle.sock):
             await_end(stream)
     assert lan.holders(FRONT) == [other_than(holder)]
