@@ -1,4 +1,4 @@
-"""An ordinary aiohttp app. After SIGTERM, it waits for its open requests, including WebSockets and event streams."""
+"""An ordinary aiohttp app, which waits for its open requests after SIGTERM, including WebSockets and event streams."""
 
 import asyncio
 import sys

@@ -1,4 +1,4 @@
-"""A site's visitors: five GETs and one slow POST per second, and an idle WebSocket. Nothing is ever retried."""
+"""A site's visitors, who never retry: five GETs and one slow POST per second, and an idle WebSocket."""
 
 from __future__ import annotations
 

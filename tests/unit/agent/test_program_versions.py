@@ -28,7 +28,7 @@ def test_an_old_haproxy_is_refused_until_it_is_upgraded(install):
     with pytest.raises(JobRejected, match=r"haproxy 2\.2\.9 is too old: install version 2\.4 or later"):
         command_of("haproxy")
     install("haproxy", "HAProxy version 2.4.24-0ubuntu0.22.04.1 2023/10/31 - https://haproxy.org/")
-    assert command_of("haproxy")[1:] == ("-W", "-db", "-f", "proxy.conf")
+    assert command_of("haproxy")[1:] == ("-W", "-db", "-S", "unix@master.sock,mode,600", "-f", "proxy.conf")
 
 
 @pytest.mark.parametrize(
