@@ -144,10 +144,7 @@ class FakeCopies:
             case RemoveCopy():
                 return Applied("") if copy is None else self._remove(copy, request.only_if)
             case ListBackups():
-                stored = self.storage.snapshots.get(request.repository.url)
-                if stored is None or self.storage.is_unmounted:
-                    return Rejected("cannot read the repository", OPERATION_FAILED)
-                return Applied(LatestBackups.of([snapshot for snapshot, _ in stored]).encode())
+                return self._list_backups(request)
             case _ if copy is None:
                 return Rejected(f'the container engine has no volume "{name}"', COPY_MISSING)
             case SetCopy(state="sealed") if self.is_open(name):
@@ -176,6 +173,12 @@ class FakeCopies:
                     foreign = replace(snapshot, id=f"{len(snapshots):08x}", host=self.storage.other_fleet)
                     snapshots.append((foreign, frozenset()))
                 return Applied(snapshot.encode())
+
+    def _list_backups(self, request: ListBackups) -> ApplyResult:
+        stored = self.storage.snapshots.get(request.repository.url)
+        if stored is None or self.storage.is_unmounted:
+            return Rejected("cannot read the repository", OPERATION_FAILED)
+        return Applied(LatestBackups.of([snapshot for snapshot, _ in stored]).encode())
 
     def _check(self, copy: FakeCopy, command: tuple[str, ...]) -> CheckResult:
         """`true` succeeds, `false` fails, and any other command succeeds if the copy has a write."""
