@@ -124,6 +124,7 @@ GROUPS: dict[str, dict[str, Verb]] = {
     },
     "setup": {
         "demo": Verb("rmctl.cli.demo.commands", "demo", "run a server, three nodes and examples on this machine"),
+        "setup": Verb("rmctl.cli.setup.command", "setup", "install or upgrade a fleet over SSH"),
         "server": Verb("rmctl.cli.commands.server", "app", "run, inspect or stop a server"),
         "agent": Verb("rmctl.cli.commands.agent", "agent", "run a node's agent", own_flags=True),
         "open": Verb("rmctl.cli.commands.open", "open_pages", "open the web UI in a browser; may run until Ctrl-C"),
@@ -148,8 +149,8 @@ ALIASES = {
 HIDDEN = {"complete": Verb("rmctl.cli.completion", "complete", "print completions for a shell")}
 VERBS = {name: verb for group in (*GROUPS.values(), ALIASES, HIDDEN) for name, verb in group.items()}
 CORE_VERBS = (
-    "demo server init plan apply get describe why logs exec run secret scale restart stop undo delete drain".split()
-)
+    "demo setup server init plan apply get describe why logs exec run secret scale restart stop undo delete drain"
+).split()
 """The verbs in `rmctl --help`, in the order in which a new user needs them."""
 
 SHORTCUTS = {

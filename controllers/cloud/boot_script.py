@@ -11,6 +11,8 @@ import shlex
 from collections.abc import Sequence
 
 from rmctl.controllers.cloud.provider_requests import JOIN_TOKEN
+from rmctl.resources import installation
+from rmctl.resources.installation import LOCK, PREFIX, PROGRAM, UNITS
 from rmctl.resources.kinds.pool import Machine
 
 # cloud-init copies a script's output to the console. `set -x` would put the join token there.
@@ -36,20 +38,17 @@ sed -i -e '/^# BEGIN launch settings/,/^# END launch settings/d' "$env_file"
 echo >>"$env_file"
 """
 
-INSTALL = r"""
-retry() {
+INSTALL = rf"""
+retry() {{
     for delay in 2 4 8 16 32; do
         "$@" && return
-        echo "rmctl: retrying in ${delay}s"
+        echo "rmctl: retrying in ${{delay}}s"
         sleep "$delay"
     done
     "$@" || fail "6 attempts failed"
-}
-apt_install() {
-    apt-get -qq update || :
-    DEBIAN_FRONTEND=noninteractive apt-get -qq -o DPkg::Lock::Timeout=60 --no-install-recommends install "$@" >/dev/null
-}
-pip_install() { /opt/rmctl/bin/pip install -q --disable-pip-version-check --no-cache-dir --no-deps "$@"; }
+}}
+{installation.DEFINE_APT_INSTALL}
+pip_install() {{ {PREFIX}/bin/pip {installation.PIP_INSTALL} --no-deps "$@"; }}
 
 begin "checking the image"
 command -v apt-get >/dev/null || fail "machine.install requires Debian or Ubuntu"
@@ -72,29 +71,23 @@ wheel=$scratch/$release-py3-none-any.whl
 mv "$scratch/download" "$wheel"
 
 begin "installing rmctl"
-python3 -m venv /opt/rmctl
+python3 -m venv {PREFIX}
 pip_install --no-index --force-reinstall "$wheel"
-retry pip_install --require-hashes --only-binary :all: -r /opt/rmctl/share/rmctl/requirements.lock
-ln -sf /opt/rmctl/bin/rmctl /usr/local/bin/rmctl
+retry pip_install {installation.FROM_LOCK} {PREFIX}/{LOCK}
+ln -sf {PREFIX}/bin/rmctl {PROGRAM}
 
 begin "adding the agent's user and units"
-id rmctl-agent >/dev/null 2>&1 ||
-    useradd --system --home-dir /var/lib/rmctl-agent-home --shell /usr/sbin/nologin rmctl-agent
-install -d -m 700 -o rmctl-agent -g rmctl-agent /var/lib/rmctl-agent-home
-for unit in /opt/rmctl/share/rmctl/systemd/rmctl-*; do
+{installation.ADD_AGENT_USER}
+for unit in {PREFIX}/{UNITS}/rmctl-*; do
     case $unit in */rmctl-server.*) ;; *) cp -r "$unit" /etc/systemd/system/ ;; esac
 done
 systemctl daemon-reload
 """
 
-ENGINE = r"""
+ENGINE = rf"""
 begin "installing Docker"
-command -v dockerd >/dev/null || retry apt_install docker.io apparmor
-# Debian 13 packages the client separately.
-command -v docker >/dev/null || retry apt_install docker-cli
-retry apt_install restic rsync
-usermod -aG docker rmctl-agent
-systemctl enable --now docker
+{installation.INSTALL_DOCKER}
+{installation.GRANT_DOCKER}
 """
 
 SETUP = r"""

@@ -179,15 +179,15 @@ def a_fresh_machine() -> Iterator[Lab]:
 @contextmanager
 def booted(agent_flags: str = "") -> Iterator[Lab]:
     """Boot the private systemd without starting rmctl. Skips the test where that is impossible."""
-    if reason := _find_obstacle():
+    if reason := find_obstacle():
         pytest.skip(f"cannot boot a private systemd: {reason}")
     for package in (ROOT / "rmctl", *(path for path in (ROOT / "rmctl").iterdir() if path.is_symlink())):
         compileall.compile_dir(package, quiet=2)  # the lab's users cannot write the cache
     with ExitStack() as cleanup:
         directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="rmctl-lab-")))
         _write_configuration(directory, agent_flags)
-        (cgroup := _find_hierarchy() / directory.name).mkdir()
-        cleanup.callback(until, lambda: _remove_cgroup(cgroup))
+        (cgroup := find_hierarchy() / directory.name).mkdir()
+        cleanup.callback(until, lambda: remove_cgroup(cgroup))
         unshare = "unshare --pid --fork --kill-child --mount --cgroup --net --ipc --uts"
         holder = subprocess.Popen(
             ["sh", "-ec", f'echo 0 > {cgroup}/cgroup.procs; exec setpriv --pdeathsig KILL {unshare} sh -ec "$0"', BOOT],
@@ -204,11 +204,11 @@ def booted(agent_flags: str = "") -> Iterator[Lab]:
         assert holder.poll() is None, "the private systemd did not boot; see the standard error"
         if (python := machine.run("ana", f"{sys.executable} -c 'import rmctl'")).code:
             pytest.skip(f"other users cannot run this checkout: {python.err}")
-        cleanup.callback(_kill_services, psutil.Process(machine.pid))
+        cleanup.callback(kill_services, psutil.Process(machine.pid))
         yield machine
 
 
-def _kill_services(systemd: psutil.Process) -> None:
+def kill_services(systemd: psutil.Process) -> None:
     """Let systemd reap its processes. The kernel discards the CPU time of those that die with the PID namespace."""
     processes = systemd.children(recursive=True)
     for process in processes:
@@ -217,24 +217,24 @@ def _kill_services(systemd: psutil.Process) -> None:
     psutil.wait_procs(processes, TIMEOUT_SECONDS)
 
 
-def _find_obstacle() -> str:
+def find_obstacle() -> str:
     if os.geteuid() != 0:
         return "the tests are not running as root"
     for program in (SYSTEMD, "busctl", "dbus-daemon", "ip", "nsenter", "setpriv", "unshare"):
         if not shutil.which(program, path=PATH):
             return f"{program} is not installed"
-    if not os.access(_find_hierarchy(), os.W_OK):
+    if not os.access(find_hierarchy(), os.W_OK):
         return "there is no writable cgroup v2 hierarchy"
     probe = ["unshare", "--pid", "--fork", "--mount", "--cgroup", "--net", "true"]
     return subprocess.run(probe, capture_output=True, text=True, check=False).stderr.strip()
 
 
-def _find_hierarchy() -> Path:
+def find_hierarchy() -> Path:
     mounts = (line.split() for line in Path("/proc/mounts").read_text(encoding="utf-8").splitlines())
     return Path(next((mount[1] for mount in mounts if mount[2] == "cgroup2"), "/nonexistent"))
 
 
-def _remove_cgroup(cgroup: Path) -> bool:
+def remove_cgroup(cgroup: Path) -> bool:
     for path, _, _ in os.walk(cgroup, topdown=False):
         with suppress(OSError):  # its processes are still exiting
             Path(path).rmdir()

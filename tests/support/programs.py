@@ -43,6 +43,7 @@ PROGRAMS = {
     "nginx-stream": Program("libnginx-mod-stream", "lib/nginx/modules/ngx_stream_module.so"),
     "pebble": Program("pebble"),
     "pgbouncer": Program("pgbouncer", "sbin/pgbouncer"),
+    "pip-wheel": Program("python3-pip-whl python3-venv", "share/python-wheels/pip-*.whl"),
     "podman": Program("podman runc"),
     "postgres": Program("postgresql", "lib/postgresql/*/bin/initdb", "initdb"),
     "promtool": Program("prometheus"),
@@ -51,6 +52,7 @@ PROGRAMS = {
     "srt-live-transmit": Program("srt-tools"),
     "ssh": Program("openssh-client"),
     "sshd": Program("openssh-server", "sbin/sshd"),
+    "sudo": Program("sudo"),
     "systemd-analyze": Program("systemd"),
     "tmux": Program("tmux"),
 }

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-import io
 import threading
-import zipfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
@@ -20,6 +18,7 @@ from rmctl.resources.kinds.pool import Install, Machine, Tier
 from rmctl.resources.kinds.tier_rules import tier_findings
 from tests.architecture.tree import ROOT
 from tests.support.first_boot import Instance
+from tests.support.wheel_files import wheel
 
 TOKEN = "t" * 43 + "." + "0" * 64
 SERVER = "manager.example:7444"
@@ -79,21 +78,6 @@ def boot(instance: Instance, flags: list[str] = FLAGS, **machine: Any) -> tuple[
     assert TOKEN[:43] not in "".join(console)
     assert list((instance.root / "tmp").iterdir()) == []
     return status, console
-
-
-def wheel(name: str, version: str, files: Mapping[str, str], requires: str = "") -> bytes:
-    info = f"{name}-{version}.dist-info"
-    contents = {
-        **files,
-        f"{info}/METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n{requires}",
-        f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
-    }
-    buffer = io.BytesIO()
-    with zipfile.ZipFile(buffer, "w") as archive:
-        for path, text in contents.items():
-            archive.writestr(path, text)
-        archive.writestr(f"{info}/RECORD", "".join(f"{path},,\n" for path in contents))
-    return buffer.getvalue()
 
 
 def test_an_image_with_rmctl_only_starts_the_agent(instance: Instance) -> None:
@@ -194,7 +178,7 @@ def test_install_uses_the_locked_dependencies_despite_transient_failures(
         *["user.conf"] * 3,
     ]
     (useradd,) = instance.calls("useradd")
-    assert f"{useradd}\n" in (ROOT / "docs/systemd.md").read_text(encoding="utf-8")
+    assert f"{useradd}\n" in (ROOT / "docs/reference/installation.md").read_text(encoding="utf-8")
     assert {"docker.io", "restic", "rsync"} <= {word for call in instance.calls("apt-get") for word in call.split()}
     assert instance.calls("usermod", "systemctl") == [
         "systemctl daemon-reload",

@@ -1,0 +1,1 @@
+"""`rmctl setup`: installs and upgrades a fleet over SSH."""

@@ -1,0 +1,154 @@
+"""One SSH session per host, with one root process. Passwords and tokens travel only on its standard input."""
+
+from __future__ import annotations
+
+import getpass
+import inspect
+import json
+import os
+import select
+import shlex
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import ParamSpec, TypeVar, get_type_hints
+
+from pydantic import TypeAdapter
+
+from rmctl.cli.errors import BadEnvironment, CliError
+from rmctl.cli.output.terminal import safe
+from rmctl.cli.setup.host import facts, rehearsal, releases, server_api, services, system
+from rmctl.resources import installation
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+HOST_MODULES = (installation, system, releases, facts, server_api, rehearsal, services)
+SSH_OPTIONS = ("-T", "-oConnectTimeout=30", "-oServerAliveInterval=15", "-oClearAllForwardings=yes")
+SSH_FAILED, NO_PYTHON, NO_SUDO = 255, 90, 91
+LOGIN_TIMEOUT_SECONDS = 300
+CALL_TIMEOUT_SECONDS = 2 * system.COMMAND_TIMEOUT_SECONDS
+PASSWORD_PROMPT, STARTED = "RMCTL-SETUP-PASSWORD", "RMCTL-SETUP-STARTED"
+# The marker is in lower case here, because sudo quotes a command that it rejects.
+BOOTSTRAP = f'import json; print("{STARTED.lower()}".upper(), flush=True); exec(json.loads(input()))'
+# One line without backslashes, so that every login shell passes it on unchanged.
+LOGIN_SCRIPT = (
+    f"exec 2>&1; PATH={system.SYSTEM_PATH}; "
+    f'[ "$(id -u)" = 0 ] || {{ command -v sudo >/dev/null || exit {NO_SUDO}; set -- sudo -S -p {PASSWORD_PROMPT}; }}; '
+    "for python in python3 python3.11 python3.12 python3.13 python3.14; do "
+    "$python -IS -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && "
+    f"""exec "$@" "$(command -v $python)" -IBS -c '{BOOTSTRAP}'; done; exit {NO_PYTHON}"""
+)
+LOADER = """
+import sys, types
+for name, source in json.loads(input()).items():
+    sys.modules[name] = types.ModuleType(name)
+    exec(compile(source, name, "exec"), vars(sys.modules[name]))
+"""
+LOGIN_PROBLEMS = {
+    SSH_FAILED: "ssh cannot log in; check the host's name, and set its user, port and key in ~/.ssh/config",
+    NO_PYTHON: "Python 3.11 or newer is not installed; run `apt install python3` there, "
+    "or on an older system, `apt install python3.11` or `dnf install python3.11`",
+    NO_SUDO: "sudo is not installed; install it, or connect as root@HOST",
+}
+
+
+class HostError(CliError):
+    def __init__(self, target: str, problem: str, *, hint: str = "") -> None:
+        super().__init__(f"{target}: {problem}", hint=hint)
+        self.target, self.problem = target, problem
+
+
+class SudoPasswords:
+    """Tries the previous host's password first. Without a terminal, passwords are lines of the standard input."""
+
+    def __init__(self) -> None:
+        self._latest = ""
+
+    def attempts(self, target: str) -> Iterator[str]:
+        if self._latest:
+            yield self._latest
+        while password := self._ask(target):
+            self._latest = password
+            yield password
+
+    def _ask(self, target: str) -> str:
+        if not sys.stdin.isatty():
+            return sys.stdin.readline().removesuffix("\n")
+        with suppress(EOFError):
+            return getpass.getpass(f"sudo password on {safe(target)}: ")
+        return ""
+
+
+class Connection:
+    def __init__(self, target: str) -> None:
+        self.target = target
+        command = ["ssh", *SSH_OPTIONS, "--", target, shlex.join(["sh", "-c", LOGIN_SCRIPT])]
+        try:
+            self._ssh = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        except FileNotFoundError:
+            raise BadEnvironment("ssh is not installed", hint="install the OpenSSH client") from None
+
+    def close(self) -> None:
+        with suppress(BrokenPipeError), self._ssh:
+            self._ssh.terminate()
+
+    def log_in(self, passwords: SudoPasswords) -> None:
+        """Become root, and load the host's modules. Raises HostError."""
+        attempts, output = passwords.attempts(self.target), ""
+        problem = "sudo needs a password; run this in a terminal, pass it on the standard input, or connect as root"
+        while f"{STARTED}\n" not in output:
+            chunk = self._receive(LOGIN_TIMEOUT_SECONDS)
+            if not chunk:
+                refusal = f"cannot become root: {_last_line(output)}; allow the user to run sudo, or connect as root"
+                raise HostError(self.target, LOGIN_PROBLEMS.get(self._ssh.wait(), refusal))
+            output += chunk
+            if PASSWORD_PROMPT in output:
+                if (password := next(attempts, None)) is None:
+                    raise HostError(self.target, problem)
+                self._send(password)
+                output, problem = "", "sudo has rejected the password; try again, or connect as root"
+        self._send(json.dumps(f"{LOADER}sys.modules[{system.__name__!r}].{system.serve.__name__}()"))
+        self._send(json.dumps({module.__name__: inspect.getsource(module) for module in HOST_MODULES}))
+
+    def call(self, function: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
+        """Run a function from HOST_MODULES on the host. Its arguments must be JSON values. Raises HostError."""
+        self._send(json.dumps([function.__module__, function.__name__, arguments, keywords]))
+        output = ""
+        # Any other line is a warning or a traceback.
+        while not (output.endswith("\n") and _last_line(output).startswith('{"')):
+            chunk = self._receive(CALL_TIMEOUT_SECONDS)
+            if not chunk:
+                raise HostError(self.target, _last_line(output) or "the connection was lost")
+            output += chunk
+        response = json.loads(_last_line(output))
+        if "error" in response:
+            raise HostError(self.target, response["error"])
+        result: T = TypeAdapter(get_type_hints(function)["return"]).validate_python(response["result"])
+        return result
+
+    def _send(self, line: str) -> None:
+        assert self._ssh.stdin is not None
+        with suppress(BrokenPipeError):  # the next read reports it
+            self._ssh.stdin.write(f"{line}\n".encode(errors="surrogateescape"))
+            self._ssh.stdin.flush()
+
+    def _receive(self, timeout_seconds: float) -> str:
+        assert self._ssh.stdout is not None
+        poll = select.poll()
+        poll.register(self._ssh.stdout, select.POLLIN)
+        if not poll.poll(timeout_seconds * 1000):
+            raise HostError(self.target, f"no response within {timeout_seconds:g}s")
+        return os.read(self._ssh.stdout.fileno(), 1 << 20).decode(errors="replace")
+
+
+def resolve_host_name(target: str) -> str:
+    """Return the name or address that ssh connects to."""
+    command = ["ssh", "-G", "-T", "--", target]
+    output = subprocess.check_output(command, stdin=subprocess.DEVNULL, text=True, timeout=LOGIN_TIMEOUT_SECONDS)
+    return next(line.partition(" ")[2] for line in output.splitlines() if line.startswith("hostname "))
+
+
+def _last_line(output: str) -> str:
+    return output.strip().rpartition("\n")[2]

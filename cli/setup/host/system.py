@@ -1,0 +1,121 @@
+"""The host's files, programs and units, and the loop that serves the client's calls."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from dataclasses import asdict
+from pathlib import Path
+from typing import Literal
+
+from rmctl.resources.installation import DEFINE_APT_INSTALL
+
+Role = Literal["server", "agent"]
+SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+UNIT_DIRECTORY = Path("/etc/systemd/system")
+LOCK_FILE = "/run/rmctl-setup.lock"
+COMMAND_TIMEOUT_SECONDS = 1800
+POLL_SECONDS = 0.25
+MAX_ERROR_LINES = 4
+
+
+class StepFailed(Exception):
+    pass
+
+
+def serve() -> None:
+    """Respond to one JSON request per line, until the client closes the connection."""
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    os.umask(0o022)
+    os.chdir("/")
+    os.environ.update(PATH=SYSTEM_PATH, LC_ALL="C.UTF-8")
+    for line in sys.stdin:
+        module, function, arguments, keywords = json.loads(line)
+        try:
+            response = {"result": getattr(sys.modules[module], function)(*arguments, **keywords)}
+        except (StepFailed, OSError, ValueError, subprocess.SubprocessError) as error:
+            response = {"error": str(error)}
+        print(json.dumps(response, default=asdict), flush=True)
+
+
+def lock(run_id: str, timeout_seconds: float) -> bool:
+    """Lock the host until this process exits. Return False if another run still holds the lock after the timeout."""
+    descriptor = os.open(LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600)
+    deadline = time.monotonic() + timeout_seconds
+    while read(LOCK_FILE) != run_id:  # if a host is named twice, the checks report it
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            Path(LOCK_FILE).write_text(run_id)
+        except BlockingIOError:
+            if time.monotonic() >= deadline:
+                return False
+            time.sleep(POLL_SECONDS)
+    return True
+
+
+def run(*command: str | Path, stdin: str = "", check: bool = True) -> str:
+    """Return a program's output. Raises StepFailed with the end of its error output."""
+    result = subprocess.run(
+        command, input=stdin, capture_output=True, errors="replace", timeout=COMMAND_TIMEOUT_SECONDS, check=False
+    )
+    if check and result.returncode:
+        lines = (result.stderr or result.stdout).strip().splitlines()[-MAX_ERROR_LINES:]
+        raise StepFailed(" ".join(lines) or f"{command[0]} exited with {result.returncode}")
+    return result.stdout.strip()
+
+
+def run_step(step: str, *arguments: str) -> None:
+    """Run a shell step. Nothing is retried, since the user is there to repeat the command."""
+    # Ubuntu's needrestart would restart other services after apt, including the jobs' engine.
+    prelude = f'export NEEDRESTART_SUSPEND=1\nretry() {{ "$@"; }}\n{DEFINE_APT_INSTALL}'
+    run("sh", "-euc", f"{prelude}\n{step}", "sh", *arguments)
+
+
+def apt_install(packages: list[str]) -> None:
+    run_step('apt_install "$@"', *packages)
+
+
+def unit_properties(role: Role) -> dict[str, str]:
+    names = "MainPID,InvocationID,SubState,UnitFileState,ExecStart,User"
+    lines = run("systemctl", "show", f"--property={names}", f"rmctl-{role}.service").splitlines()
+    return dict.fromkeys(names.split(","), "") | dict(line.split("=", 1) for line in lines)
+
+
+def env_file(role: Role) -> Path:
+    return Path(f"/etc/rmctl/{role}.env")
+
+
+def read(path: str | Path) -> str:
+    """Return a file's text, which is empty if the file or its process does not exist."""
+    try:
+        return Path(path).read_bytes().decode(errors="surrogateescape")
+    except (FileNotFoundError, ProcessLookupError):
+        return ""
+
+
+def ensure_file(path: Path, text: str, mode: int = 0o644) -> None:
+    """Replace a file atomically, unless it already has this text."""
+    if path.exists() and read(path) == text:
+        return
+    path.parent.mkdir(parents=True, exist_ok=True)
+    staged = path.with_name(f".{path.name}.new")
+    staged.unlink(missing_ok=True)
+    with os.fdopen(os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+        file.write(text.encode(errors="surrogateescape"))
+        file.flush()
+        os.fsync(file.fileno())
+    staged.replace(path)
+
+
+def ensure_link(path: Path, target: Path) -> None:
+    if path.is_symlink() and path.readlink() == target:
+        return
+    staged = path.with_name(f".{path.name}.new")
+    staged.unlink(missing_ok=True)
+    staged.symlink_to(target)
+    staged.replace(path)

@@ -1,0 +1,61 @@
+"""The paths and shell steps of a system-wide installation, shared by `rmctl setup` and the cloud boot script.
+
+The steps are constants, so no value is ever parsed as shell code. They call `retry`, which each script defines.
+`rmctl setup` sends this module to hosts that have no rmctl yet, so it imports only the standard library.
+"""
+
+from __future__ import annotations
+
+from ipaddress import ip_address, ip_network
+
+PROGRAM = "/usr/local/bin/rmctl"
+PREFIX = "/opt/rmctl"
+RELEASES = "/opt/rmctl-releases"
+REQUIREMENTS = "/etc/rmctl/requirements.txt"
+LOCK = "share/rmctl/requirements.lock"
+UNITS = "share/rmctl/systemd"
+PRIVATE_NETWORKS = tuple(
+    map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"))
+)
+
+PIP_INSTALL = "install -q --disable-pip-version-check --no-cache-dir"
+FROM_LOCK = "--require-hashes --only-binary :all: -r"
+
+DEFINE_APT_INSTALL = """\
+apt_install() {
+    apt-get -qq update || :
+    DEBIAN_FRONTEND=noninteractive apt-get -qq -o DPkg::Lock::Timeout=60 --no-install-recommends install "$@" >/dev/null
+}"""
+
+ADD_SERVER_USER = """\
+id rmctl >/dev/null 2>&1 ||
+    useradd --system --home-dir /var/lib/rmctl --shell /usr/sbin/nologin rmctl"""
+
+ADD_AGENT_USER = """\
+id rmctl-agent >/dev/null 2>&1 ||
+    useradd --system --home-dir /var/lib/rmctl-agent-home --shell /usr/sbin/nologin rmctl-agent
+install -d -m 700 -o rmctl-agent -g rmctl-agent /var/lib/rmctl-agent-home"""
+
+INSTALL_DOCKER = """\
+command -v dockerd >/dev/null || retry apt_install docker.io apparmor
+# Debian 13 packages the client separately.
+command -v docker >/dev/null || retry apt_install docker-cli
+retry apt_install restic rsync"""
+
+GRANT_DOCKER = """\
+usermod -aG docker rmctl-agent
+systemctl enable --now docker"""
+
+
+def is_private(address: str) -> bool:
+    """Raises ValueError unless `address` is an IP address. Loopback is neither private nor public."""
+    return any(ip_address(address) in network for network in PRIVATE_NETWORKS)
+
+
+def is_public(address: str) -> bool:
+    """Return False for a host name, whose address is unknown."""
+    try:
+        parsed = ip_address(address)
+    except ValueError:
+        return False
+    return not (is_private(address) or parsed.is_loopback or parsed.is_link_local)
