@@ -92,11 +92,20 @@ class Schema:
                 if revision is not None and revision != self.head and keep is not None:
                     keep(revision)
                 if revision != self.head:
-                    self.migrate(connection)
+                    self._migrate_or_refuse(connection, revision)
                 with connection.begin():
                     return ensure_store_id(connection, environment)
         except (DatabaseError, sqlite3.DatabaseError) as error:
             raise Refused(f"the database cannot be read: {getattr(error, 'orig', error)}") from error
+
+    def _migrate_or_refuse(self, connection: Connection, revision: str | None) -> None:
+        try:
+            self.migrate(connection)
+        except (DatabaseError, sqlite3.DatabaseError) as error:
+            raise Refused(
+                f"the migration from schema {revision} to {self.head} failed: {getattr(error, 'orig', error)}; "
+                "it was rolled back, so the previous release still works"
+            ) from error
 
     def migrate(self, connection: Connection) -> None:
         from alembic import command

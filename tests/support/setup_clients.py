@@ -1,7 +1,7 @@
 """Installed clients for `rmctl setup`, whose releases are cheap to stage.
 
 Such a release has the real units, but borrows its modules from the checkout, and its only locked dependency borrows
-the tests' libraries. Both are already compiled.
+the tests' libraries. pip is borrowed too, so that nothing is compiled per host.
 """
 
 from __future__ import annotations
@@ -9,10 +9,11 @@ from __future__ import annotations
 import compileall
 import hashlib
 import shutil
+from importlib.metadata import Distribution
 from pathlib import Path
 
 from rmctl.resources.version import VERSION
-from tests.support.lab import ROOT, UNITS
+from tests.support.lab import ROOT
 from tests.support.ssh_hosts import Site
 from tests.support.wheel_files import wheel
 
@@ -20,6 +21,7 @@ WHEELS = "/srv/shared/wheels"
 SITE_PACKAGES = "lib/python3/site-packages"
 LIBRARIES = wheel("libraries", "1", {"libraries.pth": "/srv/libraries\n"})
 LOCK = f"libraries==1 --hash=sha256:{hashlib.sha256(LIBRARIES).hexdigest()}\n"
+RUN_PIP = "import runpy, sys; sys.path[0] = '/srv/shared/pip'; runpy.run_module('pip', run_name='__main__')"
 
 
 def offer_wheels(site: Site) -> None:
@@ -27,29 +29,36 @@ def offer_wheels(site: Site) -> None:
         compileall.compile_dir(package, quiet=2)
     (site.shared / "wheels").mkdir()
     (site.shared / "wheels/libraries-1-py3-none-any.whl").write_bytes(LIBRARIES)
-    shutil.copy(next(Path("/usr/share/python-wheels").glob("pip-*.whl")), site.shared / "wheels")
+    shutil.unpack_archive(next(Path("/usr/share/python-wheels").glob("pip-*.whl")), site.shared / "pip", "zip")
+    compileall.compile_dir(site.shared / "pip", quiet=2)
+    (site.shared / "wheels/pip-1-py3-none-any.whl").write_bytes(wheel("pip", "1", {"pip/__main__.py": RUN_PIP}))
 
 
 def install_client(site: Site, patch: str = "") -> None:
     """Make a release the laptop's `rmctl`. `patch` is code that runs in each of its processes."""
-    info = f"rmctl_fleet-{VERSION}.dist-info"
-    units = (path for path in UNITS.rglob("*") if path.is_file())
-    borrow = "__path__.append('/srv/checkout/rmctl')"
+    write_installation(site.shared / "client", patch=patch)
+    script = f'PYTHONPATH=/srv/shared/client/{SITE_PACKAGES}:/srv/libraries exec python3 -SP -m rmctl "$@"'
+    site["laptop"].write("root", "/usr/local/bin/rmctl", f"#!/bin/sh\n{script}\n")
+
+
+def write_installation(
+    prefix: Path, source: Path = ROOT, mounted_at: str = "/srv/checkout", version: str = VERSION, patch: str = ""
+) -> Distribution:
+    info, units = f"rmctl_fleet-{version}.dist-info", source / "cli/units"
+    package = (source / "rmctl/__init__.py").read_text()
+    borrowing = package.replace("\nfrom rmctl", f"\n__path__.append('{mounted_at}/rmctl')\nfrom rmctl", 1)
     files = {
-        "rmctl/__init__.py": (ROOT / "rmctl/__init__.py")
-        .read_text()
-        .replace("\nfrom rmctl", f"\n{borrow}\nfrom rmctl", 1)
-        + patch,
-        f"{info}/METADATA": f"Metadata-Version: 2.1\nName: rmctl-fleet\nVersion: {VERSION}\n",
+        "rmctl/__init__.py": borrowing + patch,
+        f"{info}/METADATA": f"Metadata-Version: 2.1\nName: rmctl-fleet\nVersion: {version}\n",
         f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
         f"{info}/entry_points.txt": "[console_scripts]\nrmctl = rmctl.cli.main:main\n",
         "../../../share/rmctl/requirements.lock": LOCK,
-        **{f"../../../share/rmctl/systemd/{path.relative_to(UNITS)}": path.read_text() for path in units},
     }
+    for unit in filter(Path.is_file, units.rglob("*")):
+        files[f"../../../share/rmctl/systemd/{unit.relative_to(units)}"] = unit.read_text()
     files[f"{info}/RECORD"] = "".join(f"{name},,\n" for name in files)
     for name, text in files.items():
-        path = site.shared / "client" / SITE_PACKAGES / name
+        path = prefix / SITE_PACKAGES / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
-    script = f'PYTHONPATH=/srv/shared/client/{SITE_PACKAGES}:/srv/libraries exec python3 -SP -m rmctl "$@"'
-    site["laptop"].write("root", "/usr/local/bin/rmctl", f"#!/bin/sh\n{script}\n")
+    return Distribution.at(prefix / SITE_PACKAGES / info)

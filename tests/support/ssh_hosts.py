@@ -71,7 +71,8 @@ exec env -i container=other SYSTEMD_UNIT_PATH=/etc/systemd/system:/run/systemd/t
     {lab.SYSTEMD} --system --unit=multi-user.target --log-target=journal
 """
 FIRST_BOOT = """\
-rm -rf /etc/{systemd/system,rmctl,pip.conf,xdg/pip,machine-id,hostname,hosts,resolv.conf,environment,ssh/*} /usr/local/bin
+rm -rf /etc/{systemd/system,rmctl,pip.conf,xdg/pip,machine-id,hostname,hosts,resolv.conf,environment,ssh/*}
+rm -rf /usr/local/bin
 mkdir /etc/systemd/system /usr/local/bin
 sed -i -E '/^(rmctl|rmctl-agent|ops):/d' /etc/{passwd,group,shadow,gshadow}
 tr -d - </proc/sys/kernel/random/uuid >/etc/machine-id

@@ -23,6 +23,7 @@ from rmctl.placement import CONTAINER, PROCESS
 from rmctl.resources import conditions
 from rmctl.resources.backups import OVERDUE
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.installation import is_public
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
@@ -81,6 +82,7 @@ def describe_agents(tx: Tx) -> Document:
         "refusedAgents": refused_agents.list_names(tx),
         "cgroupProblems": {facts.node: problem for facts in agents if (problem := facts.inventory.cgroup_problem)},
         "addressProblems": {facts.node: facts.address_problem for facts in agents if facts.address_problem},
+        "publicNodes": [facts.node for facts in agents if is_public(facts.inventory.address)],
         "programsMissing": {program: sorted(_lacking(tx, agents, program)) for program in (RESTIC, RSYNC)},
     }
 

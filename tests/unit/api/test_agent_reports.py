@@ -209,6 +209,20 @@ def test_doctor_reports_a_silent_node_whose_connection_is_still_open(store: Stor
     assert finding.told.startswith("1 of 1 not connected: node-a")
 
 
+@pytest.mark.parametrize(
+    ("address", "states"),
+    [
+        *((public, ["warn"]) for public in ("203.0.113.7", "2001:db8::7")),
+        *((other, []) for other in ("10.0.0.7", "100.64.0.7", "fd00::7", "127.0.0.1", "node.example")),
+    ],
+)
+def test_doctor_notes_a_public_address(store: Store, facts: UnbatchedFacts, address: str, states: list[str]):
+    facts.hello(a_hello(inventory=replace(INVENTORY, address=address)))
+    with store.read() as tx:
+        findings = agents(describe_agents(tx) | {"version": "0.4.0"})
+    assert [finding.state for finding in findings if finding.what == "public"] == states
+
+
 def test_doctor_warns_while_an_agent_has_another_address_than_its_node(store: Store, facts: UnbatchedFacts):
     def problems(address: str) -> list[str]:
         facts.hello(a_hello(inventory=replace(INVENTORY, address=address)))

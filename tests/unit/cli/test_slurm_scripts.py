@@ -168,3 +168,12 @@ def test_links_replace_no_file(tmp_path):
     (tmp_path / "srun").write_text("Slurm's own")
     assert main(["slurm-links", str(tmp_path)]) == 1
     assert sorted(path.name for path in tmp_path.iterdir()) == ["bin", "srun"]
+
+
+def test_links_into_another_installation_are_repaired(tmp_path):
+    (tmp_path / "old/bin").mkdir(parents=True)
+    (tmp_path / "old/bin/rmctl").touch()
+    for name, installation in (("sbatch", "old"), ("srun", "removed"), ("seff", "removed")):
+        (tmp_path / name).symlink_to(tmp_path / installation / "bin/rmctl")
+    assert main(["slurm-links", str(tmp_path)]) == 0
+    assert {(tmp_path / name).readlink() for name in ("sbatch", "srun", "seff")} == {(tmp_path / "sinfo").readlink()}

@@ -506,3 +506,16 @@ def test_a_new_database_has_its_indexes_in_the_same_order_as_a_migrated_one() ->
             return connection.exec_driver_sql(query).all()
 
     assert indexes(Schema().create) == indexes(Schema().migrate)
+
+
+def test_a_failed_migration_says_that_the_previous_release_still_works(tmp_path: Path, clock: FakeClock) -> None:
+    head, migrations = Schema().head, shutil.copytree(ROOT / "migrations", tmp_path / "migrations")
+    for revision, earlier in (("9998", head), ("9999", "9998")):
+        (migrations / f"versions/{revision}_column.py").write_text(
+            f"from alembic import op\nrevision, down_revision = {revision!r}, {earlier!r}\n"
+            "def upgrade(): op.execute('ALTER TABLE resources ADD COLUMN twice TEXT')\n"
+        )
+    Store.open(tmp_path / "data", clock, WATCHES).close()
+    with pytest.raises(Refused, match=f"migration from schema {head} to 9999 failed: duplicate .* still works"):
+        Store.open(tmp_path / "data", clock, WATCHES, migrations=migrations)
+    Store.open(tmp_path / "data", clock, WATCHES).close()

@@ -1,0 +1,226 @@
+"""The plan and the checks of `rmctl setup`, as functions of the hosts' facts."""
+
+from __future__ import annotations
+
+import io
+import zipfile
+from dataclasses import replace
+from ipaddress import IPv4Network
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rmctl.cli.main import main
+from rmctl.cli.setup.checks import find_outage_problem, list_problems
+from rmctl.cli.setup.host.facts import Agent, Disk, HostFacts, Python, Server, parse_env
+from rmctl.cli.setup.host.releases import list_added_packages
+from rmctl.cli.setup.host.server_api import FleetFacts, FleetNode
+from rmctl.cli.setup.plan import SetupPlan, SetupRequest, make_plan
+from rmctl.cli.setup.summary import describe_plan
+from rmctl.cli.setup.wheels import OwnWheel, is_compatible, rebuild_wheel
+from tests.support.setup_clients import write_installation
+from tests.support.wheel_files import wheel
+
+GIB = 1 << 30
+OLD = "/opt/rmctl"
+PYTHON = Python("/usr/bin/python3.11", 11, "x86_64", 36, has_ensurepip=True)
+WHEEL = OwnWheel("0.5.0", "digest", "acme==5 \\\n  --hash=x\ncolorama==1 ; sys_platform == 'win32'\n", b"")
+SERVER = Server(running=OLD, database_bytes=1 << 20)
+AGENT = Agent(running=OLD, address="10.0.0.2", authority="ours", has_credential=True, is_adopted=True)
+NODE = FleetNode(machine_id="b", version="0.4.0", job_count=1)
+FLEET = FleetFacts(
+    version="0.4.0", authority="ours", api_listeners=(), agent_listeners=("tls://10.0.0.1:7444",), nodes={"b": NODE}
+)
+
+
+def empty(host: str, **changes: Any) -> HostFacts:
+    number = "abc".index(host) + 1
+    facts = HostFacts(
+        name=host,
+        machine_id=host,
+        systemd_version=252,
+        python=PYTHON,
+        addresses=("127.0.0.1", f"203.0.113.{number}", f"10.0.0.{number}"),
+        disks=dict.fromkeys(("/opt/rmctl-releases", "/var/tmp", "/var/lib/rmctl"), Disk(1, 5 * GIB)),
+        programs=("apt-get",),
+        versions={},
+    )
+    return replace(facts, **changes)
+
+
+def installing(*hosts: HostFacts, **request: Any) -> SetupPlan:
+    return make_plan(SetupRequest(WHEEL, **request), dict(zip("abc", hosts, strict=False)), None)
+
+
+def upgrading(a: Any = (), b: Any = (), fleet: FleetFacts | None = FLEET, **request: Any) -> SetupPlan:
+    """The server a and the node b were installed by hand, and c is empty."""
+    manual = {"linked": OLD, "versions": {OLD: "0.4.0"}}
+    server, node = empty("a", **manual, server=SERVER), empty("b", **manual, agent=AGENT)
+    hosts = {"a": replace(server, **dict(a)), "b": replace(node, **dict(b)), "c": empty("c")}
+    return make_plan(SetupRequest(WHEEL, **request), hosts, fleet)
+
+
+def with_node(**changes: Any) -> FleetFacts:
+    return replace(FLEET, nodes={"b": replace(NODE, **changes)})
+
+
+def test_a_new_fleets_plan_says_what_it_exposes() -> None:
+    plan = installing(empty("a"), empty("b"), docker=True)
+    assert list_problems(plan) == []
+    assert [(host.address, host.server, host.agent) for host in plan.hosts] == [
+        ("10.0.0.1", "install", "install"),
+        ("10.0.0.2", None, "install"),
+    ]
+    assert describe_plan(plan)[4:] == [
+        "The API will listen on all addresses of a, at port 7443, with TLS and tokens.",
+        "Agents will connect to 10.0.0.1:7444.",
+        "--docker gives process jobs root on a, b, through the docker group.",
+        "The ports that Docker publishes bypass the host's firewall.",
+    ]
+
+
+def test_a_chosen_public_network_is_noted() -> None:
+    plan = installing(empty("a"), network=IPv4Network("203.0.113.0/24"))
+    assert describe_plan(plan)[-1] == "Jobs on a listen on a public address, where their ports bypass the edge."
+
+
+def test_adoption_changes_no_role_and_grants_no_group() -> None:
+    plan = upgrading(docker=True)
+    assert list_problems(plan) == []
+    assert [(host.server, host.agent, host.grants_docker) for host in plan.hosts] == [
+        ("upgrade", None, False),
+        (None, "upgrade", False),
+        (None, "install", True),
+    ]
+
+
+def test_the_running_process_decides_and_not_the_link() -> None:
+    release = upgrading().head.release
+
+    def change(running: str | None, **request: Any) -> str | None:
+        agent = replace(AGENT, running=running, is_adopted=False)
+        return upgrading(b={"linked": release, "agent": agent}, **request).hosts[1].agent
+
+    assert [change(OLD), change(release), change(None)] == ["upgrade", "unchanged", "start"]
+    assert change(release, docker=True) == "restart"
+
+
+def test_a_node_with_podman_gets_no_second_engine() -> None:
+    assert not upgrading(b={"programs": ("apt-get", "podman")}, docker=True).hosts[1].installs_docker
+
+
+def test_an_existing_proxy_is_not_installed_again() -> None:
+    assert installing(empty("a", programs=("nginx",)), edges=("a",)).head.proxy_packages == ("haproxy",)
+
+
+def test_another_python_or_requirement_makes_another_release() -> None:
+    plan = installing(empty("a"), empty("b", requirements="boto3"), empty("c", python=replace(PYTHON, minor=13)))
+    assert len({host.release for host in plan.hosts}) == 3
+
+
+def test_cloud_nodes_are_left_alone() -> None:
+    fleet = replace(FLEET, nodes={"b": NODE, "m1": replace(NODE, is_launched=True)}, pools_with_wheel=("burst",))
+    assert describe_plan(upgrading(fleet=fleet))[-2:] == [
+        "machine.install still names the old wheel in these pools: burst.",
+        "Not named, and left as they are: m1 (0.4.0).",
+    ]
+
+
+REFUSALS = {
+    "a: systemd 239 is too old": installing(empty("a", systemd_version=239)),
+    "a: /root/python is in a home": installing(empty("a", python=replace(PYTHON, executable="/root/python"))),
+    "a: there is no apt": installing(empty("a", programs=()), docker=True),
+    "a: --wheels lacks pip, acme==5 for": installing(empty("a"), wheel_files=("acme-4-py3-none-any.whl",)),
+    "a: port 7443 is in use": installing(empty("a", listening_ports=(7443,))),
+    "a: the edge needs port 80": installing(empty("a", listening_ports=(80,)), edges=("a",)),
+    'a: its host name "A b"': installing(empty("a", name="A b")),
+    "a: none of its addresses (203.0.113.1) is private": installing(empty("a", addresses=("203.0.113.1",))),
+    "a: it has several": installing(empty("a", addresses=("10.0.0.1", "100.64.0.1"))),
+    "a: its agent belongs to a server that is not on a": installing(empty("a", agent=AGENT)),
+    "b: it has the same host name": installing(empty("a"), empty("b", name="a")),
+    "b: it has the same machine ID": installing(empty("a"), empty("b", machine_id="a")),
+    "b: it has a server": installing(empty("a"), empty("b", server=SERVER)),
+    "b: a loopback network": installing(empty("a"), empty("b"), network=IPv4Network("127.0.0.0/8")),
+    "a: the disk of": upgrading({"server": replace(SERVER, database_bytes=GIB)}),
+    "a: the server is stopped": upgrading({"server": replace(SERVER, running=None)}, fleet=None),
+    "a: the server uses PostgreSQL": upgrading(fleet=replace(FLEET, uses_postgres=True)),
+    "a: these nodes would fall": upgrading(fleet=replace(FLEET, nodes={"d": replace(NODE, version="0.3.0")})),
+    "a: the new release would lack oci;": upgrading(
+        {"added_packages": ("acme", "a-b", "oci"), "requirements": "A_b>1"}
+    ),
+    "a: the server's host has no agent": upgrading(edges=("a",)),
+    "b: its version 0.10.0 is newer": upgrading(b={"versions": {OLD: "0.10.0"}}),
+    "b: its version 0.2.0 is too old": upgrading(b={"versions": {OLD: "0.2.0"}}),
+    "b: /usr/local/bin/rmctl is not a link": upgrading(b={"linked": "/usr/local"}),
+    "b: a unit runs /srv/rmctl": upgrading(b={"agent": replace(AGENT, program="/srv/rmctl")}),
+    "b: rmctl-agent.service differs": upgrading(b={"edited_units": ("rmctl-agent.service",)}),
+    "b: its agent belongs to a server": upgrading(b={"agent": replace(AGENT, authority="theirs")}),
+    'b: --address "10.0.0.2" is not': upgrading(b={"agent": replace(AGENT, owns_address=False)}),
+    "b: node/b exists, but": upgrading(b={"agent": None}),
+    "b: node/b is another machine": upgrading(fleet=with_node(machine_id="other")),
+    "b: node/b is a cloud instance": upgrading(fleet=with_node(is_launched=True)),
+    "b: the server has no node/b": upgrading(
+        b={"agent": replace(AGENT, has_jobs=True)}, fleet=replace(FLEET, nodes={})
+    ),
+    "b: its pool's disconnect": upgrading(fleet=with_node(fenced_job="j", disconnect={"lostSeconds": 25})),
+    "b: the edge selects": upgrading(fleet=replace(FLEET, edge={"nodes": "role=front"}), edges=("b",)),
+    "c: the server has no address": upgrading(fleet=replace(FLEET, agent_listeners=("tls://127.0.1.1:7444",))),
+}
+
+
+@pytest.mark.parametrize("opening", REFUSALS)
+def test_each_refusal_is_one_problem_with_a_remedy(opening: str) -> None:
+    (problem,) = list_problems(REFUSALS[opening])
+    assert problem.startswith(opening)
+    assert "; " in problem
+
+
+@pytest.mark.parametrize(
+    ("job", "lost_seconds", "start_seconds", "is_refused"),
+    [("j", 60, 24, False), ("j", 60, 26, True), ("j", 120, 26, False), ("j", 30, 3, True), (None, 60, 600, False)],
+)
+def test_a_slow_start_is_refused_only_if_it_would_stop_a_job(
+    job: str | None, lost_seconds: int, start_seconds: int, *, is_refused: bool
+) -> None:
+    fleet = with_node(fenced_job=job, disconnect={"lostSeconds": lost_seconds})
+    assert (find_outage_problem(fleet, start_seconds) is not None) == is_refused
+
+
+def test_wheels_are_selected_by_python_architecture_and_glibc() -> None:
+    usable = ["py2.py3-none-any", "cp39-abi3-manylinux_2_34_x86_64", "cp311-cp311-manylinux2014_x86_64"]
+    others = ["cp312-abi3-linux_x86_64", "cp310-cp310-linux_x86_64", "py3-none-linux_aarch64", "py3"]
+    others += ["cp311-cp311-manylinux_2_39_x86_64", "cp311-cp311-musllinux_1_2_x86_64"]
+    assert [tags for tags in usable + others if is_compatible(f"a-1-{tags}.whl", PYTHON)] == usable
+
+
+def test_a_wheels_digest_depends_only_on_its_contents(tmp_path: Path) -> None:
+    patches = {"here": "", "there": "", "changed": "#"}
+    here, there, changed = (rebuild_wheel(write_installation(tmp_path / name, patch=patches[name])) for name in patches)
+    assert here.digest == there.digest != changed.digest
+
+
+def test_an_extra_counts_as_added_but_its_dependencies_do_not(tmp_path: Path) -> None:
+    own = "Requires-Dist: typer\nRequires-Dist: boto3; extra == 'aws'\n"
+    packages = {"rmctl_fleet": own, "boto3": "Requires-Dist: botocore>1\n", "botocore": "", "typer": "", "pip": ""}
+    for name, requires in packages.items():
+        with zipfile.ZipFile(io.BytesIO(wheel(name, "1", {}, requires))) as archive:
+            archive.extractall(tmp_path / "lib/python3.11/site-packages")
+    assert list_added_packages(tmp_path) == {"boto3"}
+
+
+@pytest.mark.parametrize("text", ["A=x y", 'A="x y"', " A = 'x y' ", "A=x \\\ny\r\n", "A=z\nA=x\\ y\n#A=z"])
+def test_environment_files_are_read_as_by_systemd(text: str) -> None:
+    assert parse_env(text) == {"A": "x y"}
+
+
+@pytest.mark.parametrize(
+    "words", [["--", "-oProxyCommand=x"], ["a;b"], ["a", "--edge", "$(b)"], [""], ["a", "--network=x"]]
+)
+def test_bad_arguments_are_rejected_before_ssh_runs(words: list[str]) -> None:
+    assert main(["setup", *words]) == 2
+
+
+def test_a_checkout_cannot_be_installed(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["setup", "host.invalid"]) == 5
+    assert "pipx install ." in capsys.readouterr().err
