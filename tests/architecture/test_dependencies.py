@@ -76,6 +76,7 @@ def test_every_declared_dependency_is_imported() -> None:
 def test_the_core_lock_covers_core_build_and_demo_dependencies() -> None:
     declaration = project()["project"]
     wanted = names(declaration["dependencies"]) | names(declaration["optional-dependencies"]["github"]) | {"hatchling"}
+    wanted |= names(declaration["optional-dependencies"]["acme"])  # for the servers that `rmctl setup` installs
     assert wanted <= set(locked("requirements.lock"))
 
 

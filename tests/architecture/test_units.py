@@ -19,7 +19,7 @@ from tests.architecture.tree import ROOT, project
 UNITS = ROOT / "cli" / "units"
 AGENT_USER = "rmctl-agent.service.d/user.conf"
 PROGRAM = "/usr/local/bin/rmctl"
-PAGE = (ROOT / "docs" / "systemd.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "reference" / "installation.md").read_text(encoding="utf-8")
 RULES_PAGE = (ROOT / "docs" / "reference" / "fleet-rules.md").read_text(encoding="utf-8")
 
 

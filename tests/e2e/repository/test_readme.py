@@ -47,7 +47,7 @@ def test_the_demo_prints_what_the_quickstart_shows(demo: Demo, request: pytest.F
 
 
 def test_a_new_server_starts_and_a_node_joins_as_the_readme_shows() -> None:
-    (_, start), (_, join) = BLOCK.findall(sections(README)["Use your own machines"])
+    _over_ssh, (_, start), (_, join) = BLOCK.findall(sections(README)["Use your own machines"])
     [(command, shown)] = COMMAND.findall(start)
     with tempfile.TemporaryDirectory(prefix="rmctl-") as home:
         environment = {"HOME": home, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
