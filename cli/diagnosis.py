@@ -199,7 +199,9 @@ def agents(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
     for node, problem in facts.get("addressProblems", {}).items():
         yield DoctorFinding("warn", "address", f"{node}: {problem}")
     if public := facts.get("publicNodes"):
-        risk = f"jobs on {abridged(public, MAX_NAMED_AGENTS)} listen on a public address, so their ports bypass the edge"
+        risk = (
+            f"jobs on {abridged(public, MAX_NAMED_AGENTS)} listen on a public address, so their ports bypass the edge"
+        )
         yield DoctorFinding("warn", "public", f"{risk}; see docs/systemd.md#ports")
     yield from (DoctorFinding("warn", "traffic", problem) for problem in facts.get("trafficProblems", ()))
     if shared := facts.get("sharedEdgeNodes"):

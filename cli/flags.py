@@ -46,7 +46,9 @@ def split(args: Sequence[str]) -> tuple[Flags, str | None, list[str]]:
                 return flags, verb, [*rest, *queue]
             continue
         field, value = _parse_global_flag(word)
-        if field is None:
+        if (verb, word) == ("setup", "--dry-run"):  # it takes no value, and a host may be named `server`
+            rest.append(word)
+        elif field is None:
             value_follows = word == "--dry-run" and queue[:1] in (["client"], ["server"])
             rest.append(f"{word}={queue.pop(0)}" if value_follows else _normalize_flag(word))
         else:

@@ -113,6 +113,8 @@ def _installation(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
         yield f"{PROGRAM} is not a link into a virtual environment; remove it, or reinstall it as in {REFERENCE}"
     for program in sorted({service.program for service in (facts.server, facts.agent) if service} - {PROGRAM}):
         yield f"a unit runs {program}, so it would not be upgraded; use {PROGRAM} in its ExecStart"
+    if not all(service.logs_to_journal for service in (facts.server, facts.agent) if service):
+        yield "a unit does not log to the journal, where its readiness is read; remove StandardOutput from its drop-in"
     for unit in facts.edited_units:
         yield (
             f"{unit} differs from the unit that its release shipped; move your changes to a drop-in with "

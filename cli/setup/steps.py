@@ -11,11 +11,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from rmctl.cli.errors import CliError
 from rmctl.cli.output.terminal import out, safe
 from rmctl.cli.setup.checks import SetupRefused, find_outage_problem
 from rmctl.cli.setup.connection import Connection, HostError, resolve_host_name
 from rmctl.cli.setup.host import rehearsal, releases, server_api, services, system
 from rmctl.cli.setup.plan import API_PORT, EDGE_LABEL, RESTART_TIMEOUT_SECONDS, HostPlan, SetupPlan
+from rmctl.cli.setup.survey import wait_for_agents
 from rmctl.cli.setup.wheels import is_compatible
 from rmctl.resources.installation import GRANT_DOCKER, INSTALL_DOCKER
 
@@ -38,7 +40,9 @@ class Installer:
         finally:
             pool.shutdown(wait=False, cancel_futures=True)  # closing the connections ends the running calls
         self._update_server(self.plan.head)
-        self._wait_for_agents()
+        # An agent that restarted before it had reconnected would prolong the server's outage.
+        if problems := wait_for_agents(self.plan, self._server):
+            raise CliError(problems[0], hint=RESUME)
         for host in self.plan.hosts:
             self._prepare_node(host)
             self._update_agent(host)
@@ -89,13 +93,6 @@ class Installer:
         if problem := find_outage_problem(fleet, result.start_seconds):
             raise SetupRefused([problem], hint=NOT_RESTARTED)
         return result.start_seconds
-
-    def _wait_for_agents(self) -> None:
-        """Otherwise an agent's restart would prolong the outage that the server's restart has begun."""
-        running = {host.facts.name: host for host in self.plan.hosts if host.agent not in (None, "install", "start")}
-        if missing := self._server.call(server_api.wait_for_agents, self.plan.server_data, list(running)):
-            problem = "the agent is running, but is not connected to the server; see `journalctl -u rmctl-agent` there"
-            raise HostError(running[missing[0]].target, problem, hint=RESUME)
 
     def _configure_agent(self, host: HostPlan) -> None:
         if host.agent and host.facts.agent is None:

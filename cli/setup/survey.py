@@ -36,6 +36,7 @@ def survey(
         plan = make_plan(request, hosts, _find_fleet(connections[targets[0]], hosts[targets[0]]))
         problems += list_problems(plan)
         problems += _test_paths(plan, connections)
+        problems = problems or wait_for_agents(plan, connections[targets[0]])
     except HostError as error:
         problems.append(error.message)
     if problems:
@@ -71,3 +72,11 @@ def _test_paths(plan: SetupPlan, connections: Mapping[str, Connection]) -> Itera
             remedy = "open that port in the firewall, or choose another network with --network"
             yield f"{host.target}: cannot reach the server at {endpoint}: {why}; {remedy}"
     server.call(facts.stop_listening)
+
+
+def wait_for_agents(plan: SetupPlan, server: Connection) -> list[str]:
+    """Give the running agents time to connect, and return a problem for each that does not."""
+    targets = {host.facts.name: host.target for host in plan.hosts if host.agent not in (None, "install", "start")}
+    missing = server.call(server_api.wait_for_agents, plan.server_data, list(targets)) if targets else []
+    problem = "the agent is running, but is not connected to the server; see `journalctl -u rmctl-agent` there"
+    return [f"{targets[node]}: {problem}" for node in missing]

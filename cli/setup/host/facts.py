@@ -37,6 +37,7 @@ class Service:
     running: str | None
     """The installation that the process is running. After an interrupted upgrade, the link is ahead of it."""
     program: str = PROGRAM
+    logs_to_journal: bool = True
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -142,6 +143,7 @@ def _find_server() -> Server | None:
     return Server(
         running=_find_installation(unit),
         program=_program(unit),
+        logs_to_journal=_logs_to_journal(unit),
         data=data,
         database_bytes=size,
         agent_listeners=_flag_values("server", "--agents"),
@@ -158,6 +160,7 @@ def _find_agent() -> Agent | None:
     return Agent(
         running=_find_installation(unit),
         program=_program(unit),
+        logs_to_journal=_logs_to_journal(unit),
         address=address,
         owns_address=_is_own_address(address),
         authority=read(data / "ca.pem").strip(),
@@ -195,6 +198,11 @@ def _find_installation(unit: dict[str, str]) -> str | None:
 def _program(unit: dict[str, str]) -> str:
     match = re.search(r"path=(\S+)", unit["ExecStart"])
     return match[1] if match else PROGRAM
+
+
+def _logs_to_journal(unit: dict[str, str]) -> bool:
+    is_installed = bool(unit["ExecStart"])
+    return not is_installed or unit["StandardOutput"].startswith("journal")
 
 
 def _is_own_address(address: str) -> bool:

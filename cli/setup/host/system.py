@@ -81,7 +81,7 @@ def apt_install(packages: list[str]) -> None:
 
 
 def unit_properties(role: Role) -> dict[str, str]:
-    names = "MainPID,InvocationID,SubState,UnitFileState,ExecStart,User"
+    names = "MainPID,InvocationID,SubState,ExecStart,User,StandardOutput"
     lines = run("systemctl", "show", f"--property={names}", f"rmctl-{role}.service").splitlines()
     return dict.fromkeys(names.split(","), "") | dict(line.split("=", 1) for line in lines)
 

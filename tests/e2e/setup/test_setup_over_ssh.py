@@ -40,7 +40,6 @@ WEB = {
 SLEEPER = {
     "jobName": "sleeper",
     "command": ["sleep", "infinity"],
-    "onDisconnect": "stop",
     "requirements": {"requiredHostPorts": ["8302/tcp"]},
 }
 REQUEST = (
@@ -147,7 +146,7 @@ def test_a_manual_installation_is_upgraded_under_requests_despite_two_interrupti
     install_by_hand(site, "0.4.0", "abc", "--agents 10.77.0.1:7444 --http 0.0.0.0:7443", "10.77.0.1:7444")
     site["a"].ok("root", "echo 80 >/proc/sys/net/ipv4/ip_unprivileged_port_start; rmctl label node/a edge=yes")
     serve_https(site, "a")
-    deploy(site, SLEEPER | {"count": 3}, "a")
+    deploy(site, SLEEPER | {"count": 3, "onDisconnect": "stop"}, "a")
     jobs, settings = job_processes(site), on_hosts(site, "cat /etc/rmctl/* /etc/systemd/system/*.d/*")
 
     with background(site, f"while :; do {REQUEST}; sleep 0.2; done >statuses"):
@@ -185,7 +184,7 @@ def test_a_loopback_server_with_members_and_an_added_package_is_adopted(site: Si
 def test_broken_releases_stop_no_job(site: Site) -> None:
     set_up(site, "a --yes")
     set_up(site, "a b --yes")
-    deploy(site, SLEEPER | {"count": 2})
+    deploy(site, SLEEPER | {"count": 2, "onDisconnect": "stop"})
     jobs, services, first = job_processes(site), service_processes(site), running_release(site, "a", "server")
 
     shutil.copytree(ROOT / "migrations", site.shared / "migrations")

@@ -154,6 +154,7 @@ REFUSALS = {
     "b: its version 0.2.0 is too old": upgrading(b={"versions": {OLD: "0.2.0"}}),
     "b: /usr/local/bin/rmctl is not a link": upgrading(b={"linked": "/usr/local"}),
     "b: a unit runs /srv/rmctl": upgrading(b={"agent": replace(AGENT, program="/srv/rmctl")}),
+    "b: a unit does not log": upgrading(b={"agent": replace(AGENT, logs_to_journal=False)}),
     "b: rmctl-agent.service differs": upgrading(b={"edited_units": ("rmctl-agent.service",)}),
     "b: its agent belongs to a server": upgrading(b={"agent": replace(AGENT, authority="theirs")}),
     'b: --address "10.0.0.2" is not': upgrading(b={"agent": replace(AGENT, owns_address=False)}),
@@ -221,6 +222,7 @@ def test_bad_arguments_are_rejected_before_ssh_runs(words: list[str]) -> None:
     assert main(["setup", *words]) == 2
 
 
-def test_a_checkout_cannot_be_installed(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["setup", "host.invalid"]) == 5
+def test_a_checkout_cannot_be_installed(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", "")
+    assert main(["setup", "--dry-run", "server"]) == 5
     assert "pipx install ." in capsys.readouterr().err
