@@ -1,10 +1,11 @@
-"""The reasons to refuse a plan, each with its remedy. The checks are pure."""
+"""Pure checks of a plan, which give each reason to refuse it with its remedy."""
 
 from __future__ import annotations
 
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from pathlib import PurePath
 
 from rmctl.cli.errors import REFUSED, CliError
 from rmctl.cli.setup.host.facts import REHEARSAL_PARENT
@@ -65,7 +66,7 @@ def _system(_plan: SetupPlan, host: HostPlan) -> Iterator[str]:
     version, python = host.facts.systemd_version, host.facts.python.executable
     if version < MIN_SYSTEMD_VERSION:
         yield f"systemd {version} is too old; upgrade to a distribution with {MIN_SYSTEMD_VERSION} or newer"
-    if python.startswith(("/home/", "/root/")):
+    if PurePath(python).parts[1] in ("home", "root"):
         yield f"{python} is in a home directory, which the units cannot read; install Python under /usr or /opt"
 
 

@@ -1,4 +1,7 @@
-"""One SSH session per host, with one root process. Passwords and tokens travel only on its standard input."""
+"""One SSH session per host, with one root process.
+
+Passwords and tokens travel only on its standard input and output.
+"""
 
 from __future__ import annotations
 

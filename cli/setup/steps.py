@@ -1,4 +1,7 @@
-"""Carries out a plan. There is no progress file: after an interruption, the next plan has what is left."""
+"""Carries out a plan.
+
+There is no progress file: after an interruption, the next plan has what is left.
+"""
 
 from __future__ import annotations
 

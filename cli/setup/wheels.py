@@ -42,7 +42,7 @@ def rebuild_wheel(installed: Distribution) -> OwnWheel:
     if "rmctl/__init__.py" not in paths:
         raise BadEnvironment(
             "this rmctl runs from a checkout, so it has no release to install",
-            hint="run `pipx install .` in the checkout, and use the rmctl that it installs",
+            hint="install the checkout with pipx or uv (see docs/install.md), and run that rmctl",
         )
     buffer, record = io.BytesIO(), ""
     with zipfile.ZipFile(buffer, "w") as archive:

@@ -83,7 +83,7 @@ useradd --create-home --shell /bin/bash ops
 echo "ops:$PASSWORD" | chpasswd --crypt-method SHA256
 usermod --password '*' root
 install -m 600 /srv/shared/ssh/id_ed25519 /etc/ssh/ssh_host_ed25519_key
-install -D /srv/shared/ssh/authorized_keys /root/.ssh/authorized_keys
+install -D /srv/shared/ssh/authorized_keys ~root/.ssh/authorized_keys
 cp -r /srv/shared/ssh /home/ops/.ssh
 chown -R ops /home/ops
 """

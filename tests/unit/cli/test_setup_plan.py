@@ -129,7 +129,7 @@ def test_cloud_nodes_are_left_alone() -> None:
 
 REFUSALS = {
     "a: systemd 239 is too old": installing(empty("a", systemd_version=239)),
-    "a: /root/python is in a home": installing(empty("a", python=replace(PYTHON, executable="/root/python"))),
+    "a: /home/ops/python is in a home": installing(empty("a", python=replace(PYTHON, executable="/home/ops/python"))),
     "a: there is no apt": installing(empty("a", programs=()), docker=True),
     "a: --wheels lacks pip, acme==5 for": installing(empty("a"), wheel_files=("acme-4-py3-none-any.whl",)),
     "a: port 7443 is in use": installing(empty("a", listening_ports=(7443,))),
@@ -225,4 +225,4 @@ def test_bad_arguments_are_rejected_before_ssh_runs(words: list[str]) -> None:
 def test_a_checkout_cannot_be_installed(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "")
     assert main(["setup", "--dry-run", "server"]) == 5
-    assert "pipx install ." in capsys.readouterr().err
+    assert "runs from a checkout" in capsys.readouterr().err
