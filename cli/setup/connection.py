@@ -72,15 +72,17 @@ class SudoPasswords:
     def attempts(self, target: str) -> Iterator[str]:
         if self._latest:
             yield self._latest
-        while password := self._ask(target):
+        prompt = f"sudo password on {safe(target)}: "
+        while password := self._ask(prompt):
             self._latest = password
             yield password
+            prompt = "wrong password; try again: "
 
-    def _ask(self, target: str) -> str:
+    def _ask(self, prompt: str) -> str:
         if not sys.stdin.isatty():
             return sys.stdin.readline().removesuffix("\n")
         with suppress(EOFError):
-            return getpass.getpass(f"sudo password on {safe(target)}: ")
+            return getpass.getpass(prompt)
         return ""
 
 
