@@ -65,7 +65,7 @@ def _test_paths(plan: SetupPlan, connections: Mapping[str, Connection]) -> Itera
     endpoint, server = plan.agent_endpoint, connections[plan.head.target]
     if endpoint is None or endpoint.is_loopback or plan.is_fleet_unknown:
         return
-    if endpoint.port not in plan.head.facts.listening_ports:
+    if plan.fleet is None and endpoint.port not in plan.head.facts.listening_ports:
         server.call(facts.listen, *endpoint)
     for host in plan.hosts:
         if host.agent == "install" and (why := connections[host.target].call(facts.find_connection_problem, *endpoint)):
