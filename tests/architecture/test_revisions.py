@@ -33,6 +33,7 @@ CHECKSUMS = {
     "0018_image_volumes.py": "d07683fdea5462c1",
     "0019_project_usage.py": "944201906547dd38",
     "0020_task_memory.py": "29610081660018df",
+    "0021_document_fields.py": "e88dada5fcc2be14",
 }
 
 

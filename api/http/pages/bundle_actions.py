@@ -42,7 +42,7 @@ async def _confirm_stop(request: Request, target: ActionTarget) -> Confirmation:
     warnings = await _dry_run(request, target, jobs, {"active": False})
     message = (
         f"{counted(len(jobs), 'job')} will no longer be restarted. "
-        "A process runs until it exits, unless you end it now."
+        'Without "End the processes now", each process runs until it exits.'
     )
     rows = [(job_display_name(job.name), _describe_stop(job)) for job in jobs]
     is_harmless = not any(job.status.protection or _would_lose_work(job) for job in jobs)
