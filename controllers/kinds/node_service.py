@@ -108,8 +108,8 @@ class NodeServiceController:
     kind = "node-service"
     watches = (
         Owns(Job, when=summary_changed, debounce_seconds=lambda service: 0.2 + service.status.desired / 1000),
-        Watches(Node, on=("removal",)),
-        Watches(Pool, on=("spec",)),
+        Watches(Node, on=("removal",), why_unfiltered="any service may have a job on the node"),
+        Watches(Pool, on=("spec",), why_unfiltered="only an operator changes a pool, which any service may select"),
         Watches(Template, referring("node-service"), on=("spec", "removal")),
     )
     hooks = Hooks(status=record_images)

@@ -2,7 +2,7 @@
 
 Both class attributes are optional:
 
-    watches = (Owns(Job, when=summary_changed), Watches(Node))
+    watches = (Owns(Job, when=summary_changed), Watches(Node, _jobs_on, on=("removal",)))
     hooks = Hooks(removal=release_allocations)
 
 Watches and hooks run in the write's transaction, so a crash cannot separate a write from its consequences.
@@ -42,6 +42,8 @@ class Watches(Generic[R]):
     """Replaces `keys` for updates, if the resource before and after shows that only some of them are affected."""
     debounce_seconds: Callable[[Tx, Ref], float] = lambda _tx, _key: 0.0
     """How long a key may wait, so that one reconcile covers several writes."""
+    why_unfiltered: str = ""
+    """Required without `when`, if the watch follows every status write or enqueues the whole kind."""
 
 
 @dataclass(frozen=True)

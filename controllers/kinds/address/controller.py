@@ -63,7 +63,9 @@ class AddressController:
     kind = "address"
     watches = (
         Watches(Job, _addresses_of, when=lambda old, new: _standing(old) != _standing(new)),
-        Watches(Edge, on=("spec", "metadata", "removal")),
+        Watches(
+            Edge, on=("spec", "metadata", "removal"), why_unfiltered="the edge may have named another address before"
+        ),
         Watches(Node, on=("status", "removal"), when=lambda old, new: _availability(old) != _availability(new)),
     )
 

@@ -76,10 +76,16 @@ class DrainController:
 
     kind = "drain"
     watches = (
-        Watches(Migration, _drain_of_source, on=("status",), debounce_seconds=_debounce_seconds),
+        Watches(
+            Migration,
+            _drain_of_source,
+            on=("status",),
+            debounce_seconds=_debounce_seconds,
+            why_unfiltered="a drain reports each move's progress",
+        ),
         Watches(Node, lambda tx, node: _drain_named(tx, node.name), on=("removal",)),
         Watches(Node, _timed_out_drain_of, on=("status",), when=_has_changed_state),
-        Watches(Address, _drains_of_edge_nodes, on=("status",)),
+        Watches(Address, _drains_of_edge_nodes, on=("status",), why_unfiltered="only a drained edge node has a key"),
     )
     hooks = Hooks(spec=drains.sync_block, removal=drains.lift_own_block)
 

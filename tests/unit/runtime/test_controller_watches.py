@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime.watches import ControllerWatches, Hooks, Owns, Watches
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import Ref
@@ -119,3 +120,11 @@ def test_a_draft_runs_the_same_hooks(store_with: Open) -> None:
 def test_a_transaction_without_watches_cannot_write_a_resource(store_with: Open) -> None:
     with store_with(kind="node").read() as snapshot, pytest.raises(ReadOnly):
         WRITES["spec"](Tx(snapshot._pinned, snapshot.now, writable=True))
+
+
+@pytest.mark.parametrize("controller", CONTROLLERS, ids=lambda controller: controller.kind)
+def test_exactly_the_broad_watches_state_a_reason(controller):
+    for watch in getattr(controller, "watches", ()):
+        if isinstance(watch, Watches):
+            is_broad = watch.when is None and (watch.keys is None or "status" in watch.on)
+            assert bool(watch.why_unfiltered) == is_broad, watch
