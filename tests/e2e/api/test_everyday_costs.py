@@ -24,6 +24,8 @@ from tests.support.traffic_fleet import TRAFFIC_DRIVERS, traffic_fleet
 
 FEW, MANY = 2, 18
 """Bystanders. Each is a node with a bundle that has a route and a volume."""
+OWN_VCPUS = 5
+"""The user's jobs fit only on b, c and d, which join in turn, so they are placed alike at both sizes."""
 OPERATIONS = {
     "idle": lambda user: user.fleet.advance(10),
     "apply": lambda user: user.run("apply", "-f", user.manifest("one")),
@@ -37,6 +39,7 @@ OPERATIONS = {
     "overview": lambda user: user.api.client.get("/ui/").raise_for_status(),
     "metrics": lambda user: user.api.client.get("/metrics").raise_for_status(),
     "plan": lambda user: user.run("plan", "-f", user.manifest("two")),
+    "join": lambda user: user.fleet.join("c", 64, TRAFFIC_DRIVERS),
     "drain preview": lambda user: user.run("drain", "b", "--dry-run=server"),
     "drain": lambda user: user.run("drain", "b", "--no-wait"),
     "node lost": lambda user: user.lose("c"),
@@ -46,8 +49,8 @@ OPERATIONS = {
 }
 
 
-def routed(port):
-    requirements = {"requiredCapacity": 0.5, "requiredHostPorts": [f"{port + 1000}/tcp"]}
+def routed(port, vcpus=OWN_VCPUS):
+    requirements = {"requiredCapacity": vcpus, "requiredHostPorts": [f"{port + 1000}/tcp"]}
     return {"requirements": requirements, "routes": [{"listen": f"{port}/tcp"}]}
 
 
@@ -60,12 +63,13 @@ class User:
         assert main(["--server", f"unix:{self.api.socket}", *arguments]) == 0
 
     def manifest(self, name, **entry):
-        entry = {"requirements": {"requiredCapacity": 0.5}} | entry
+        entry = {"requirements": {"requiredCapacity": OWN_VCPUS}} | entry
         path = self.api.socket.with_name("manifest.json")
         path.write_text(json.dumps(a_document(name=name, spec=a_bundle(a_job_entry(**entry)))))
         return str(path)
 
     def lose(self, node):
+        self.fleet.join("d", 64, TRAFFIC_DRIVERS)
         self.fleet.unheard.add(node)
         self.fleet.disconnect(node)
         self.fleet.advance(20)
@@ -75,12 +79,13 @@ class User:
 @contextmanager
 def a_user(directory, clouds, monkeypatch, bystanders):
     with traffic_fleet(directory, clouds) as fleet:
-        fleet.set_up(4)
+        fleet.set_up(1)
+        fleet.join("b", 64, TRAFFIC_DRIVERS)
         fleet.write(lambda tx: label(tx, "a"))
         fleet.apply(EDGE, {"nodes": "edge=yes"})
         for number in range(bystanders):
             fleet.join(name := f"other-{number}", 1, TRAFFIC_DRIVERS)
-            jobs = a_job_entry(node=name, **routed(7001 + number)), service("db", "data", vcpu=0.5, node=name)
+            jobs = a_job_entry(node=name, **routed(7001 + number, 0.5)), service("db", "data", vcpu=0.5, node=name)
             fleet.apply(f"bundle/{name}", a_bundle(*jobs, volumes=["data"]))
         services = {"store": fleet.store, "now": fleet.clock.now, "copy_fleet": fleet.manager.fleet.copy}
         with serving(secrets=SecretFiles(directory / "secrets", fleet.clock.token), **services) as api:
