@@ -67,6 +67,7 @@ from rmctl.resources.merge import same
 from rmctl.resources.names import Ref, bundle_of, job_key
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.image_pin import ImagePin
+from rmctl.resources.records.images import name_of
 from rmctl.store import events, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
@@ -294,7 +295,8 @@ def _choose_steps(tx: Tx, request: UndoRequest, named: Collection[Ref]) -> list[
     history = generations.of(tx, subject.uid)
     if request.to is not None:
         target = _generation_by_number(ref, history, request.to, current if live is not None else None)
-        return [_warning_of_failure(tx, UndoStep(ref, live, deleted, target, restart=_restart_after(tx, live, target)))]
+        step = _warning_of_failure(tx, UndoStep(ref, live, deleted, target, restart=_restart_after(tx, live, target)))
+        return [replace(step, warnings=(*step.warnings, *_describe_kept_images(step)))]
     if live is None:
         return [UndoStep(ref, live, deleted, history[0])]
     if live.deletion_timestamp is not None:
@@ -328,6 +330,17 @@ def _skipping_failure(tx: Tx, step: UndoStep) -> UndoStep:
         fields = tuple(sorted({*fields, *(str(field) for field in further if not field.is_separable)}))
     warning = f"skipping generation {skipped.number}, which is marked as failed: {describe_failure(obstacles[0])}"
     return replace(step, target=target, fields=fields, warnings=(warning,))
+
+
+def _describe_kept_images(step: UndoStep) -> Iterator[str]:
+    """An undo leaves an unchanged entry running, even if a completed restart has given it another image."""
+    if step.restart is not None or not isinstance(step.live, Bundle | NodeService):
+        return
+    earlier = {(pin.entry, pin.version): pin.digest for pin in step.target.images}
+    for pin in step.live.status.images:
+        if pin.digest and (digest := earlier.get((pin.entry, pin.version))) not in (None, pin.digest):
+            remedy = f"for that of generation {step.target.number}, apply `image: {name_of(pin.image)}@{digest}`"
+            yield f"{pin.entry} keeps the image that a restart has given it; {remedy}"
 
 
 def _warning_of_failure(tx: Tx, step: UndoStep) -> UndoStep:

@@ -46,7 +46,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.reasons import JobReason, nature_of
 from rmctl.resources.records.effect import CANCELLED, NO_PROGRAM, NOT_CONNECTED, PULL_REFUSED, UNSUPPORTED, EffectRecord
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.images import short_reference
+from rmctl.resources.records.images import SHORT_DIGEST, short_reference
 from rmctl.resources.values import changed
 from rmctl.resources.version import is_older
 
@@ -397,7 +397,10 @@ def _ensure_image(
 
 
 def _describe_pull(spec: JobSpec) -> str:
-    return "downloading its files" if spec.image is None else f"pulling {short_reference(spec.image)}"
+    if spec.image is None:
+        return "downloading its files"
+    digest = f"@{spec.image_digest[:SHORT_DIGEST]}" if spec.exact_image and spec.image_digest else ""
+    return f"pulling {short_reference(spec.image + digest)}"
 
 
 def _current_records(builder: DecisionBuilder, kind: str) -> list[EffectRecord]:

@@ -219,3 +219,10 @@ def test_restarting_a_sole_job_retries_an_undo_that_has_not_got_its_image(site):
     site.apply(BUNDLE, bundle()).ready("web", V1).apply(BUNDLE, bundle(env={"A": "1"})).ready("web", V2)
     assert site.undo(BUNDLE, 1).restart_job("web").requested() == {"web": V1}
     assert site.apply(BUNDLE, bundle(spec={"restartedAt": "2031-01-01T00:00:00Z"})).requested() == {"web": None}
+
+
+def test_an_undo_that_leaves_the_image_of_a_restart_running_says_so(site):
+    site.apply(BUNDLE, bundle()).ready("web", V1).apply(BUNDLE, bundle(spec={"priority": 1}))
+    site.restart_job("web").ready("web", V2)
+    ((_, written),) = site.store.write(lambda tx: undo_all(tx, [UndoRequest(BUNDLE, 1)], WriteOptions("rmctl"), ANA))
+    assert any(f"apply `image: app@{V1}`" in warning for warning in written.warnings)
