@@ -1,4 +1,4 @@
-"""No everyday operation pays for the rest of the fleet. The real client runs each at two sizes."""
+"""No everyday operation of the real client costs more in a larger fleet."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ def test_a_drain_sends_its_options(api: FakeApi, rmctl: Rmctl) -> None:
     flags = ("--timeout", "1m", "--strategy", "overlap", "--strategy", "ch/db=handover", "--keep-node")
     assert rmctl("drain", "a", *flags, "--wait=false").out == "drain/a started\n"
     first, second = api.sent("POST", "nodes/drain")
-    assert (first.query, second.query) == ({"dryRun": "All", "brief": "true"}, {})
+    assert (first.query, second.query) == ({"dryRun": "All", "brief": "true", "warningsOnly": "true"}, {})
     assert second.body == {
         "nodes": ["a"],
         "timeoutMs": 60_000,
@@ -59,7 +59,9 @@ def test_a_strategy_for_an_unknown_job_changes_nothing(api: FakeApi, rmctl: Rmct
         2,
         'rmctl: error: --strategy "ch/primary/dc=…": no such job on a',
     )
-    assert [request.query for request in api.sent("POST", "nodes/drain")] == [{"dryRun": "All", "brief": "true"}]
+    assert [request.query for request in api.sent("POST", "nodes/drain")] == [
+        {"dryRun": "All", "brief": "true", "warningsOnly": "true"}
+    ]
 
 
 def test_an_eviction_warns_of_a_protected_job_before_it_asks(api: FakeApi, rmctl: Rmctl) -> None:
@@ -81,7 +83,9 @@ def test_an_eviction_without_a_terminal_needs_yes(api: FakeApi, rmctl: Rmctl) ->
             "rmctl: error: evict terminates jobs; pass --yes to confirm when not running in a terminal",
         ],
     )
-    assert [request.query for request in api.sent("POST", "nodes/drain")] == [{"dryRun": "All", "brief": "true"}]
+    assert [request.query for request in api.sent("POST", "nodes/drain")] == [
+        {"dryRun": "All", "brief": "true", "warningsOnly": "true"}
+    ]
 
 
 @pytest.mark.parametrize(("flags", "outcome"), [((), "would stay"), (("--force", "--reason", "x"), "would be evicted")])

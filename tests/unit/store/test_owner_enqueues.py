@@ -17,6 +17,7 @@ from rmctl.controllers.registry import WATCHES
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import (
+    AddedImageVolumes,
     Blocker,
     Clock,
     Deferral,
@@ -124,6 +125,7 @@ CHANGED_VALUES: dict[str, Any] = {
     "shares_replica": True,
     "image_digest": "sha256:7",
     "image_volumes": ("/7",),
+    "added_image_volumes": AddedImageVolumes(generation=7, paths=("/7",)),
     "history_generation": 7,
     "verdict": Verdict(reason="Dropped", message="exit 1"),
     "retry": Retry(at=7.0),
