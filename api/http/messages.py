@@ -161,9 +161,8 @@ def problem_of(error: Exception) -> Problem:
         case TooLarge():
             return Problem(422, "Invalid", str(error))
         case Full():
-            return Problem(
-                507, "InsufficientStorage", "disk full: nothing can be written until space is freed", retry_after=5
-            )
+            message = "the server's disk is full: nothing can be written until space is freed"
+            return Problem(507, "InsufficientStorage", message, retry_after=5)
         case Corrupt(ref=ref):
             return Problem(503, "CorruptRow", f"{display_name(ref)}: {CORRUPT}", ref=ref, hint=recovery_hint(ref))
         case Stopped():

@@ -31,7 +31,9 @@ def test_a_server_on_a_full_disk_rejects_writes_serves_reads_and_recovers() -> N
         command = [*UNSHARE, sys.executable, "-m", "tests.support.full_disk", directory]
         result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
-    full = "rmctl: error: (InsufficientStorage) disk full: nothing can be written until space is freed\n"
+    full = (
+        "rmctl: error: (InsufficientStorage) the server's disk is full: nothing can be written until space is freed\n"
+    )
     file = Path(directory) / "data" / "state.db"
     assert json.loads(result.stdout) == {
         "before": 0,

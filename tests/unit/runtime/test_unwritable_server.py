@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from rmctl.api.http.messages import problem_of
 from rmctl.controllers.kinds.alert.unrecorded import UnrecordedAlerts
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.disk_watch import DiskWatch
@@ -165,3 +166,7 @@ def test_every_response_tells_of_the_outage(error, reason):
         assert "out of date since" in get("/ui", headers={"if-none-match": tag}).text
         assert "out of date since" in get(f"{API}/pools").headers["warning"]
         assert {"rm_ready 0.0", f'rm_server_problem{{reason="{reason}"}} 1.0'} <= {*get("/metrics").text.splitlines()}
+
+
+def test_a_refused_request_says_whose_disk_is_full():
+    assert problem_of(Full()).status()["message"].startswith("the server's disk is full")
