@@ -1,4 +1,4 @@
-"""Predicts what a restored server will repeat, remove or switch back when it is resumed."""
+"""Predicts what a restored server will repeat, stop, remove or switch back when it is resumed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.workflow_run import ACTIVE
 from rmctl.store import effects, nodes, pauses, resource_rows, resources, tasks, workflow_runs
-from rmctl.store.capacity.capacity_audit import CapacityFinding
+from rmctl.store.capacity.capacity_audit import CapacityFinding, list_running
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import epochs
@@ -24,7 +24,7 @@ WAITING_PHASES = ("pending", "backoff", "starting")
 
 
 def audit(tx: Tx, strays: Sequence[Instance] = ()) -> tuple[CapacityFinding, ...]:
-    """Return the jobs that resuming a restored server may start or remove, and the nodes that the backup lacks.
+    """Return the jobs that resuming a restored server may start, stop or remove, and the nodes that the backup lacks.
 
     Only the nodes are listed once the server has been resumed. `strays` are the instances that resuming stops.
     """
@@ -33,8 +33,15 @@ def audit(tx: Tx, strays: Sequence[Instance] = ()) -> tuple[CapacityFinding, ...
         return tuple(_missing_nodes(tx))
     epoch = epochs.get_number(tx)
     unconnected = {facts.node for facts in nodes.all_facts(tx) if facts.epoch != epoch}
+    strays = list_running(tx, strays)
     starts = (*_starts(tx, since, unconnected, strays), *_runs(tx, since))
-    return (*_missing_nodes(tx), *starts, *_removals(tx, unconnected), *_active_replicas(tx, since))
+    return (
+        *_missing_nodes(tx),
+        *starts,
+        *_stops(tx, strays),
+        *_removals(tx, unconnected),
+        *_active_replicas(tx, since),
+    )
 
 
 def record_leftovers(tx: Tx, node: str, jobs: Sequence[tuple[str, str]]) -> None:
@@ -87,6 +94,18 @@ def _starts(
                     f"{moved[job.uid]} has stopped. To prevent that, run {stop} first, and start it afterwards"
                 )
             yield CapacityFinding("start", targets.get(job.uid) or job.status.node or "", message)
+
+
+def _stops(tx: Tx, strays: Sequence[Instance]) -> Iterator[CapacityFinding]:
+    """A stray whose job does not exist is listed among the removals."""
+    pending = effects.list_open_targets(tx, "StopJob")
+    running = {(instance.uid, instance.node) for instance in list_running(tx, nodes.list_instances(tx))}
+    problems = dict.fromkeys(running & pending.items(), "has a pending stop; resuming stops it")
+    unknown = "has an instance that is not in the backup; resuming stops it, even if it is protected"
+    problems |= {(instance.uid, instance.node): unknown for instance in strays}
+    for (uid, node), problem in sorted(problems.items()):
+        if (job := resources.by_uid(tx, uid)) is not None:
+            yield CapacityFinding("stop", node, f"{_name(job.ref)} {problem}")
 
 
 def _runs(tx: Tx, since: float) -> Iterator[CapacityFinding]:

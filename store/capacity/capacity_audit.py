@@ -34,6 +34,7 @@ class CapacityFinding:
     - idle: a job has an allocation but is not running
     - unheard: the agent is not connected or is refused, so the node's jobs cannot be checked
     - start: after a restore, a job will be started that may have run since the backup
+    - stop: after a restore, a running job will be stopped
     - remove: after a restore, a node will remove a job that is not in the backup
     - active: after a restore, a replica is active that may have been replaced since the backup
     """
@@ -85,6 +86,13 @@ def repair(tx: Tx) -> int:
         values = {"pool": pool, "resource": resource, "capacity": capacity, "allocated": allocated}
         tx.write(insert(pool_rollup).values(**values))
     return len(mismatches)
+
+
+def list_running(tx: Tx, instances: Iterable[Instance]) -> list[Instance]:
+    """Return the live instances. The last reports of a node that was declared lost do not count."""
+    abandoned = {node.name for node in resources.list_all(tx, "node") if node.status.given_up}
+    abandoned -= {facts.node for facts in nodes.all_facts(tx) if facts.connected}
+    return [instance for instance in instances if instance.alive and instance.node not in abandoned]
 
 
 def _sum_allocations(tx: Tx) -> Counter[tuple[str, str]]:
@@ -175,8 +183,8 @@ def _check_overcommitment(tx: Tx) -> Iterator[CapacityFinding]:
 def _check_instances(tx: Tx, strays: Iterable[Instance]) -> Iterator[CapacityFinding]:
     jobs = {row.uid: row.name for row in tx.execute(select(resources_table.c.uid, resources_table.c.name))}
     claimed = {(a.uid, a.instance) for a in ledger.list_allocations(tx)}
-    for instance in (*nodes.list_instances(tx), *strays):
-        if not instance.alive or (instance.uid, instance.id) in claimed:
+    for instance in list_running(tx, (*nodes.list_instances(tx), *strays)):
+        if (instance.uid, instance.id) in claimed:
             continue
         name = display_ref("job", instance.job) if instance.job else "a process"
         process = f"{name} is running as {instance.id}" + (f", pid {instance.pid}" if instance.pid else "")

@@ -134,12 +134,22 @@ def test_the_audit_says_that_a_job_which_has_moved_will_run_twice(fleet, tmp_pat
         (
             "job/shop/primary/db starts when the server resumes, and runs twice until its instance on b has stopped. "
             "To prevent that, run `rmctl stop shop/primary/db --now` first, and start it afterwards"
-        )
+        ),
+        "job/shop/primary/db has an instance that is not in the backup; resuming stops it, even if it is protected",
     ]
     set_active(fleet, active=False)
     resume_server(fleet)
     fleet.advance(5)
     assert "a" not in running(fleet)
+
+
+def test_the_audit_names_a_job_whose_stop_is_pending(fleet, tmp_path: Path) -> None:
+    deploy(fleet, service("db"), network=None)
+    back_up(tmp_path)
+    restore_server(fleet, tmp_path, resume=False)
+    assert announcements(fleet) == []
+    set_active(fleet, active=False)
+    assert announcements(fleet) == ["job/shop/primary/db has a pending stop; resuming stops it"]
 
 
 def test_the_audit_names_the_replica_that_becomes_active_and_the_runs_that_go_on(fleet, tmp_path: Path) -> None:
