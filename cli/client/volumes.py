@@ -219,11 +219,18 @@ def _print_outcome(session: Session, volume: Target, document: Document, operati
         out(safe(f"{volume} {outcome}"))
     for copy in copies_in(document, "retired"):
         if (parse_timestamp(copy["since"]) or 0) >= (parse_timestamp(operation["startedAt"]) or 0):
-            adopt = session.command("volume adopt", volume, "--copy", copy["id"])
-            until = copy.get("expiresAt", "you delete it")
-            print_info(safe(f"The previous copy stays on {copy['node']} until {until}. To go back: {adopt}"))
+            print_info(safe(_describe_way_back(session, volume, copy)))
     if operation["action"] in ("restore", "import", "reset"):
         print_retention_note(document, "backups of the previous data")
+
+
+def _describe_way_back(session: Session, volume: Target, copy: Document) -> str:
+    if copy.get("unconfirmed"):
+        doubt = f"Node {copy['node']} has not reported to the restored server, so the previous copy is unknown."
+        return f"{doubt} If it returns, its copies are kept, and `{session.command('describe', volume)}` lists them."
+    adopt = session.command("volume adopt", volume, "--copy", copy["id"])
+    until = copy.get("expiresAt", "you delete it")
+    return f"The previous copy stays on {copy['node']} until {until}. To go back: {adopt}"
 
 
 def print_retention_note(volume: Document, backups: str) -> None:

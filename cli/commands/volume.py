@@ -13,7 +13,7 @@ from rmctl.cli.client import paths, volumes
 from rmctl.cli.client.copying import read_output
 from rmctl.cli.client.deleting import CONFLICT
 from rmctl.cli.client.fetching import fetch, fetch_all
-from rmctl.cli.client.kinds import BUNDLE, JOB, VOLUME
+from rmctl.cli.client.kinds import BUNDLE, JOB, NODE, VOLUME
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, volume_target
 from rmctl.cli.client.transport.stream import ClientStream, open_stream
@@ -23,15 +23,18 @@ from rmctl.cli.output.progress import LiveProgress, Progress, open_progress, tra
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out, out_lines, print_info, supports_color, warn
 from rmctl.cli.typer_app import command_group
-from rmctl.cli.views.wire import Document, name, namespace, parse_timestamp, spec, status
+from rmctl.cli.views.wire import Document, condition, name, namespace, parse_timestamp, spec, status
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import job_display_name
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.copies import Snapshot, find_latest, list_origins
+from rmctl.resources.records.messages import abridged
+from rmctl.resources.status.health import UNHEARD
 
 DECOMPRESSORS = {b"\x1f\x8b": "zcat", b"\x28\xb5\x2f\xfd": "zstdcat", b"\xfd7zXZ": "xzcat"}
 BUNDLE_RESTORES_SINCE = INCOMPLETE_BACKUPS_SINCE = "0.4.0"
+MAX_NAMED_NODES = 10
 CONTENTS = {
     "files": "a tar archive of the volume's files",
     "tar": "a tar archive from the dump command",
@@ -250,8 +253,12 @@ def adopt(
         raise UsageError("expected --all, NAME, NAME --copy ID, or NAME --node NODE --engine-volume VOLUME")
     listed = fetch_all(session, VOLUME, project=ALL_PROJECTS).items if every else ()
     unclaimed = [Target(VOLUME, name(item), namespace(item)) for item in listed if volumes.copies_in(item, "unclaimed")]
+    silent = _list_silent_nodes(session) if every else []
     if every and not unclaimed:
-        print_info("no volume is unclaimed")
+        print_info("no volume is unclaimed so far" if silent else "no volume is unclaimed")
+    if silent:
+        problem = f"nodes that are not reporting may hold unclaimed copies: {abridged(silent, MAX_NAMED_NODES)}"
+        warn(f"{problem}; repeat this command once they connect")
     refusals = []
     for target in unclaimed if every else [volume_target(volume)]:
         try:
@@ -263,6 +270,16 @@ def adopt(
     if refusals:
         raise refusals[0] if len(refusals) == 1 else SeveralErrors(refusals)
     return 0
+
+
+def _list_silent_nodes(session: Session) -> list[str]:
+    """Return the nodes that are out of contact, and have not been declared lost."""
+    awaited = (node for node in fetch_all(session, NODE).items if not status(node).get("givenUp"))
+    return [
+        name(node)
+        for node in awaited
+        if status(node).get("phase") in ("silent", "lost") or condition(node, "Ready").get("reason") == UNHEARD
+    ]
 
 
 def _adopt(session: Session, target: Target, fields: Document, *, yes: bool) -> None:

@@ -131,6 +131,8 @@ class Copy(Frozen):
     """For an unclaimed copy, whether its node knows that it had been replaced."""
     unconfirmed: Bool | None = None
     """Set if only a restored server's records say that the copy is not in use, until its node has reported it."""
+    turned_up_late: Bool | None = None
+    """Set on a retired copy that was in use, but reached a restored server only after other data had been chosen."""
     deleted: bool = False
     """Whether the volume's document was deleted. The copy is retired once its jobs have stopped, and then expires and
     keeps no cloud instance, even if the volume is applied again."""
@@ -140,9 +142,8 @@ class Copy(Frozen):
     """The condition that the node checks before it removes the copy."""
 
     def entering(self, state: CopyState, now: float) -> Copy:
-        return updated(
-            self, state=state, since=now, sealed=False, was_retired=False, deleted=False, expires_at=None, remove_if=""
-        )
+        copy = updated(self, sealed=False, was_retired=False, turned_up_late=None, deleted=False)
+        return updated(copy, state=state, since=now, expires_at=None, remove_if="")
 
 
 class Backup(Frozen):
@@ -301,6 +302,8 @@ class VolumeStatus(Status):
     """The last good backup that this server has taken, restored or found."""
     catch_up: CatchUp | None = None
     """Set from a restore of the server until the volume's next backup, restore, import or reset."""
+    chosen_in_epoch: int | None = None
+    """The `epoch` in which an operator chose the data on a restored server, by a restore, import, reset or adoption."""
     backup_failure: BackupFailure | None = None
     """Set from a failed backup until one succeeds."""
     repository: RepositoryStatus | None = None

@@ -218,6 +218,11 @@ class SimAgent:
         self.reboot(wiped=True)
         self._ended = True
 
+    def revive(self) -> None:
+        """Bring back a machine that was given up, with its engine's volumes."""
+        self._ended = False
+        self.start()
+
     def read_notice(self, notice: wire.Notice) -> None:
         """Pick up a notice from the metadata service. The agent sends it once per connection."""
         if self.polls_notices:

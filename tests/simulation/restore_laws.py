@@ -4,6 +4,7 @@
 2. A job starts on all of that copy's writes or, if its machine is gone, on the repository's latest backup.
 3. A volume with a policy is never offered only a reset.
 4. A job runs twice only if the audit has said that it starts.
+5. A machine that returns late stops no job whose data the operator has chosen.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ class RestoreLaws(Laws):
     def __init__(self, world: World, survivor: FakeCopy | None, snapshot_at: float) -> None:
         super().__init__(world)
         self.announced = ""
+        self.is_data_chosen = False
         self._survivor = survivor
         self._acceptable = self._list_latest_backups(snapshot_at) if survivor is None else [survivor.writes]
 
@@ -60,6 +62,8 @@ class RestoreLaws(Laws):
         for note in notes:
             if isinstance(note, ResourceWritten) and isinstance(volume := note.resource, Volume):
                 message = volume.status.conditions[0].message
+                if self.is_data_chosen and volume.status.unclaimed:
+                    self.world.fail(f"{volume.ref} stops its jobs for a late copy, although its data was chosen")
                 if "volume reset" in message and "volume restore" not in message:
                     self.world.fail(f"{volume.ref} has a backup policy, but is offered only a reset")
 

@@ -52,9 +52,13 @@ class RestoreStory:
             self._cause(event)
         self._await(self._is_serving)
         laws, lost = self._lose_server(snapshot, snapshot_at)
+        restored_at = world.scheduler.now
         self._resume(laws)
         Faults(world).begin()
         self._await(partial(self._recover, lost))
+        switches = (past for past in self._get(VOLUME).status.finished if (past.switched_at or 0) > restored_at)
+        if lost is not None and any(not past.automatic for past in switches):
+            self._bring_back(lost, laws)
 
     def _deploy(self) -> None:
         for node in self._world.nodes:
@@ -126,6 +130,12 @@ class RestoreStory:
         if (health := health_of(self._get(VOLUME))).stalled:
             self._follow_advice(health.message)
         return self._is_serving()
+
+    def _bring_back(self, lost: SimAgent, laws: RestoreLaws) -> None:
+        self._world.counts["late returns"] += 1
+        laws.is_data_chosen = True
+        lost.revive()
+        self._await(lambda: self._get(Ref("node", lost.name)).status.phase == "running" and self._is_serving())
 
     def _follow_advice(self, message: str) -> None:
         advised = re.search(r"`rmctl volume restore [\w/]+(?: --from (\w+))?`", message)

@@ -123,7 +123,7 @@ class VolumePresenter(Presenter[Volume]):
 def _state(copy: Copy) -> str:
     if copy.state == "unclaimed":
         return f"unclaimed, was {'retired' if copy.was_retired else 'current'}"
-    return copy.state
+    return "retired, was current" if copy.turned_up_late else copy.state
 
 
 def _size(copy: Copy | None) -> str:

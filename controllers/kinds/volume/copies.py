@@ -109,12 +109,22 @@ def _is_accounted_for(builder: VolumeDecisionBuilder, report: CopyReport, curren
 
 def disclaim(builder: VolumeDecisionBuilder, copy: Copy, report: CopyReport) -> VolumeDecisionBuilder:
     """Leave it to an administrator to say which data is right. Its lifetime is unknown, so the volume is kept."""
+    if _is_overruled(builder, copy, report):
+        message = f"copy {copy.id} on {copy.node} was in use before the server was restored; it is kept as retired"
+        builder = builder.with_copy(copy.entering("retired", builder.now), turned_up_late=True)
+        return builder.noting(message, warning=True)
     message = f"copy {copy.id} on {copy.node} has a history that this server does not know"
     builder = builder.with_copy(copy.entering("unclaimed", builder.now), was_retired=report.state == "retired")
     builder = builder.noting(message, warning=True)
     return builder.with_status(
         persistent=builder.status.persistent or not (builder.view.claim or builder.volume.image_job)
     )
+
+
+def _is_overruled(builder: VolumeDecisionBuilder, copy: Copy, report: CopyReport) -> bool:
+    """Return True if the copy is from before the server's restore, and an operator has chosen other data since."""
+    is_chosen = builder.status.has_data and builder.status.chosen_in_epoch == builder.view.epoch
+    return is_chosen and copy.state != "current" and predates_restore(builder, report)
 
 
 def follow_claim(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
@@ -149,7 +159,8 @@ def retire(builder: VolumeDecisionBuilder, copy: Copy) -> VolumeDecisionBuilder:
     expires_at = builder.now + builder.view.retired_seconds if expires else None
     expires_at = copy.expires_at if copy.deleted else expires_at
     until = "it is deleted" if expires_at is None else rfc3339(expires_at)
-    builder = builder.with_copy(copy.entering("retired", builder.now), expires_at=expires_at, deleted=copy.deleted)
+    since = copy.since if copy.was_retired else builder.now  # so that it does not pass for the previous copy
+    builder = builder.with_copy(copy.entering("retired", since), expires_at=expires_at, deleted=copy.deleted)
     return (
         builder.noting(f"retired copy {copy.id} on {copy.node}; it is kept until {until}") if copy.created else builder
     )
@@ -207,7 +218,7 @@ def new_copy(builder: VolumeDecisionBuilder, node: str) -> Copy:
 
 def _create(builder: VolumeDecisionBuilder, node: str) -> VolumeDecisionBuilder:
     builder = builder.with_copy(new_copy(builder, node), state="current", claim=builder.view.claim)
-    return builder.with_status(last_backup=None, backups_since=None)
+    return builder.with_status(last_backup=None, backups_since=None, chosen_in_epoch=None)
 
 
 def _create_on_old_agent(builder: VolumeDecisionBuilder, node: str) -> VolumeDecisionBuilder:

@@ -333,6 +333,8 @@ def _switch(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecis
             builder = builder.with_copy(other.entering("moved", builder.now))
         elif other.id != new.id and (other is old or (other.state == "unclaimed" and not is_move)):
             builder = copies.retire(builder, other)
+    if builder.view.epoch and not is_move:
+        builder = _confirm_origin(builder, operation) if operation.automatic else _record_choice(builder, old)
     inherited: dict[str, Any] = {"claim": "" if old is None or builder.volume.image_job else old.claim}
     if is_move and old is not None:
         inherited |= {"lineage": old.lineage or old.id, "size_bytes": old.size_bytes}
@@ -343,6 +345,25 @@ def _switch(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecis
         builder = builder.with_status(catch_up=None)
     builder = builder.with_copy(new.entering("current", builder.now), sealed=True, created=True, **inherited)
     return _enter(builder, operation, "starting", switched_at=builder.now)
+
+
+def _confirm_origin(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisionBuilder:
+    """An automatic restore replaces its backup's origin, even if the restored records have that copy as retired."""
+    catch_up = builder.status.catch_up
+    if catch_up is None or catch_up.latest is None:
+        return builder
+    origins = {origin for origin, backup in catch_up.latest.items() if backup.id == operation.snapshot}
+    for copy in builder.status.copies:
+        if (copy.lineage or copy.id) in origins:
+            builder = builder.with_copy(copy, unconfirmed=None)
+    return builder
+
+
+def _record_choice(builder: VolumeDecisionBuilder, old: Copy | None) -> VolumeDecisionBuilder:
+    """Until the old copy's node reports, only the restored records say that it has the previous data."""
+    if old is not None and builder.site(old).is_stale and (retired := builder.status.find_copy(old.id)):
+        builder = builder.with_copy(retired, unconfirmed=True)
+    return builder.with_status(chosen_in_epoch=builder.view.epoch)
 
 
 def _await_users(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisionBuilder:

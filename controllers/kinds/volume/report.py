@@ -53,6 +53,8 @@ def report(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
         message += f"; {first}"
     if is_ready and operation is None and status.catch_up is not None and status.catch_up.unknown is not None:
         message += _doubt(builder)
+    if is_ready and operation is None:
+        message += "".join(_describe_late_copy(builder, copy) for copy in status.copies if copy.turned_up_late)
     if is_ready and (wait := drill.describe_wait(builder)):
         message += f"; its restore drill cannot run: {wait}"
     ready = condition("Ready", is_ready, state, message)
@@ -68,6 +70,11 @@ def report(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     stalled = condition("Stalled", True, state, message) if _needs_operator(builder, state) else _stalled(builder)
     builder = builder.with_status(state=state, users=users, conditions=(ready, *filter(None, [stalled])))
     return _report_loss(backup_report.report_age(builder))
+
+
+def _describe_late_copy(builder: VolumeDecisionBuilder, copy: Copy) -> str:
+    adopt = quoted("volume adopt", Name(builder.volume.ref), "--copy", copy.id)
+    return f"; a retired copy on {copy.node} was in use before the server was restored, and {adopt} switches to it"
 
 
 def _describe_failed_restore(builder: VolumeDecisionBuilder) -> str | None:

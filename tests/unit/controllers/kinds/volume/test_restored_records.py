@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -16,12 +17,14 @@ from rmctl.resources.records.copies import VOLUMES_DRIVER
 from rmctl.resources.records.copy_requests import ListBackups
 from rmctl.resources.records.effect import Deferred, Rejected
 from rmctl.store import effects, resources
+from rmctl.store.capacity import capacity_audit
 from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
 from tests.fixtures.volume_cli import volume_cli  # noqa: F401
-from tests.support.elastic_fleet import DRIVERS, ElasticFleet, ref_of
+from tests.support.elastic_fleet import DRIVERS, Agent, ElasticFleet, ref_of
 from tests.support.server_restores import back_up, restore_server, resume_server
-from tests.support.shop_bundle import SHOP, deploy, running, service
+from tests.support.shop_bundle import DB, SHOP, deploy, running, service
 from tests.support.shop_volume import BACKUP, DATA, PG, YEARLY, copies, doctor, mounted, run, shop_with_data
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 NEWEST = DATA | {4}
@@ -41,12 +44,19 @@ def write_and_back_up(fleet: ElasticFleet) -> str:
     return run(fleet, "backup").backup.id
 
 
-def lose_server_and(fleet: ElasticFleet, directory: Path, node: str = "a") -> None:
-    restore_server(fleet, directory, without=[node])
+def lose_server_and(fleet: ElasticFleet, directory: Path, node: str = "a") -> Agent:
+    (agent,) = restore_server(fleet, directory, without=[node])
     fleet.advance(20, step=5)
     lost = {LOST_ANNOTATION: rfc3339(fleet.clock.time)}
     fleet.write(lambda tx: resources.replace(tx, resources.get(tx, ref_of(f"node/{node}")), annotations=lost))
     fleet.advance(40, step=5)
+    return agent
+
+
+def bring_back(fleet: ElasticFleet, agent: Agent) -> None:
+    agent.instances.clear()
+    fleet._connect(agent)
+    fleet.advance(5)
 
 
 def advice(fleet: ElasticFleet) -> list[str]:
@@ -196,7 +206,7 @@ def end_instances(fleet: ElasticFleet) -> None:
             agent.report(instance.id, state="exited", signal=15, cause="stopped")
 
 
-def test_a_copy_from_the_lost_history_is_not_retired_by_a_later_restore(fleet, tmp_path) -> None:
+def test_a_copy_on_a_late_node_is_kept_beside_a_requested_restore(fleet, tmp_path) -> None:
     begin(fleet, tmp_path, {"backup": YEARLY})
     run(fleet, "move")
     (late,) = restore_server(fleet, tmp_path, without=["b"])
@@ -204,7 +214,92 @@ def test_a_copy_from_the_lost_history_is_not_retired_by_a_later_restore(fleet, t
     run(fleet, "restore")
     fleet._connect(late)
     fleet.advance(3)
-    assert copies(fleet) == [("b", "unclaimed"), ("a", "current")]
+    assert copies(fleet) == [("b", "retired"), ("a", "current")]
+    assert advice(fleet) == [f"adopt --copy {fleet.get(PG).status.copies[0].id}"]
+
+
+def change_copy_after_the_backup(fleet: ElasticFleet, directory: Path, action, spec: dict) -> None:
+    shop_with_data(fleet, onDisconnect="stop")
+    fleet.apply(PG, spec)
+    run(fleet, "reset", node="b")
+    run(fleet, "reset", node="a")
+    run(fleet, "backup")
+    back_up(directory)
+    fleet.advance(3)
+    run(fleet, action, node="a", copy_id=fleet.get(PG).status.copies[0].id)
+
+
+@pytest.mark.parametrize(
+    ("history", "choice"), [("reset", "restore"), ("reset", "reset"), ("reset", "adopt"), ("adopt", "restore")]
+)
+def test_a_late_copy_stops_no_job_whose_data_an_operator_has_chosen(fleet, tmp_path, history, choice) -> None:
+    change_copy_after_the_backup(fleet, tmp_path, history, {"backup": YEARLY})
+    newest, late = write_and_back_up(fleet), mounted(fleet)
+    agent = lose_server_and(fleet, tmp_path)
+    run(fleet, choice, snapshot=newest)
+    instance = fleet.get(DB).status.instance_id
+    bring_back(fleet, agent)
+    assert (running(fleet), fleet.get(DB).status.instance_id) == ({"b": ["db"]}, instance)
+    assert (late.state, advice(fleet)[-1]) == ("retired", f"adopt --copy {late.ref.id}")
+    assert run(fleet, "adopt").copy_id == late.ref.id
+    assert mounted(fleet).writes == NEWEST
+    assert "volume adopt" not in fleet.condition(PG)[1]
+
+
+@pytest.mark.parametrize(("history", "state"), [("backup", "InUse"), ("adopt", "InUse"), ("reset", "Unclaimed")])
+def test_an_automatic_restore_replaces_only_the_origin_of_its_backup(fleet, tmp_path, history, state: str) -> None:
+    change_copy_after_the_backup(fleet, tmp_path, history, AUTOMATIC | {"backup": YEARLY | {"stop": True}})
+    if history == "adopt":
+        write_and_back_up(fleet)
+    agent = lose_server_and(fleet, tmp_path)
+    assert running(fleet) == {"b": ["db"]}
+    bring_back(fleet, agent)
+    assert fleet.get(PG).status.state == state
+
+
+def test_a_choice_does_not_outlast_the_next_restore_of_the_server(fleet, tmp_path) -> None:
+    begin(fleet, tmp_path, {})
+    restore_server(fleet, tmp_path)
+    run(fleet, "reset")
+    (tmp_path / "backup.db").unlink()
+    back_up(tmp_path)
+    run(fleet, "move")
+    restore_server(fleet, tmp_path)
+    fleet.advance(3)
+    assert ("b", "unclaimed") in copies(fleet)
+
+
+@pytest.mark.parametrize("is_lost", [True, False])
+def test_the_copy_in_an_outdated_record_is_not_offered_as_the_way_back(fleet, tmp_path, request, is_lost: bool) -> None:
+    begin(fleet, tmp_path, {})
+    in_use = run(fleet, "reset", node="a").copy_id
+    (lose_server_and if is_lost else restore_server)(fleet, tmp_path)
+    end_instances(fleet)
+    fleet.advance(3)
+    with ThreadPoolExecutor(1) as thread:
+        reset = thread.submit(request.getfixturevalue("rmctl"), "volume", "reset", PG, "--yes", advance=False)
+        until(lambda: fleet.advance(1) or reset.done())
+    assert re.findall(r"--copy (\w+)", reset.result().err) == ([] if is_lost else [in_use])
+    assert ("a has not reported to the restored server" in reset.result().err) == is_lost
+
+
+@pytest.mark.parametrize("seconds", [6, 30, 600])
+def test_adopting_all_volumes_names_the_nodes_that_have_not_reported(fleet, tmp_path, request, seconds: int) -> None:
+    begin(fleet, tmp_path, {})
+    restore_server(fleet, tmp_path, without=["b"])
+    fleet.advance(seconds, step=seconds / 6)
+    assert request.getfixturevalue("rmctl")("volume", "adopt", "--all", "--yes").err == (
+        "no volume is unclaimed so far\n"
+        "rmctl: warning: nodes that are not reporting may hold unclaimed copies: b; "
+        "repeat this command once they connect\n"
+    )
+
+
+def test_a_node_that_was_declared_lost_is_neither_awaited_nor_audited(fleet, tmp_path, request) -> None:
+    begin(fleet, tmp_path)
+    lose_server_and(fleet, tmp_path)
+    assert request.getfixturevalue("rmctl")("volume", "adopt", "--all").err == "no volume is unclaimed\n"
+    assert fleet.store.write(capacity_audit.audit) == ()
 
 
 def test_a_restore_fails_if_the_copy_in_use_turns_up_meanwhile(fleet, tmp_path) -> None:
