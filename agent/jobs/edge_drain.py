@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import anyio
 import psutil
+import structlog
 from anyio import to_thread
-from anyio.abc import TaskGroup, TaskStatus
+from anyio.abc import TaskGroup
 
 from rmctl.agent.edge import proxies
 from rmctl.agent.edge.connection_delay import delaying_connections, list_local_addresses
@@ -23,6 +25,7 @@ from rmctl.agent.edge.sessions import close_sessions, list_sessions
 from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.shim.connections import OPEN, read_states
 from rmctl.agent.shim.processes import is_running
+from rmctl.agent.tasks import wait_in_thread
 from rmctl.resources.records.floating import Rank
 from rmctl.resources.records.proxies import REQUEST_DRAIN_SECONDS
 
@@ -34,6 +37,8 @@ CLOSE_SECONDS = 3.0
 """Allowed for the reload before the wait for requests, and for closing the connections after it."""
 TAKEOVER_SECONDS = 10.0
 """How much longer new connections are delayed if neither another node nor a new proxy takes over."""
+
+log = structlog.get_logger()
 
 
 class EdgeDrain:
@@ -66,40 +71,59 @@ class EdgeDrain:
 
     async def before_move(self, ip: str, seconds: float) -> None:
         """Return once the connections are closed. New ones keep waiting until the address has moved."""
-        if self._tasks is not None and ip in list_local_addresses():
-            await self._tasks.start(self._leave_address, ip, seconds)
+        await self._start(partial(self._leave_address, ip, seconds))
 
     async def before_stop(self, proxy: JobInstance, seconds: float, *, restarts: bool) -> None:
         """Return once new connections are waiting. The shim stops the proxy when the others have been closed."""
-        if self._tasks is not None and proxy.facts.alive and proxy.facts.id not in self._vacated_ports:
-            await self._tasks.start(self._leave_ports, proxy, seconds, restarts)
+        await self._start(partial(self._leave_ports, proxy, seconds, restarts))
 
-    async def _leave_address(self, ip: str, seconds: float, *, task_status: TaskStatus[None]) -> None:
+    async def _start(self, drain: Callable[[anyio.Event], Awaitable[None]]) -> None:
+        """Return when the drain sets its event, or ends. If it fails, the stop or move goes ahead without it."""
+        may_proceed = anyio.Event()
+
+        async def run() -> None:
+            try:
+                await drain(may_proceed)
+            except Exception:
+                log.exception("cannot drain the proxy's connections")
+            finally:
+                may_proceed.set()
+
+        if self._tasks is not None:
+            self._tasks.start_soon(run)
+            await may_proceed.wait()
+
+    async def _leave_address(self, ip: str, seconds: float, may_proceed: anyio.Event) -> None:
+        if ip not in list_local_addresses():
+            return
         running = self._list_proxies()
         with delaying_connections([ip], _tcp_ports(running)):
             await _close_connections(running, seconds)
-            task_status.started()
+            may_proceed.set()
             await _await_takeover(lambda: ip not in list_local_addresses())
 
-    async def _leave_ports(
-        self, proxy: JobInstance, seconds: float, restarts: bool, *, task_status: TaskStatus[None]
-    ) -> None:
+    async def _leave_ports(self, proxy: JobInstance, seconds: float, restarts: bool, may_proceed: anyio.Event) -> None:
         """If the address leaves with this proxy, the other proxies lose their connections too."""
         instance = proxy.facts.id
+        if not proxy.facts.alive or instance in self._vacated_ports:
+            return
         ips = {rank.ip for rank in self._ranks() if rank.held and instance in rank.instances}
         affected = self._list_proxies() if ips else [proxy]
         self._vacated_ports[instance] = [port for each in affected for port in each.request.ports]
         if ips:
             self.closing.add(instance)
-        with delaying_connections(ips, _tcp_ports(affected)):
-            with delaying_connections(list_local_addresses(), _tcp_ports([proxy])):
-                task_status.started()
-                await _close_connections(affected, seconds)
-                self.closing.discard(instance)
-                await _await_takeover(lambda: self._has_successor(proxy) if restarts else not proxy.facts.alive)
-            if not restarts:
-                await _await_takeover(lambda: ips.isdisjoint(list_local_addresses()))
-        del self._vacated_ports[instance]
+        try:
+            with delaying_connections(ips, _tcp_ports(affected)):
+                with delaying_connections(list_local_addresses(), _tcp_ports([proxy])):
+                    may_proceed.set()
+                    await _close_connections(affected, seconds)
+                    self.closing.discard(instance)
+                    await _await_takeover(lambda: self._has_successor(proxy) if restarts else not proxy.facts.alive)
+                if not restarts:
+                    await _await_takeover(lambda: ips.isdisjoint(list_local_addresses()))
+        finally:
+            self.closing.discard(instance)
+            del self._vacated_ports[instance]
 
     def _has_successor(self, proxy: JobInstance) -> bool:
         return not proxy.facts.alive and proxies.is_responding(proxy.target.directory, POLL_SECONDS)
@@ -114,14 +138,15 @@ def _tcp_ports(running: Iterable[JobInstance]) -> list[int]:
 
 async def _await_takeover(is_done: Callable[[], bool]) -> None:
     with anyio.move_on_after(TAKEOVER_SECONDS):
-        while not await to_thread.run_sync(is_done):  # noqa: ASYNC110 - neither keepalived nor a proxy notifies
+        while not await wait_in_thread(is_done):  # noqa: ASYNC110 - neither keepalived nor a proxy notifies
             await anyio.sleep(POLL_SECONDS)
 
 
 async def _close_connections(running: Sequence[JobInstance], seconds: float) -> None:
-    async with anyio.create_task_group() as tasks:
-        for proxy in running:
-            tasks.start_soon(_drain_haproxy if proxy.request.proxy == "haproxy" else _drain_nginx, proxy, seconds)
+    with anyio.move_on_after(seconds + 2 * CLOSE_SECONDS):
+        async with anyio.create_task_group() as tasks:
+            for proxy in running:
+                tasks.start_soon(_drain_haproxy if proxy.request.proxy == "haproxy" else _drain_nginx, proxy, seconds)
 
 
 async def _drain_haproxy(proxy: JobInstance, seconds: float) -> None:
@@ -143,14 +168,14 @@ async def _finish_requests(directory: Path, workers: Collection[psutil.Process],
     while not is_late and (pids := {worker.pid for worker in workers if worker.is_running()}):
         now = anyio.current_time()
         is_late = now >= deadline
-        if (sessions := await to_thread.run_sync(list_sessions, directory)) is not None:
+        if (sessions := await wait_in_thread(list_sessions, directory)) is not None:
             remaining = [each for each in sessions if each.worker in pids]
             requests = ((each.worker, each.id) for each in remaining if not each.is_stream)
             seen_at = {request: seen_at.get(request, now) for request in requests}
             if is_late or all(now - at >= REQUEST_DRAIN_SECONDS for at in seen_at.values()):
                 if not any(each.is_closable for each in remaining):
                     return
-                await to_thread.run_sync(close_sessions, directory, remaining)
+                await wait_in_thread(close_sessions, directory, remaining)
         await anyio.sleep(POLL_SECONDS)
 
 
