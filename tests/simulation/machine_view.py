@@ -126,11 +126,10 @@ class MachineView:
     def _owner_outage(self, owner: Bundle | NodeService) -> str:
         jobs = self._active_jobs(owner)
         if isinstance(owner, NodeService):
-            return (
-                "no machine has a ready instance of it"
-                if jobs and not any(self._ready[job.uid] for job in jobs)
-                else ""
-            )
+            # After `rmctl stop` without `--now`, a job serves until it exits.
+            owned = (job for job in self._world.watcher.jobs.values() if job.owner == owner.uid)
+            is_down = bool(jobs) and not any(self._ready[job.uid] for job in owned)
+            return "no machine has a ready instance of it" if is_down else ""
         down = {job.spec.entry for job in self.list_down_jobs(owner)}
         return f"no machine on the LAN has a ready instance of {', '.join(sorted(down))}" if down else ""
 

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from rmctl.controllers.fleet.tier_rollouts.view import rollouts_of
 from rmctl.controllers.kinds.node.machine import is_managed
 from rmctl.resources import conditions
 from rmctl.resources.kinds.drain import Drain
@@ -35,11 +36,15 @@ class SpareLaws:
         self._target = self._launch_limit = self._failures = 0
         self._nodes: dict[str, Node] = {}
         self._uncordoned_at: dict[str, float] = {}
+        self._halted: set[str] = set()
+        """The new instances of halted tier rollouts. They take no jobs, so a spare among them must be replaced."""
 
     def written(self, resource: ManagedResource[Any, Any]) -> None:
         match resource:
             case Pool():
                 self._launch_limit = resource.spec.limits.machines_per_job_per_hour
+                halted = (rollout for rollout in rollouts_of(resource) if rollout.halt is not None)
+                self._halted = {name for rollout in halted for name in rollout.instances}
             case SparePool():
                 self._target = resource.spec.target_count
             case Node():
@@ -71,7 +76,7 @@ class SpareLaws:
         since = {name: at for name, at in self._uncordoned_at.items() if now < at + UNCORDON_GRACE_SECONDS}
         is_blocked = self._world.watcher.drains.is_blocked
         ready = [other.name for other in self._nodes.values() if self._counts(other) and other.name not in since]
-        ready = [name for name in ready if not is_blocked(name)]
+        ready = [name for name in ready if not is_blocked(name) and name not in self._halted]
         if len(ready) > self._target:
             self._world.fail(f"{node.ref} exceeds the target of {self._target} spares: {sorted(ready)}")
 
