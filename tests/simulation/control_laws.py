@@ -220,6 +220,8 @@ class RequeueLaws(Laws):
         before, words = self._started.get(work, (attempt, ()))
         self._started[work] = (attempt, command.spec.command)
         is_edited = is_retried or words != command.spec.command
+        if is_edited and attempt < before:  # the attempts are numbered anew, so forget the requeues that were served
+            self._requeued[work] -= set(range(before))
         if before == attempt or (is_edited and not _is_submitted_command(command.spec)):
             return
         if command.spec.requirements.on_runtime_failure != "drop":
