@@ -84,9 +84,13 @@ class EdgeDrain:
     async def _leave_ports(
         self, proxy: JobInstance, seconds: float, restarts: bool, *, task_status: TaskStatus[None]
     ) -> None:
-        """If the address leaves with this proxy, the other proxies lose their connections too."""
+        """The address may leave with this proxy, so the other proxies lose their connections too.
+
+        A restart keeps the address unless it fails. Otherwise a node without an agent could take it, and nothing would
+        close that node's connections before the address returns.
+        """
         instance = proxy.facts.id
-        ips = {rank.ip for rank in self._ranks() if rank.held and instance in rank.instances}
+        ips = self._addresses_held_for(instance)
         affected = self._list_proxies() if ips else [proxy]
         self._vacated_ports[instance] = [port for each in affected for port in each.request.ports]
         if ips:
@@ -95,11 +99,26 @@ class EdgeDrain:
             with delaying_connections(list_local_addresses(), _tcp_ports([proxy])):
                 task_status.started()
                 await _close_connections(affected, seconds)
-                self.closing.discard(instance)
-                await _await_takeover(lambda: self._has_successor(proxy) if restarts else not proxy.facts.alive)
-            if not restarts:
+                if restarts:
+                    has_restarted = await _await_takeover(lambda: self._has_successor(proxy))
+                else:
+                    self.closing.discard(instance)
+                    await _await_takeover(lambda: not proxy.facts.alive)
+            if restarts:
+                await self._pass_address_on(instance, has_restarted=has_restarted)
+            else:
                 await _await_takeover(lambda: ips.isdisjoint(list_local_addresses()))
         del self._vacated_ports[instance]
+
+    async def _pass_address_on(self, instance: str, *, has_restarted: bool) -> None:
+        """Wait until the server has granted the rank to the new proxy, or else until the address has left."""
+        if has_restarted:
+            await _await_takeover(lambda: not self._addresses_held_for(instance))
+        self.closing.discard(instance)
+        await _await_takeover(lambda: not self._addresses_held_for(instance))
+
+    def _addresses_held_for(self, instance: str) -> set[str]:
+        return {rank.ip for rank in self._ranks() if rank.held and instance in rank.instances}
 
     def _has_successor(self, proxy: JobInstance) -> bool:
         return not proxy.facts.alive and proxies.is_responding(proxy.target.directory, POLL_SECONDS)
@@ -112,10 +131,12 @@ def _tcp_ports(running: Iterable[JobInstance]) -> list[int]:
     return [int(port.removesuffix("/tcp")) for each in running for port in each.request.ports if port.endswith("/tcp")]
 
 
-async def _await_takeover(is_done: Callable[[], bool]) -> None:
-    with anyio.move_on_after(TAKEOVER_SECONDS):
+async def _await_takeover(is_done: Callable[[], bool]) -> bool:
+    """Return False on timeout."""
+    with anyio.move_on_after(TAKEOVER_SECONDS) as timeout:
         while not await to_thread.run_sync(is_done):  # noqa: ASYNC110 - neither keepalived nor a proxy notifies
             await anyio.sleep(POLL_SECONDS)
+    return not timeout.cancelled_caught
 
 
 async def _close_connections(running: Sequence[JobInstance], seconds: float) -> None:

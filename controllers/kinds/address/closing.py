@@ -1,6 +1,7 @@
 """Lets the holder of the edge's address close its connections before a planned move.
 
-A proxy that is being stopped does so unasked, and its agent then gives up the address. Any other holder is asked to.
+A proxy that is being stopped does so unasked, and its agent then gives up the address unless the proxy restarts. Any
+other holder is asked to.
 """
 
 from __future__ import annotations

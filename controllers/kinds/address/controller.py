@@ -201,7 +201,7 @@ def _state(address: Address, status: AddressStatus, view: AddressView) -> tuple[
     if len(holders) > 1:
         return reason, _describe_contest(holders)
     if closing := awaited_holder(status):
-        return reason, f"is moving to {' or '.join(listed)} once {closing} has finished its open requests"
+        return reason, _describe_closing(closing, address, status, view)
     hint = f"; if this lasts, check `systemctl status {unit_name(ip)}` there" if ip else ""
     return reason, f"is moving to {' or '.join(listed)}" + (f": {error}" if error else hint)
 
@@ -225,6 +225,14 @@ def _explain_unlisted(address: Address, status: AddressStatus, user: Ref, view: 
     if node is None:
         return f"{user} has no ready job; see {quoted('why', user)}"
     return describe_obstacles(address.spec, {node: "NotSetUp"})
+
+
+def _describe_closing(node: str, address: Address, status: AddressStatus, view: AddressView) -> str:
+    successors = " or ".join(status.listed)
+    keeps_proxy = any(job.spec.job_name == node and not job.deleting for job in view.jobs)
+    if address.spec.aws is None and keeps_proxy and status.obstacles.get(node) == "NoProxy":
+        return f"is waiting for the proxy on {node} to restart, and moves to {successors} if that fails"
+    return f"is moving to {successors} once {node} has finished its open requests"
 
 
 def _describe_contest(holders: Sequence[str]) -> str:

@@ -218,6 +218,8 @@ def test_a_stopping_proxy_drains_and_is_not_outranked_until_it_exits(fleet: Traf
     fleet.advance(4)
     assert stops == [ConnectionDrain(10, (80, 443), restarts=cause != "label")]
     assert (holders(fleet), fleet.closings) == (("a",), [])
+    is_staying = fleet.condition(FRONT)[1] == "is waiting for the proxy on a to restart, and moves to b if that fails"
+    assert is_staying == (cause != "label")
     fleet.becomes_ready = False
     agent.report(proxy, state="exited", signal=15, cause="stopped")
     fleet.advance(1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from contextlib import closing, suppress
 
 import pytest
@@ -46,6 +47,10 @@ def post(lan, seconds):
     return closing(connection)
 
 
+def count_takeovers(lan):
+    return (lan.directory / "keepalived.log").read_text().count("Entering MASTER STATE")
+
+
 def test_a_deploy_closes_only_the_streams_and_a_drain_leaves_no_connection_hanging(lan):
     holder = serve(lan)
     streams = [open_stream(lan, FRONT, path) for path in ("/socket", "/events")]
@@ -53,13 +58,18 @@ def test_a_deploy_closes_only_the_streams_and_a_drain_leaves_no_connection_hangi
         lan.apply("bundle", "shop", a_graceful_site(2, node=other_than(holder)), *WAIT)
         assert short.getresponse().status == 200
     assert "ConnectionsCut" not in lan.ok("events")
-    streams.append(open_stream(lan, FRONT, "/socket"))
+    for stream in streams:
+        await_end(stream)
+    takeovers = count_takeovers(lan)
+    lan.ok("restart", "node-service/rmctl-edge", *WAIT)
+    assert count_takeovers(lan) == takeovers > 0
+    websocket = open_stream(lan, FRONT, "/socket")
     with post(lan, 4) as short, post(lan, 600) as endless, closing(lan.connect(FRONT, HOST)) as idle:
         lan.ok("drain", holder, *WAIT)
         assert short.getresponse().status == 200
         with suppress(ConnectionError):  # HAProxy 3.2 closes the connection without a response
             assert endless.getresponse().status == 502
-        for stream in (*streams, idle.sock):
+        for stream in (websocket, idle.sock):
             await_end(stream)
     assert lan.holders(FRONT) == [other_than(holder)]
 
@@ -110,6 +120,27 @@ def test_a_restart_of_the_only_proxy_fails_no_request(lan):
     lan.wait(ROUTE, "Serving")
     with visiting(lan, ip) as visitors:
         lan.ok("restart", "node-service/rmctl-edge", *WAIT)
+    assert visitors.failures == {}
+
+
+@pytest.mark.night
+def test_a_stale_node_takes_the_address_from_a_restarting_proxy_only_if_that_fails(lan):
+    holder = serve(lan)
+    lan.apply("bundle", "shop", a_graceful_site(1, node=holder), *WAIT)
+    stale, takeovers = other_than(holder), count_takeovers(lan)
+    until(lambda: lan.fetch(lan.machines[stale].ip, HOST)[0] == 200)
+    lan.stop_agent(stale)
+    lan.ok("wait", f"node/{stale}", "--for=jsonpath={.status.phase}=silent", "--timeout=120s")
+    with visiting(lan, FRONT) as visitors:
+        lan.ok("restart", "node-service/rmctl-edge", *WAIT)
+    assert visitors.failures == {}
+    assert count_takeovers(lan) == takeovers
+
+    take_port = "import signal, socket; listener = socket.create_server(('', 81)); signal.pause()"
+    lan.spawn(lan.machines[holder], sys.executable, "-c", take_port)
+    with visiting(lan, FRONT) as visitors:
+        lan.apply("edge", "edge", {"nodes": "edge=yes", "address": "front", "httpPort": 81})
+        until(lambda: lan.holders(FRONT) == [stale])
     assert visitors.failures == {}
 
 
