@@ -15,7 +15,7 @@ from rmctl.resources.canonical_json import without
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.records.agent_report import Instance, NodeFacts
-from rmctl.store import nodes
+from rmctl.store import nodes, resources
 from rmctl.store.db.transaction import Tx
 
 Targets = Mapping[str, Mapping[str, str]]
@@ -39,6 +39,13 @@ def index_by_port(
     for target in sorted(targets):
         by_port.setdefault(target.port, []).append(target)
     return by_port
+
+
+def has_targets(tx: Tx, node: str) -> bool:
+    """Return True if a proxy on the node points to any backend. Raises Corrupt."""
+    facts = {each.node: each for each in nodes.facts_of(tx, [node])}
+    records = _records(resources.list_with_field(tx, "job", "proxy"), facts)
+    return any(any(routes.values()) for edge_node, routes in records if edge_node == node)
 
 
 def _records(proxies: Iterable[Job], facts: Mapping[str, NodeFacts]) -> Iterator[tuple[str, Targets]]:

@@ -20,12 +20,15 @@ MAX_NAMED_VOLUMES = 20
 
 def warn_of_abandoned_data(tx: Tx, before: AnyResource, after: AnyResource) -> list[str]:
     """Return a warning if the write declares a node lost while it holds data."""
-    declared = after.annotations.get(LOST_ANNOTATION)
-    if declared in (None, before.annotations.get(LOST_ANNOTATION)):
+    if not declares_lost(before, after):
         return []
     data = _describe_data(tx, after.name)
     outcome = "the jobs that use it wait until it is restored or reset if it is persistent, or else start empty"
     return [f"abandoning the data on {after.ref}: {data}; {outcome}"] if data else []
+
+
+def declares_lost(before: AnyResource, after: AnyResource) -> bool:
+    return after.annotations.get(LOST_ANNOTATION) not in (None, before.annotations.get(LOST_ANNOTATION))
 
 
 def mark_lost_command(tx: Tx, node: str) -> str:

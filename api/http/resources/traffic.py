@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import NoReturn
 
+from rmctl.api.http.presenters.machines import UNREACHABLE_PHASES
+from rmctl.api.http.presenters.node_data import declares_lost
 from rmctl.api.http.problems import conflict, forbidden
+from rmctl.controllers.fleet.proxy_targets import has_targets
 from rmctl.controllers.fleet.traffic import find_edge, list_claimants
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.reader import Reader
@@ -18,6 +22,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.selectors import parse
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
+from rmctl.store.errors import Corrupt
 
 
 def reject_creation(_tx: Tx, ref: Ref, _spec: object) -> NoReturn:
@@ -61,6 +66,26 @@ def _warn_if_no_node_matches(tx: Tx, edge: Edge) -> Iterator[str]:
     if routes and not any(selector.matches(node.labels) for node in resources.list_all(tx, "node")):
         problem = f'no node matches the edge\'s selector "{edge.spec.nodes}"'
         yield f"{problem}, so {counted(len(routes), 'route')} will no longer be served"
+
+
+def warn_of_lost_edge_node(tx: Tx, before: Node, after: Node) -> Iterator[str]:
+    if declares_lost(before, after):
+        yield from _warn_of_freed_ports(tx, after)
+
+
+def warn_of_deleted_edge_node(tx: Tx, node: Node, _caller: object) -> Iterator[str]:
+    """A responding agent stops its proxies, and a cloud instance is terminated."""
+    if node.spec.provider == "agent" and node.status.phase in UNREACHABLE_PHASES:
+        yield from _warn_of_freed_ports(tx, node)
+
+
+def _warn_of_freed_ports(tx: Tx, node: Node) -> Iterator[str]:
+    with suppress(Corrupt):  # a damaged row must not prevent recovery from a lost node
+        if has_targets(tx, node.name):
+            yield (
+                f"other bundles may now take the ports that the proxies on {node.ref} point to, so a proxy that is"
+                " still running there could send its clients to the wrong bundle; make sure that the machine is off"
+            )
 
 
 def warn_of_routes(tx: Tx, _edge: Edge, _caller: object) -> Iterator[str]:

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from rmctl.api.http.resources.hooks import hooks_of
 from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION
 from rmctl.controllers.planning.replay import DECISIONS, replay
 from rmctl.resources.instants import rfc3339
@@ -116,6 +117,33 @@ def test_the_wait_ends_only_with_evidence(fleet: TrafficFleet, ending: str, has_
         agent.report(*agent.instances, state="exited", signal=15, cause="stopped")
         fleet.advance(1)
     assert fleet.condition(OTHER)[0] == "Running"
+
+
+@pytest.mark.parametrize(("route", "has_job"), [(PLAIN, True), (LISTEN, True), (PLAIN, False)])
+def test_giving_up_an_edge_node_warns_that_its_proxy_may_reach_another_bundle(
+    fleet: TrafficFleet, route: Any, has_job: bool
+) -> None:
+    def declare_lost(name: str) -> list[str]:
+        def write(tx: Any) -> list[str]:
+            before = resources.get(tx, ref_of(name))
+            resources.replace(tx, before, annotations={LOST_ANNOTATION: rfc3339(fleet.clock.time)})
+            return list(hooks_of("node").warnings(tx, before, resources.get(tx, before.ref)))
+
+        return fleet.store.write(write)
+
+    serve(fleet, route)
+    fleet.disconnect("a")
+    fleet.advance(400, step=10)
+    if not has_job:
+        fleet.delete(EDGE)
+    warning = (
+        "other bundles may now take the ports that the proxies on node/a point to, so a proxy that is still running"
+        " there could send its clients to the wrong bundle; make sure that the machine is off"
+    )
+    with fleet.store.read() as tx:
+        nodes = [resources.get(tx, ref_of(name)) for name in ("node/a", "node/b")]
+        assert [list(hooks_of("node").deletion_warnings(tx, node, None)) for node in nodes] == [[warning], []]
+    assert [declare_lost(name) for name in ("node/a", "node/a", "node/c")] == [[warning], [], []]
 
 
 def test_a_recovering_job_takes_the_port_only_as_a_last_resort_and_warns(fleet: TrafficFleet) -> None:
