@@ -40,6 +40,7 @@ from rmctl.cli.views.wire import Document, condition, ready, spec, status, title
 from rmctl.resources.instants import rfc3339
 
 RESTARTABLE = ("bundle", "job", "node-service")
+EDGE_SERVICE = "node-service/rmctl-edge"
 PAUSED_ANNOTATION = "rmctl/paused"
 SERVER = "server"
 DORMANT = "Dormant"
@@ -208,7 +209,10 @@ def restart(
     targets = bundle_or_targets(session, what)
     for target in targets:
         if target.kind.name not in RESTARTABLE:
-            raise UsageError(f"{target}: only bundles, jobs and node services can be restarted")
+            hint = ""
+            if target.kind.name == "edge":
+                hint = f"to restart its HTTP proxies, run {session.command('restart', EDGE_SERVICE)}"
+            raise UsageError(f"{target}: only bundles, jobs and node services can be restarted", hint=hint)
     if failed and everything:
         raise UsageError("--failed and --all cannot be combined")
     current = {target: fetch(session, target) for target in targets}

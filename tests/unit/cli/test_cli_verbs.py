@@ -705,6 +705,12 @@ def test_restarting_a_stopped_bundle_reports_that_it_was_not_started(api: FakeAp
     assert rmctl("restart", "pool/local").code == 2
 
 
+def test_restarting_the_edge_suggests_its_node_service(rmctl: Rmctl) -> None:
+    result = rmctl("restart", "edge/edge")
+    assert result.code == 2
+    assert "rmctl restart node-service/rmctl-edge" in result.err
+
+
 def test_cordon_patches_the_reason_and_uncordon_calls_the_server_endpoint(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("PATCH nodes/n1", Response(a_node("n1", 0, 0)))
     assert rmctl("cordon", "n1", "--reason", "disk").out == "node/n1 cordoned\n"
