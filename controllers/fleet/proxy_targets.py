@@ -14,6 +14,7 @@ from rmctl.placement.fleet import ProxyTarget
 from rmctl.resources.canonical_json import without
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
+from rmctl.resources.labels import PROXY_LABEL
 from rmctl.resources.records.agent_report import Instance, NodeFacts
 from rmctl.store import nodes, resources
 from rmctl.store.db.transaction import Tx
@@ -44,8 +45,8 @@ def index_by_port(
 def has_targets(tx: Tx, node: str) -> bool:
     """Return True if a proxy on the node points to any backend. Raises Corrupt."""
     facts = {each.node: each for each in nodes.facts_of(tx, [node])}
-    records = _records(resources.list_with_field(tx, "job", "proxy"), facts)
-    return any(any(routes.values()) for edge_node, routes in records if edge_node == node)
+    proxies = (job for job in resources.labelled(tx, "job", PROXY_LABEL, "true") if isinstance(job, Job))
+    return any(any(routes.values()) for edge_node, routes in _records(proxies, facts) if edge_node == node)
 
 
 def _records(proxies: Iterable[Job], facts: Mapping[str, NodeFacts]) -> Iterator[tuple[str, Targets]]:
