@@ -103,11 +103,15 @@ class EdgeDrain:
             await _await_takeover(lambda: ip not in list_local_addresses())
 
     async def _leave_ports(self, proxy: JobInstance, seconds: float, restarts: bool, may_proceed: anyio.Event) -> None:
-        """If the address leaves with this proxy, the other proxies lose their connections too."""
+        """The address may leave with this proxy, so the other proxies lose their connections too.
+
+        A restart keeps the address unless it fails. Otherwise a node without an agent could take it, and nothing would
+        close that node's connections before the address returns.
+        """
         instance = proxy.facts.id
         if not proxy.facts.alive or instance in self._vacated_ports:
             return
-        ips = {rank.ip for rank in self._ranks() if rank.held and instance in rank.instances}
+        ips = self._addresses_held_for(instance)
         affected = self._list_proxies() if ips else [proxy]
         self._vacated_ports[instance] = [port for each in affected for port in each.request.ports]
         if ips:
@@ -117,13 +121,28 @@ class EdgeDrain:
                 with delaying_connections(list_local_addresses(), _tcp_ports([proxy])):
                     may_proceed.set()
                     await _close_connections(affected, seconds)
-                    self.closing.discard(instance)
-                    await _await_takeover(lambda: self._has_successor(proxy) if restarts else not proxy.facts.alive)
-                if not restarts:
+                    if restarts:
+                        has_restarted = await _await_takeover(lambda: self._has_successor(proxy))
+                    else:
+                        self.closing.discard(instance)
+                        await _await_takeover(lambda: not proxy.facts.alive)
+                if restarts:
+                    await self._pass_address_on(instance, has_restarted=has_restarted)
+                else:
                     await _await_takeover(lambda: ips.isdisjoint(list_local_addresses()))
         finally:
             self.closing.discard(instance)
             del self._vacated_ports[instance]
+
+    async def _pass_address_on(self, instance: str, *, has_restarted: bool) -> None:
+        """Wait until the server has granted the rank to the new proxy, or else until the address has left."""
+        if has_restarted:
+            await _await_takeover(lambda: not self._addresses_held_for(instance))
+        self.closing.discard(instance)
+        await _await_takeover(lambda: not self._addresses_held_for(instance))
+
+    def _addresses_held_for(self, instance: str) -> set[str]:
+        return {rank.ip for rank in self._ranks() if rank.held and instance in rank.instances}
 
     def _has_successor(self, proxy: JobInstance) -> bool:
         return not proxy.facts.alive and proxies.is_responding(proxy.target.directory, POLL_SECONDS)
@@ -136,10 +155,12 @@ def _tcp_ports(running: Iterable[JobInstance]) -> list[int]:
     return [int(port.removesuffix("/tcp")) for each in running for port in each.request.ports if port.endswith("/tcp")]
 
 
-async def _await_takeover(is_done: Callable[[], bool]) -> None:
-    with anyio.move_on_after(TAKEOVER_SECONDS):
+async def _await_takeover(is_done: Callable[[], bool]) -> bool:
+    """Return False on timeout."""
+    with anyio.move_on_after(TAKEOVER_SECONDS) as timeout:
         while not await wait_in_thread(is_done):  # noqa: ASYNC110 - neither keepalived nor a proxy notifies
             await anyio.sleep(POLL_SECONDS)
+    return not timeout.cancelled_caught
 
 
 async def _close_connections(running: Sequence[JobInstance], seconds: float) -> None:

@@ -128,7 +128,7 @@ def test_traffic_problems_raise_alerts(fleet: TrafficFleet) -> None:
     fleet.facts.heartbeats(list(fleet.agents))
     fleet.write(lambda _: None)
     alerts += [first_alert(fleet, name) for name in (f"route/{HOST}", "bundle/tv", "address/ingest")]
-    assert alerts == [("NoEdge", 10), ("Failed", 120), ("NoStandby", 2), ("Contested", 1)]
+    assert alerts == [("NoEdge", 10), ("NoCertificate", 10), ("NoStandby", 2), ("Contested", 1)]
 
 
 def test_old_and_new_users_agree_on_the_replica_without_failover(fleet: TrafficFleet) -> None:

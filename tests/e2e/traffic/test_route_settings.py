@@ -143,7 +143,7 @@ def test_a_change_of_the_edge_reaches_every_proxy(fleet: TrafficFleet) -> None:
     run(fleet, "db", a_site({"listen": PORT}))
     start_edge(fleet, ipv6=True, trustedProxies=["10.0.0.0/8"])
     assert proxy_files(fleet)["trusted-proxies.list"] == "10.0.0.0/8\n"
-    assert "listen [::]:15433;" in proxy_files(fleet, "rmctl-edge-15433-tcp")[CONFIG]
+    assert "listen [::]:15433 reuseport;" in proxy_files(fleet, "rmctl-edge-15433-tcp")[CONFIG]
 
 
 @pytest.mark.parametrize("port", [PORT, "15430-15440/tcp"])

@@ -149,7 +149,8 @@ def test_dead_nodes_lead_every_view(fleet, reading):
         assert "label one" not in "\n".join(reader.rmctl("get", "edges"))
         why = reader.rmctl("why", "bundle/shop")
         assert why[0] == "b is lost (AGE). shop has no database."
-        assert "volume restore" not in "\n".join(reader.rmctl("why", PG))
+        advice = "\n".join(reader.rmctl("why", PG))
+        assert advice.count("volume restore") == advice.count("to find a backup for `rmctl volume restore") == 1
 
 
 def test_a_full_disk_is_named_although_its_node_is_connected(fleet, reading):
