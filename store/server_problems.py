@@ -8,10 +8,10 @@ from rmctl.resources.names import Ref
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.clock_jump import ClockJump
 from rmctl.resources.records.problem import CLOCK_CHANGED, DISK_FULL, DISK_LOW, WRITE_FAILED, ProblemCondition
+from rmctl.store import clock_jumps
 from rmctl.store.db import meta
 from rmctl.store.db.reserve import MIN_FREE_BYTES
 from rmctl.store.db.transaction import Tx
-from rmctl.store.maintenance import clock_jumps
 from rmctl.store.store import Store
 
 RESERVE_SPENT = f"{meta.CLUSTER_PREFIX}reserve-spent"

@@ -18,12 +18,12 @@ from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.resources.backups import Keep
 from rmctl.resources.records import retention
 from rmctl.resources.records.copies import GOOD_TAG, describe_missing_config
-from rmctl.store import events, pauses
+from rmctl.store import clock_jumps, events, pauses
 from rmctl.store.cluster import roster
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
 from rmctl.store.errors import Refused, StoreError
-from rmctl.store.maintenance import backups, clock_jumps, epochs, scheduled_backups
+from rmctl.store.maintenance import backups, epochs, scheduled_backups
 from rmctl.store.maintenance.scheduled_backups import ScheduledBackups
 from rmctl.store.store import Store
 

@@ -16,11 +16,11 @@ from rmctl.resources.labels import SCHEDULE_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.resource import ManagedResource
-from rmctl.store import listing, resources
+from rmctl.store import clock_jumps, listing, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt
-from rmctl.store.maintenance import clock_jumps, retention
+from rmctl.store.maintenance import retention
 from rmctl.store.specs import blobs
 
 MOVE_RETENTION_SECONDS = 86_400.0

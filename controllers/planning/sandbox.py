@@ -33,11 +33,10 @@ from rmctl.resources.kinds.volume import VolumeStatus
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.values import changed
-from rmctl.store import queue, resources
+from rmctl.store import clock_jumps, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft
-from rmctl.store.maintenance import clock_jumps
 from rmctl.store.notifications import EffectDue, EventRecorded, ResourceWritten
 from rmctl.store.partial_copy import apply_draft, open_copy
 from rmctl.store.resource_rows import AnyResource

@@ -7,9 +7,9 @@ from threading import Lock
 from typing import NamedTuple
 
 from rmctl.resources.records.clock_jump import ClockJump
+from rmctl.store import clock_jumps
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
-from rmctl.store.maintenance import clock_jumps
 
 DRIFT_SECONDS = 0.1
 JUMP_SECONDS = 1.0

@@ -11,14 +11,14 @@ import structlog
 from rmctl.controllers.runtime.clock_changes import ClockEpoch
 from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.controllers.runtime.retry import RetryingWriter
-from rmctl.store import changes, workflow_runs
+from rmctl.store import changes, clock_jumps, workflow_runs
 from rmctl.store.auth import secret_retention
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.capacity import placement_log, usage
 from rmctl.store.cluster import servers
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
-from rmctl.store.maintenance import clock_jumps, removal, retention
+from rmctl.store.maintenance import removal, retention
 from rmctl.store.maintenance.retention import Keys
 from rmctl.store.specs import generations, texts
 from rmctl.store.store import Store

@@ -12,10 +12,9 @@ from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.origin import Origin, Revision
 from rmctl.resources.registry import BY_CLASS
 from rmctl.resources.resource import ManagedResource
-from rmctl.store import effects, resources
+from rmctl.store import clock_jumps, effects, resources
 from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
-from rmctl.store.maintenance import clock_jumps
 from rmctl.store.specs import generations
 
 R = TypeVar("R", bound=ManagedResource[Any, Any])

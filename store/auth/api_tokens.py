@@ -8,11 +8,11 @@ from typing import Any, Literal
 
 from sqlalchemy import delete, insert, select
 
+from rmctl.store import clock_jumps
 from rmctl.store.auth import credentials
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import credentials as table
 from rmctl.store.db.transaction import Tx
-from rmctl.store.maintenance import clock_jumps
 from rmctl.store.queue import hashed
 
 Purpose = Literal["user", "certificate", "login", "page", "acting-page", "session", "node"]

@@ -15,10 +15,9 @@ from rmctl.resources.canonical_json import canonical
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import ManagedResource, Unchanged
-from rmctl.store import effects, events, nodes, queue, resources
+from rmctl.store import clock_jumps, effects, events, nodes, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
-from rmctl.store.maintenance import clock_jumps
 from tests.simulation.disruption_laws import LASTING_DEFERRALS
 from tests.simulation.machine import always_exits, lacks_image_or_secret
 from tests.support.cached_rows import stale_rows
