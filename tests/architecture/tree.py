@@ -18,6 +18,7 @@ IGNORED_DIRECTORIES = {
     ".venv",
     ".demo",
     ".docs",
+    ".engines",
     ".night",
     ".proxies",
     ".hypothesis",
