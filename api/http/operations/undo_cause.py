@@ -143,8 +143,6 @@ def _irreversible(owner: Owner, cause: RolloutCause) -> Problem:
     lost = next((ref_of(change, owner) for change in cause.changes if change.restores is None), None)
     if lost is None:
         problem = "already has its last good version, so there is no change to undo"
-        if any(pin.exact for pin in owner.status.images):
-            problem = "is already returning to its last good version, so there is no change to undo"
     else:
         problem = f"its rollout was caused by {lost}, whose history does not contain the last good version"
     ref = lost or owner.ref
