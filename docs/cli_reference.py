@@ -97,6 +97,8 @@ def _section(title: str, command: Any, heading_prefix: str) -> str:
     lines = textwrap.wrap(unbreakable, WIDTH, subsequent_indent="    ", break_on_hyphens=False, break_long_words=False)
     synopsis = textwrap.indent("\n".join(lines), "    ").replace("\0", " ")
     paragraphs = "".join(f"\n{paragraph}\n" for paragraph in (help_text, *rest) if paragraph)
+    if usage == [title]:
+        return f"\n{heading_prefix} {title}\n{paragraphs}"
     return f"\n{heading_prefix} {title}\n\n{synopsis}\n{paragraphs}"
 
 

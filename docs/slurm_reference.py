@@ -30,6 +30,7 @@ What rmctl does with each option and format field of [Slurm's commands](../share
 An option that is not listed is refused. See also the [rules for scripts and steps](batch-rules.md#slurm-scripts).
 """
 JOB_COMMANDS = ("sbatch", "srun", "salloc")
+SHARED_SECTIONS = (JOB_COMMANDS, ("sbatch", "salloc"))
 COMMANDS = (*JOB_COMMANDS, "squeue", "sinfo", "sacct", "scancel", "scontrol")
 
 
@@ -37,13 +38,17 @@ def page() -> str:
     syntaxes: dict[str, Syntax] = {
         command: getattr(import_module(f"rmctl.cli.slurm.table.{command}"), command.upper()) for command in COMMANDS
     }
-    first, *others = (syntaxes[command].entries for command in JOB_COMMANDS)
-    shared = [entry for name, entry in first.items() if all(is_alike(entry, other.get(name)) for other in others)]
-    lines = [INTRODUCTION, "## sbatch, srun and salloc", "", *table("option", shared, dashes="--")]
+    lines = [INTRODUCTION]
+    unlisted = {command: dict(syntax.entries) for command, syntax in syntaxes.items()}
+    for commands in SHARED_SECTIONS:
+        first, *others = (unlisted[command] for command in commands)
+        shared = [entry for name, entry in first.items() if all(is_alike(entry, other.get(name)) for other in others)]
+        lines += [f"## {', '.join(commands[:-1])} and {commands[-1]}", "", *table("option", shared, dashes="--")]
+        for command in commands:
+            for entry in shared:
+                del unlisted[command][entry.name]
     for command, syntax in syntaxes.items():
-        omitted = {entry.name for entry in shared} if command in JOB_COMMANDS else set()
-        own = (entry for entry in syntax.entries.values() if entry.name not in omitted)
-        lines += [f"## {command}", "", *table("option", own, dashes="--")]
+        lines += [f"## {command}", "", *table("option", unlisted[command].values(), dashes="--")]
         for group, entries in syntax.fields.items():
             lines += table(f"`{group}`", entries.values())
     return "\n".join(lines)
