@@ -6,7 +6,7 @@ target fails or times out. Three rules prevent a job from running twice:
 
 - An instance counts as ended only if its agent reports that, or if its node is lost and `onDisconnect` allows it.
 - After a failed move, nothing starts until both instances have ended.
-- A paused source is resumed only after the target has ended.
+- Once the target has been told to take over, a paused source is resumed only after the target has ended.
 """
 
 from __future__ import annotations
@@ -142,7 +142,7 @@ def _while_source_stops(strategy: Strategy, state: MoveState) -> tuple[MovePhase
 
 
 def commands_for(
-    strategy: Strategy, phase: MovePhase, state: MoveState, *, pause_ordered: bool
+    strategy: Strategy, phase: MovePhase, state: MoveState, *, pause_ordered: bool, apply_ordered: bool
 ) -> frozenset[MoveCommand]:
     """Return the commands that apply in a phase. Each is executed only once, even if it is issued repeatedly."""
     match phase:
@@ -157,7 +157,7 @@ def commands_for(
         case "stoppingSource" | "done":
             return frozenset({"stop source"})
         case "aborted":
-            resume = pause_ordered and state.target in ("over", "none")
+            resume = pause_ordered and (not apply_ordered or state.target in ("over", "none"))
             return frozenset({"stop target", "resume"} if resume else {"stop target"})
         case "lost":
             return frozenset({"stop source", "stop target"})

@@ -90,7 +90,9 @@ def reconciles(world: World, strategy: str, table: Callable = next_phase) -> Ite
         observed = seen(world, strategy, late=late, abort=abort)
         phase, _ = table(strategy, world.phase, observed)
         after = world._replace(phase=phase)
-        wanted = commands_for(strategy, phase, observed, pause_ordered="pause" in world.ordered)
+        wanted = commands_for(
+            strategy, phase, observed, pause_ordered="pause" in world.ordered, apply_ordered="apply" in world.ordered
+        )
         yield after._replace(ordered=world.ordered | wanted)
     begun = world.ordered & {"prepare", "start"}
     both_over = world.reported_source == "over" and (world.reported_target == "over" or not begun)

@@ -50,9 +50,19 @@ class ServingLaws(Laws):
             job, node = self.world.watcher.jobs.get(process.facts.uid), self.world.node(process.facts.node)
             if job is None or job.deleting or not job.spec.active or job.status.disruption is not None:
                 continue
+            if process.output.paused_by and self._is_target_out_of_reach(job):
+                continue
             is_connected = node.connected_at is not None and node.link.open
             if is_connected and process.is_known_ready and process.facts.id == wanted(job.uid, job.status):
                 yield job, node.name
+
+    def _is_target_out_of_reach(self, job: Job) -> bool:
+        """A paused instance answers no requests, and may not resume while its successor may have taken over."""
+        move = job.status.move
+        if move is None or not move.position_stored:
+            return False
+        target = self.world.find_node(move.target_node or "")
+        return target is None or target.connected_at is None or not target.link.open
 
     def _missing_backends(self, serving: list[tuple[Job, str]]) -> Iterator[str]:
         for route in (route for route in self._routes.values() if not route.deleting):

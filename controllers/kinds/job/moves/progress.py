@@ -392,8 +392,13 @@ def _handover_refusal(builder: DecisionBuilder, move: Move) -> str | None:
 
 def _issue_commands(builder: DecisionBuilder, move: Move, observed: MoveState) -> DecisionBuilder:
     records = builder.view.effects
+    take_over = records.get(f"apply/{move.number}")
     commands = move_phases.commands_for(
-        move.strategy, move.phase, observed, pause_ordered=f"pause/{move.number}" in records
+        move.strategy,
+        move.phase,
+        observed,
+        pause_ordered=f"pause/{move.number}" in records,
+        apply_ordered=take_over is not None,
     )
     if "begin" in commands and checks.find_target_wait(builder, move) is not None:
         commands -= {"begin"}
@@ -401,7 +406,6 @@ def _issue_commands(builder: DecisionBuilder, move: Move, observed: MoveState) -
         builder = pause_delay.follow(builder)
         if builder.now < (move_record.current_move(builder).pause_at or 0.0):
             commands -= {"pause"}
-    take_over = records.get(f"apply/{move.number}")
     if "stop target" in commands and take_over is not None and not (take_over.final or take_over.cancelled):
         # Cancel the takeover, or it could reach the target after its node reconnects and the source has resumed.
         builder = builder.adding(cancel=(take_over.key,))

@@ -42,7 +42,8 @@ def _is_paused(builder: DecisionBuilder, move: Move) -> bool:
 
 
 def _awaits_target_exit(builder: DecisionBuilder, move: Move) -> bool:
-    return move.phase == "aborted" and builder.life(move.target) not in (None, *REPLACEABLE)
+    may_have_taken_over = f"apply/{move.number}" in builder.view.effects
+    return move.phase == "aborted" and may_have_taken_over and builder.life(move.target) not in (None, *REPLACEABLE)
 
 
 def _describe_release(builder: DecisionBuilder, move: Move) -> str:

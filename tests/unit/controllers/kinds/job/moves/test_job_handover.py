@@ -71,6 +71,17 @@ def test_an_aborted_handover_says_what_would_release_the_output(cause):
     assert OLD not in stopped(env)
 
 
+@either_cause
+@pytest.mark.parametrize("on_disconnect", ["stop", "hold"])
+def test_an_abort_before_the_position_is_sent_resumes_without_the_new_instance(cause, on_disconnect):
+    env = pausing(cause, onDisconnect=on_disconnect).state("node-b", connected=False, silent=True)
+    env.after(31).run()
+    assert (phase(env), env.condition_tuple()[2]) == ("aborted", f"{PAUSED}the agent on node-a resumes it")
+    env.respond("pause/1", "applied", ref="41").respond("resume/1", "applied").run()
+    assert env.condition_tuple()[1] == ("Running" if cause == "migration" else "ReplacementFailed")
+    assert "apply/1" not in env.effects
+
+
 def test_a_pause_that_ends_with_the_loss_of_the_node_says_so_and_is_not_stalled():
     env = paused().state("node-b", connected=False, silent=True)
     env.after(31).run()
