@@ -138,6 +138,7 @@ def ready_condition(
         reason: BundleReason = "RollingOut" if jobs else "Starting"
         return condition("Ready", False, reason, f"cannot be expanded into jobs: {problem}")
     worst = _find_worst(services)
+    worst = worst and _with_restarts(worst, services, plan)
     if plan.failed:
         message = f"has halted: {plan.failed}; {summary}{_warnings(worst, services, plan)}"
         return condition("Ready", False, "RolloutFailed", message)
@@ -203,6 +204,13 @@ def _find_worst(jobs: Sequence[Job]) -> Trouble | None:
         return next(iter(troubles), None)
     entries = {trouble.job.spec.entry for trouble in troubles}
     return min(troubles, key=lambda trouble: not entries.isdisjoint(trouble.job.spec.after))
+
+
+def _with_restarts(worst: Trouble, jobs: Sequence[Job], plan: RolloutPlan) -> Trouble:
+    """A wait is no problem, so its reason would hide that another service is down."""
+    if worst.health.nature != "waiting" or not any(map(_is_restarting, jobs)):
+        return worst
+    return worst._replace(reason="RollingOut" if plan.rolling else "Starting")
 
 
 def _quote(trouble: Trouble) -> str:
@@ -324,6 +332,15 @@ def _awaits_its_turn(job: Job) -> bool:
 def _is_displaced(job: Job) -> bool:
     """Return True for a queued service that has run before, which makes its wait an outage."""
     return job.status.ever_ran and not job.spec.runs_to_completion and _reason(job) == QUEUED
+
+
+def _is_restarting(job: Job) -> bool:
+    """Return True for a service that is between an earlier instance and the readiness of its next one."""
+    status = job.status
+    if not status.ever_ran or job.spec.runs_to_completion or not job.spec.active or is_serving(job) or _is_cut_off(job):
+        return False
+    is_first_instance = status.phase == "running" and status.last_exit is None and status.disruption is None
+    return not is_first_instance and assess("job", status.conditions).nature == "changing"
 
 
 def _is_on_its_way(job: Job) -> bool:

@@ -148,6 +148,24 @@ def test_a_rejected_job_with_an_expected_start_is_only_queued(fleet):
     assert fleet.condition(JOB)[1].endswith("; rejected: missing on b")
 
 
+@pytest.mark.parametrize(
+    ("reason", "fields"),
+    [("Queued", {"requirements": {"requiredCapacity": 2}}), ("WaitingForJob", {"after": {"a/run": "completed"}})],
+)
+def test_a_waiting_job_does_not_hide_that_a_service_is_restarting(fleet, reason, fields):
+    fleet.apply("pool/local", {"queue": {"backfill": True}})
+    small = {"requirements": {"requiredCapacity": 0.25}}
+    submit(fleet, runToCompletion=True, **small)
+    fleet.apply(SHOP, a_bundle(a_job_entry("db", **small), a_job_entry("report", runToCompletion=True, **fields)))
+    assert verdict(fleet, SHOP) == (reason, "waiting")
+    fleet.becomes_ready = False
+    fleet.apply(DB, {"restartedAt": later(fleet, 0)})
+    assert verdict(fleet, SHOP)[1] == "changing"
+    fleet.agents["a"].report(fleet.get(DB).status.instance_id, state="ready", ready_at=fleet.clock.time)
+    fleet.advance(1)
+    assert verdict(fleet, SHOP) == (reason, "waiting")
+
+
 def expire(fleet):
     submit(fleet, bundle={"endDateTime": later(fleet, 5)})
     fleet.advance(10, step=5)
