@@ -24,7 +24,7 @@ from rmctl.controllers.kinds.bundle.members import member_counts
 from rmctl.controllers.kinds.bundle.replica_data import changed_volumes, plan_data, with_replica_data
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
 from rmctl.controllers.kinds.bundle.surplus import Surplus, has_removed_active_backup
-from rmctl.controllers.kinds.bundle.traffic import route_changes, with_replica_state
+from rmctl.controllers.kinds.bundle.traffic import route_changes, with_failover_setting, with_replica_state
 from rmctl.controllers.kinds.bundle.view import BundleView, observe
 from rmctl.controllers.kinds.bundle.watches import BUNDLE_WATCHES
 from rmctl.controllers.messages import counted
@@ -117,7 +117,10 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     documents = {**update.documents, **{name: current_document(jobs[name]) for name in unchanged}}
     addressing = with_addresses(retained, documents, unchanged, jobs, view.peers, current_document)
     data = plan_data(bundle, expected, view, now)
-    specs = with_replica_state(with_replica_data(addressing.documents, data), retained, failover, view)
+    specs = with_replica_data(addressing.documents, data)
+    if failover.active is not None and bundle.spec.replica_count == 2 and not problem:
+        specs = with_failover_setting(specs, requested[0].document)
+    specs = with_replica_state(specs, retained, failover, view)
     children = changes(bundle, retained, specs, jobs)
     written = changed(view, jobs=as_written(view.jobs, children)) if children else view
     status = _status(bundle, written, expected, broken, changed(plan, waiting=addressing.waiting), problem)

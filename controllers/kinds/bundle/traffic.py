@@ -21,6 +21,13 @@ from rmctl.resources.labels import BUNDLE_LABEL, ROUTE_LABEL
 from rmctl.resources.names import Ref, job_display_name, route_name
 
 
+def with_failover_setting(documents: Mapping[str, Document], latest_document: Document) -> dict[str, Document]:
+    """Give held jobs the bundle's current `failover`. A planned switch needs both replicas to know of it."""
+    seconds = latest_document.get("failoverSeconds")
+    setting = {} if seconds is None else {"failoverSeconds": seconds}
+    return {name: without(document, "failoverSeconds") | setting for name, document in documents.items()}
+
+
 def with_replica_state(
     documents: Mapping[str, Document], jobs: Sequence[ExpectedJob], plan: FailoverPlan, view: BundleView
 ) -> Mapping[str, Document]:
