@@ -63,6 +63,7 @@ class JobSummary(NamedTuple):
     verdict: Verdict | None
     retry: Retry | None
     proven_version: str | None
+    proof_started_at: float | None
     probe_trial: ProbeTrial | None
     terminal: str | None
     cancellation: Cancellation | None

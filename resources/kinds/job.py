@@ -941,6 +941,8 @@ class JobStatus(Status):
     """Set while a failed service is tried again every five minutes."""
     proven_version: str | None = None
     """A digest of the latest version that was ready for a minute, recorded when it stopped being ready."""
+    proof_started_at: Instant | None = None
+    """When that minute began, if the node's silence, a pause or a deferred change has since reset `Ready`."""
     probe_trial: ProbeTrial | None = None
     """Set while the instance lacks a probe of the spec, and after a failed trial until an instance is ready with it."""
     placed_with: dict[Text, Text] | None = None

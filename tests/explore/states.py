@@ -17,6 +17,7 @@ HISTORY_FIELDS = {
     "placed_with",
     "planned_at",
     "plans",
+    "proof_started_at",
     "proven_version",
     "restarted_at",
 }

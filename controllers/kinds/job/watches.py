@@ -13,6 +13,7 @@ from rmctl.controllers.kinds.job.start import after, volumes
 from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.controllers.runtime.watches import Hooks, Watches
 from rmctl.controllers.workloads.disruption.policy import is_serving
+from rmctl.controllers.workloads.rollout.proof import has_proven, program_version
 from rmctl.resources.kinds.edge import Edge, service_name
 from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.kinds.migration import Migration
@@ -72,7 +73,9 @@ def _frozen_status(tx: Tx, job: Job) -> JobStatus:
     may_be_held = status.move is not None and status.move.phase != "done"  # a handover holds back the output
     if may_be_held and not is_serving(job):
         is_ready = False
-    return updated(status, kept=is_ready)
+    if not job.spec.runs_to_completion and has_proven(job, tx.now):  # no reconcile would see it stop being ready
+        status = updated(status, proven_version=program_version(job.spec))
+    return updated(status, kept=is_ready, proof_started_at=None)
 
 
 def _is_silent(tx: Tx, name: str) -> bool:

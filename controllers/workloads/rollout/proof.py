@@ -45,7 +45,7 @@ def ready_since(status: JobStatus) -> float | None:
     ready = conditions.find(status.conditions, "Ready")
     if ready is None or ready.status != "True" or not meaning_of("job", ready.reason).has_instance:
         return None
-    return ready.last_transition_time
+    return status.proof_started_at or ready.last_transition_time
 
 
 @IdentityCache

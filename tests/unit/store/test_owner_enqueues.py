@@ -130,6 +130,7 @@ CHANGED_VALUES: dict[str, Any] = {
     "verdict": Verdict(reason="Dropped", message="exit 1"),
     "retry": Retry(at=7.0),
     "proven_version": "other",
+    "proof_started_at": 7.0,
     "probe_trial": ProbeTrial(probes="other", version="other", generation=7, state="failed"),
     "fallback_directories": {"n": "/7"},
     "placed_with": {"exclusive": "other"},

@@ -12,7 +12,7 @@ from rmctl.controllers.kinds.job.core.restart_policy import NO_EXCLUSION, Instan
 from rmctl.controllers.kinds.job.core.transitions import to_pending
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.controllers.workloads.rollout.proof import PROOF_SECONDS, program_version, ready_since
-from rmctl.resources.kinds.job import RETRY_INTERVAL_SECONDS, Retry
+from rmctl.resources.kinds.job import RETRY_INTERVAL_SECONDS, Job, Retry
 from rmctl.resources.model import updated
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
@@ -80,28 +80,60 @@ def _next_try(builder: DecisionBuilder, end: InstanceEnd) -> Retry:
 
 
 def record_proof(builder: DecisionBuilder) -> DecisionBuilder:
-    """Record a version that has been ready for a minute when it stops being ready, which needs no extra write."""
-    if not builder.job.status.ever_ran or ready_since(builder.status) is not None:
-        return builder
-    if (version := _find_proven_version(builder)) is None:
-        return builder
-    return builder.with_status(proven_version=version)
+    """Record a version that has been ready for a minute when its Ready condition changes, which needs no extra write.
 
-
-def _find_proven_version(builder: DecisionBuilder) -> str | None:
-    """Return the instance's version if the stored status shows that it has been ready for a minute."""
-    job, before = builder.job, builder.job.status
-    is_kept_until_now = before.kept and not builder.status.kept
+    An unfinished minute continues unless the instance is known to have stopped being ready.
+    """
+    before = builder.job.status
+    if not before.ever_ran:
+        return builder
+    is_ready, is_kept_until_now = ready_since(builder.status) is not None, before.kept and not builder.status.kept
+    if is_ready and not is_kept_until_now and before.proof_started_at is None:
+        return builder
     since = before.ready_at if is_kept_until_now else ready_since(before)
-    if since is None or builder.now - since < PROOF_SECONDS or job.spec.runs_to_completion:
+    may_continue = (since or before.proof_started_at) is not None and _may_still_be_ready(builder)
+    if may_continue and is_ready and not is_kept_until_now:
+        return builder
+    if since is None and before.proof_started_at is not None:
+        if may_continue:
+            return builder
+        row = builder.view.instance(before.instance_id or "")
+        if row is not None and row.cause == "exited":  # its node has returned, and says how long it ran
+            since = before.proof_started_at
+    if since is not None and (version := _find_proven_version(builder, since)) is not None:
+        return builder.with_status(proven_version=version, proof_started_at=None)
+    started_at = since if may_continue else None
+    return builder if started_at == before.proof_started_at else builder.with_status(proof_started_at=started_at)
+
+
+def _may_still_be_ready(builder: DecisionBuilder) -> bool:
+    """Return True if the same instance, with the same version, is either ready or on a silent node."""
+    job = builder.job
+    if builder.status.instance_id != job.status.instance_id or job.spec.runs_to_completion:
+        return False
+    if ready_since(builder.status) is None and builder.wanted_life not in ("unheard", "presumedLost"):
+        return False
+    return not _may_have_new_version(job)
+
+
+def _find_proven_version(builder: DecisionBuilder, since: float) -> str | None:
+    """Return the instance's version if it has been ready for a minute, counted from `since`."""
+    job, before = builder.job, builder.job.status
+    if builder.now - since < PROOF_SECONDS or job.spec.runs_to_completion:
         return None
     row = builder.view.instance(before.instance_id or "")
     ready_at = min(before.ready_at or 0, since)  # a time from a fast clock is clamped anew with every report
     if row is not None and not row.alive and row.at - ready_at < PROOF_SECONDS:
         return None  # it exited while the server was down
-    if before.observed_generation != job.generation or before.kept:
-        may_have_new_files = job.spec.reload_signal is not None and bool(job.spec.files)
-        same_run = updated(job.spec, restarted_at=before.restarted_at)
-        if may_have_new_files or run_fingerprint(same_run) != before.run_fingerprint:
-            return before.proven_version or before.run_fingerprint  # its spec is gone, but it has proven the entry
+    if _may_have_new_version(job):
+        return before.proven_version or before.run_fingerprint  # its spec is gone, but it has proven the entry
     return program_version(job.spec)
+
+
+def _may_have_new_version(job: Job) -> bool:
+    """Return True if the job's spec may no longer be the version that its stored status describes."""
+    if job.status.observed_generation == job.generation and not job.status.kept:
+        return False
+    may_have_new_files = job.spec.reload_signal is not None and bool(job.spec.files)
+    same_run = updated(job.spec, restarted_at=job.status.restarted_at)
+    return may_have_new_files or run_fingerprint(same_run) != job.status.run_fingerprint

@@ -9,6 +9,7 @@ from rmctl.store import events, resources
 from tests.fixtures.controller_fleets import four_cpu_fleet  # noqa: F401
 from tests.support.api_user import ApiUser
 from tests.support.builders import a_bundle
+from tests.support.disruptions import pause
 from tests.support.elastic_fleet import a_tier, ref_of
 
 pytestmark = pytest.mark.slow
@@ -190,6 +191,66 @@ def test_a_member_that_is_added_during_an_outage_is_retried(fleet):
     deploy(fleet, service(count=3), seconds=1)
     crash_until_marked(fleet, f"{WEB}-3")
     assert fleet.get(f"{WEB}-3").status.retry is not None
+
+
+def silent_node(fleet, seconds=20, **report):
+    agent = fleet.agents["n1"]
+    fleet.disconnect("n1")
+    fleet.advance(seconds, step=10)
+    assert fleet.condition(WEB)[0] == "NodeSilent"
+    if report:
+        agent.report(fleet.get(WEB).status.instance_id, **report)
+    fleet.agents["n1"] = agent
+    fleet._connect(agent)
+    fleet.advance(1)
+
+
+def paused_job(fleet):
+    pause(fleet, WEB)
+    fleet.advance(21, step=100)
+    pause(fleet, WEB, paused=False)
+
+
+def exit_during_pause(fleet):
+    pause(fleet, WEB)
+    fleet.exit(WEB, 1)
+    pause(fleet, WEB, paused=False)
+
+
+def unready_after_silence(fleet):
+    silent_node(fleet, ready=False)
+    fleet.agents["n1"].report(fleet.get(WEB).status.instance_id, ready=True)
+
+
+def exit_during_silence(fleet):
+    silent_node(fleet, state="exited", code=1, cause="exited")
+
+
+def update_after_silence(fleet):
+    silent_node(fleet)
+    deploy(fleet, service(env={"V": "2"}), seconds=1)
+
+
+@pytest.mark.parametrize(
+    ("seconds_before", "gap", "seconds_after", "is_proven"),
+    [
+        (20, silent_node, 20, True),
+        (20, silent_node, 10, False),
+        (20, paused_job, 20, True),
+        (600, paused_job, 1, True),
+        (600, exit_during_pause, 1, True),
+        (45, exit_during_silence, 10, True),
+        (20, unready_after_silence, 30, False),
+        (20, update_after_silence, 30, False),
+        (20, exit_during_silence, 30, False),
+    ],
+)
+def test_only_known_unreadiness_interrupts_the_minute_of_proof(fleet, seconds_before, gap, seconds_after, is_proven):
+    deploy(fleet, seconds=seconds_before)
+    gap(fleet)
+    fleet.advance(seconds_after, step=100)
+    crash_until_marked(fleet)
+    assert (fleet.get(WEB).status.retry is not None) == is_proven
 
 
 def crash_without_capacity(fleet, version):
