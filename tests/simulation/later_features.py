@@ -471,14 +471,27 @@ def short_pause(mix: EverythingMix) -> None:
     """A running `web` or its bundle is paused, possibly during a drain or an update, and is soon resumed."""
     world = mix.world
 
-    def annotate(ref: Ref, annotations: dict[str, str]) -> None:
+    def annotate(ref: Ref, annotations: dict[str, str]) -> bool:
+        """Return False if the resource has been deleted."""
+        exists = False
+
         def write(tx: Tx) -> None:
-            if (resource := resources.find(tx, ref)) is not None:
+            nonlocal exists
+            resource = resources.find(tx, ref)
+            exists = resource is not None and not resource.deleting
+            if resource is not None:
                 others = {key: value for key, value in resource.annotations.items() if key != PAUSED}
                 resources.replace(tx, resource, annotations=others | annotations)
 
         stories.write(world, write)
         world.disturb()
+        return exists
+
+    def resume(ref: Ref) -> None:
+        """The undo of a deletion restores the bundle with its pause."""
+        deadline = world.scheduler.monotonic + 120
+        while not annotate(ref, {}) and ref.kind == "bundle" and world.scheduler.monotonic < deadline:
+            world.scheduler.sleep(1.0)
 
     def opening() -> None:
         running = mix.pick_process(entry="web")
@@ -486,7 +499,7 @@ def short_pause(mix: EverythingMix) -> None:
             return
         ref = mix.pick(job.ref, job.ref, job.belongs_to)
         annotate(ref, {PAUSED: "a look"})
-        mix.later(lambda: annotate(ref, {}), seconds=mix.pick(3.0, 7.0))
+        mix.later(lambda: resume(ref), seconds=mix.pick(3.0, 7.0))
         if (action := mix.pick(None, features.good_update, features.drain)) is not None:
             action(mix)
 
