@@ -13,6 +13,7 @@ from rmctl.controllers.workloads.disruption.maintenance_windows import next_open
 from rmctl.controllers.workloads.disruption.policy import Request, Subject, Wait
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import DisruptionCause, Job
+from rmctl.resources.reasons import PROTECTED
 from rmctl.resources.values import changed
 
 
@@ -62,8 +63,15 @@ def _find_wait(builder: DecisionBuilder, drain: Drain) -> Wait | None:
     request = Request("move")  # after `rmctl stop`, no new instance takes over
     if builder.job.spec.active:
         request = disruption.move_request(subject.job, view.sibling_jobs, forced=False, drain=drain.spec)
-    verdict = disruption.check_rules(subject, staying, changed(request, switch_only=True), view.budget)
-    return verdict if isinstance(verdict, Wait) and verdict.reason == "Active" else None
+    request = changed(request, switch_only=True)
+    verdict = disruption.check_rules(subject, staying, request, view.budget)
+    if not isinstance(verdict, Wait) or verdict.reason != "Active":
+        return None
+    for peer in (other for other in view.sibling_jobs if _is_leaving_too(builder, other)):  # it is demoted too
+        own = disruption.may_disrupt(peer, staying, request, view.budget)
+        if disruption.is_protected(peer) or (isinstance(own, Wait) and own.reason == PROTECTED):
+            return None
+    return verdict
 
 
 def _is_preparing_update(job: Job) -> bool:

@@ -235,3 +235,16 @@ def test_the_advice_to_retry_or_force_a_drain_repeats_its_options(fleet, spec, o
     with fleet.store.read() as tx:
         steps = DrainPresenter(partial, fleet.clock.time).explain(tx, Sources()).steps
     assert steps[0] == f"rmctl drain {node} {options} --force --reason TEXT"
+
+
+@variants("protected", f"{WEB}-2", WEB)
+def test_a_drain_does_not_switch_away_from_a_protected_peer_that_is_drained_too(fleet, protected):
+    apply(fleet, process("web", count=2), **FAILOVER)
+    protect(fleet, protected)
+    for job in {fleet.get(name).status.node: name for name in (WEB, f"{WEB}-2")}.values():
+        drain(fleet, job)
+    fleet.advance(2)
+    assert active_role(fleet, SHOP) == UNSWITCHED
+    protect(fleet, protected, None)
+    fleet.advance(4)
+    assert {each.status.phase for each in fleet.list("drain")} == {"done"}
