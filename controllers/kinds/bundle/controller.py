@@ -117,7 +117,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     documents = {**update.documents, **{name: current_document(jobs[name]) for name in unchanged}}
     addressing = with_addresses(retained, documents, unchanged, jobs, view.peers, current_document)
     data = plan_data(bundle, expected, view, now)
-    specs = with_replica_data(addressing.documents, data)
+    specs: Mapping[str, Document] = with_replica_data(addressing.documents, data)
     if failover.active is not None and bundle.spec.replica_count == 2 and not problem:
         specs = with_failover_setting(specs, requested[0].document)
     specs = with_replica_state(specs, retained, failover, view)
