@@ -19,6 +19,7 @@ from rmctl.controllers.planning.loss_forecast import job_name
 from rmctl.controllers.planning.loss_preview import Loss, preview_loss
 from rmctl.controllers.planning.sandbox import ALL_KINDS, Sandbox
 from rmctl.controllers.planning.survival import NEW_INSTANCE, SurvivalCheck
+from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.job import Job
@@ -142,7 +143,7 @@ class PredictionLaws:
                 continue  # the verdict then comes from a preview
             if outcome.case.zone and len(outcome.case.nodes) == 1 and not self._world.profile.cloud:
                 continue  # the same as losing the node
-            loss = self._preview(partial(preview_loss, losses=[Loss.parse(outcome.case.name)]))
+            loss = self._preview(partial(_preview_as_in_production, loss=Loss.parse(outcome.case.name)))
             rows = (row for row in loss["jobs"] if row["node"] and jobs[_name_in(row)].ref not in outcome.uncovered)
             previewed = {_name_in(row): _among(row.get("target"), existing) for row in rows if row["outcome"] != "idle"}
             checked = {job_name(ref): node for ref, node in outcome.targets.items()}
@@ -196,6 +197,13 @@ class PredictionLaws:
         if predicted != actual and self._have_assumptions_held():
             self._world.fail(f"{subject}: predicted {predicted}, but found {actual}")
             self._world.scheduler.pause()  # the run ends here
+
+
+def _preview_as_in_production(sandbox: Sandbox, loss: Loss) -> Document:
+    """A real server keeps a lost instance for longer than a preview looks ahead. Only `lost_instance` shortens that."""
+    fleet = sandbox.fleet
+    fleet.scheduling = replace(fleet.scheduling, keep_lost_seconds=DEFAULT_SCHEDULING.keep_lost_seconds)
+    return preview_loss(sandbox, [loss])
 
 
 def draw_bundle(pick: Callable[..., Any]) -> Document:

@@ -140,7 +140,10 @@ class StopLaws(LostNodes):
         if move is None or move.source != process.facts.id:
             return False
         successor = self.world.find_process(move.target_node, move.target)
-        return successor is not None and successor.is_ready
+        if successor is None:
+            return False
+        has_unreported_crash = not (successor.alive or successor.exit_acknowledged)
+        return successor.is_ready or (has_unreported_crash and successor.facts.ready_at is not None)
 
     def _obstacles(self, job: Job) -> Iterator[str]:
         """Only what is certain: a protected job keeps its claims, whatever else may happen."""
