@@ -53,6 +53,7 @@ class JobSummary(NamedTuple):
     kept_references: tuple[str, ...]
     flap: Flap | None
     cutover_at: float | None
+    has_lingering_move: bool
     hold_until: float | None
     data_node: str | None
     fallback_directories: dict[str, str] | None

@@ -1005,6 +1005,12 @@ class JobStatus(Status):
         return max(self.run_generation, self.restored_generation)
 
     @property
+    def has_lingering_move(self) -> bool:
+        """Whether a move has ended without a ready new instance. Another migration may be waiting behind it."""
+        move = self.move
+        return move is not None and (move.phase == "aborted" or (move.is_finished and self.ready_at is None))
+
+    @property
     def cutover_at(self) -> float | None:
         """When a handover from or to the running instance began to pause the output, or will begin to."""
         move = self.move

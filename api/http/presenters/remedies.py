@@ -10,6 +10,7 @@ from rmctl.controllers.workloads.disruption.policy import is_running_to_completi
 from rmctl.resources.commands import Name, command
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
 from rmctl.resources.names import Ref, job_ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -39,10 +40,18 @@ def postpone_end(job: Job) -> str:
 
 
 def migrate_job(tx: Tx, job: Job) -> str:
-    """Return the command that moves a job, the one that explains why its data cannot move, or an empty string."""
+    """Return the command that moves a job, the one that explains why it cannot move now, or an empty string."""
+    if (migration := find_unfinished_migration(tx, job)) is not None:
+        return command("why", migration.ref)
     for member in (job, *list_neighbors(job, Reader(tx, 0.0))):
         for name in member.spec.volumes.values():
             volume = Ref("volume", name, job.project)
             if resources.contains(tx, volume) and not can_move(tx, volume):
                 return command("why", volume)
     return migrate_command(job)
+
+
+def find_unfinished_migration(tx: Tx, job: Job) -> Migration | None:
+    """The job's status does not name a migration that is waiting for an earlier move to be cleaned up."""
+    migrations = Reader(tx, 0.0).by_label(Migration, JOB_UID_LABEL, job.uid, job.project)
+    return next((migration for migration in migrations if not migration.status.is_finished), None)

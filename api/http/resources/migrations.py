@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from rmctl.api.http.presenters.remedies import find_unfinished_migration
 from rmctl.api.http.problems import conflict, invalid
 from rmctl.api.http.resources.job_writes import running_job_problem
 from rmctl.controllers.fleet.volumes.image_volumes import describe_move
@@ -61,9 +62,7 @@ def system_fields(tx: Tx, ref: Ref, document: Document) -> SystemFields:
         raise conflict(job.ref, "cannot be moved while it is stopped", hint=command("start", Name(job.ref)))
     if not spec.force and (running := running_job_problem(job, "move")):
         raise running
-    migrations = resources.labelled(tx, "migration", JOB_UID_LABEL, job.uid, job.project)
-    other = next((migration for migration in migrations if not migration.status.is_finished), None)
-    if other is not None:
+    if (other := find_unfinished_migration(tx, job)) is not None:
         hint = (
             f"{command('get', other.ref, '-w')}, or {command('migration abort', Name(other.ref), '--reason', 'TEXT')}"
         )

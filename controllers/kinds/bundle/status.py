@@ -489,7 +489,7 @@ def resilience_condition(bundle: Bundle, jobs: Sequence[Job], domains: Mapping[s
 
 def _suggest_migration(job: Job, jobs: Sequence[Job], reason: Reason) -> str:
     """The bundle watches neither the nodes nor its volumes' operations, so it names them as conditions."""
-    if not (migrate := migrate_command(job)):
+    if job.status.has_lingering_move or not (migrate := migrate_command(job)):
         return ""
     target, step = MIGRATION_TARGETS[reason], f"run `{migrate}`"
     if any(member.spec.volumes for member in (job, *co_located(job, jobs))):

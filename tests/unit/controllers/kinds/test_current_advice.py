@@ -66,6 +66,39 @@ def test_an_aborted_migration_suggests_no_other_while_the_volume_is_busy(fleet, 
     assert fleet.why("migration/m").steps[-1] == "rmctl why volume/shop/primary/pg"
 
 
+def request_migration(fleet, name, job):
+    spec, labels = {"job": job.removeprefix("job/")}, {JOB_UID_LABEL: fleet.get(job).uid}
+    fleet.write(lambda tx: resources.create(tx, ref_of(f"migration/{name}"), spec, labels=labels))
+
+
+def abort_a_move_to_a_disconnected_node(fleet):
+    """Return the job, whose next migration cannot begin before the new instance has stopped, and that node's agent."""
+    job = f"{WEB}-2"
+    fleet.apply(SHOP, a_bundle(a_job_entry("web", count=2, migrationStrategy="overlap")))
+    fleet.join("b")
+    agent, fleet.becomes_ready = fleet.agents["b"], False
+    request_migration(fleet, "first", job)
+    fleet.disconnect("b")
+    fleet.apply("migration/first", {**fleet.get("migration/first").document, "abort": {"reason": "no"}})
+    assert fleet.get(job).status.move.phase == "aborted"
+    return job, agent
+
+
+def test_no_migration_is_suggested_while_another_is_waiting_to_begin(fleet):
+    job, _ = abort_a_move_to_a_disconnected_node(fleet)
+    request_migration(fleet, "second", job)
+    assert fleet.why("migration/first").steps[-1] == "rmctl why migration/second"
+    assert "rmctl migrate" not in fleet.condition(SHOP, "ResilienceDegraded")[1]
+
+
+def test_a_bundle_suggests_a_migration_again_once_an_aborted_move_is_cleaned_up(fleet):
+    _, agent = abort_a_move_to_a_disconnected_node(fleet)
+    assert "rmctl migrate" not in fleet.condition(SHOP, "ResilienceDegraded")[1]
+    reconnect(fleet, agent)
+    fleet.advance(2)
+    assert "rmctl migrate shop/primary/web-2" in fleet.condition(SHOP, "ResilienceDegraded")[1]
+
+
 def test_an_adoption_is_suggested_only_once_the_current_copy_can_be_closed(fleet):
     shop_with_data(fleet)
     unknown, agent = CopyRef("rmctl-1", "default", "shop.primary.pg", "0000000000100000"), fleet.agents["a"]
