@@ -65,6 +65,11 @@ def is_machine_ending(node: Node) -> bool:
     return is_reclaimed(node) or node.status.terminate is not None
 
 
+def has_machine_ended(node: Node | None) -> bool:
+    """Return True if the instance is gone, or is certain to go. None stands for a deleted node."""
+    return node is None or node.deleting or node.status.given_up or is_machine_ending(node)
+
+
 def counts_as_silent_until(node: Node) -> float | None:
     """Return the Unix time until which the node counts towards a mass failure, or None if it does not count."""
     status = node.status

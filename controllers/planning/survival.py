@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 
 from rmctl.controllers.cloud.failed_launches import launch_problems
 from rmctl.controllers.cloud.launch_limits import describe_refusal, image_refusals
-from rmctl.controllers.fleet.node_loss import Silence
+from rmctl.controllers.fleet.node_loss import Silence, has_machine_ended
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.job.core.kept_spec import as_restarted
@@ -122,6 +122,7 @@ class SurvivalCheck:
         if covered and silence.exceeds(self.pool.spec.brake):
             braked = dict.fromkeys(covered, describe_brake(self.pool, silence, case.nodes))
             return SurvivalOutcome(case, {}, braked, others, "Braked", has_edge)
+        excluded |= {job.ref for job in jobs if job.spec.placing_stopped}  # still covered, but never placed
         exhausted = [job for job in jobs if job.ref not in excluded and self._is_at_restart_limit(job)]
         broken = {(job.project, job.spec.bundle) for job in exhausted if job.spec.requirements.essential}
         recovering = {job.ref for job in jobs if (job.project, job.spec.bundle) not in broken}
@@ -131,7 +132,7 @@ class SurvivalCheck:
             doubt = self._find_doubt(trial, placed.values())
         queues = self.pool.spec.queue is not None and any(job.spec.preemptible for job in jobs if job.ref in covered)
         obstacles = {job.ref: self._find_start_obstacle(job) for job in jobs if job.ref in placed}
-        obstacles |= {job.ref: self._find_refusal(job) for job in jobs if job.ref not in placed}
+        obstacles |= {job.ref: self._find_placement_obstacle(job) for job in jobs if job.ref not in placed}
         started = {ref: node for ref, node in placed.items() if not obstacles.get(ref)}
         stranded = {ref: obstacles.get(ref) or "" for ref in covered - started.keys()}
         reason: Failure = ""
@@ -161,11 +162,13 @@ class SurvivalCheck:
         return self._may_recover(job, Case(f"node/{node}", (node,)), lost)
 
     def _find_start_obstacle(self, job: Job) -> str | None:
-        if _awaits_address(job):
-            return "it is waiting for the address of another job"
+        if _awaits_other_job(job):
+            return "it is waiting for another job"
         return find_missing_secret(job, self._reader.has_secret)
 
-    def _find_refusal(self, job: Job) -> str | None:
+    def _find_placement_obstacle(self, job: Job) -> str | None:
+        if job.spec.placing_stopped:
+            return f"{job.belongs_to} is broken"
         return next((describe_refusal(job, refusal) for refusal in image_refusals(job.status, self._now)), None)
 
     def _find_doubt(self, trial: Trial, targets: Iterable[str]) -> str | None:
@@ -280,31 +283,33 @@ class SurvivalCheck:
         return replace(self._provisioner, supply=supply) if refused else self._provisioner
 
     def _limited(self, provisioner: Provisioner, job: Job, case: Case) -> Provisioner:
-        """Apply the job's launch limits. An instance that was launched for it counts as used up once it is lost."""
+        """Apply the job's launch limits. A lost instance that was launched for it counts until it is terminated."""
         if not job.status.launches and not job.status.refusals:
             return provisioner
         now = self._reader.now
         launches = (
             updated(each, used_up_at=now, lost=True) if each.node in case.nodes else each
             for each in job.status.launches
+            if not (each.lost and has_machine_ended(self._fleet.nodes.by_name.get(each.node)))
         )
         limited = provisioner.for_job(job, updated(job.status, launches=tuple(launches)), now)
         return limited if self.promise.launch else replace(limited, closed=provisioner.closed)
 
 
 def _is_service(job: Job) -> bool:
-    """A job that has been waiting for an address since before the loss is not a running service."""
+    """A job that has been waiting for another job since before the loss is not a running service."""
     spec = job.spec
-    return not (spec.runs_to_completion or spec.schedule is not None or spec.node_service or _awaits_address(job))
+    return not (spec.runs_to_completion or spec.schedule is not None or spec.node_service or _awaits_other_job(job))
 
 
-def _awaits_address(job: Job) -> bool:
-    """An address that has been known once stays known, so no loss makes a job wait for one."""
-    return not all(job.spec.peers.values())
+def _awaits_other_job(job: Job) -> bool:
+    """A known address stays known, and a met dependency stays met, so no loss makes a job wait for either."""
+    is_gated = bool(job.spec.after) and not job.status.dependencies_met and job.status.started_at is None
+    return is_gated or not all(job.spec.peers.values())
 
 
 def _delay(job: Job) -> tuple[int, bool]:
-    return job.status.consecutive_failures, _awaits_address(job)
+    return job.status.consecutive_failures, _awaits_other_job(job)
 
 
 def _recent_nodes(job: Job) -> tuple[str | None, ...]:

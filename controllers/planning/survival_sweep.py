@@ -111,9 +111,11 @@ class SurvivalSweeper(PoolSweeper[_Sweep]):
 
 
 def _inputs(tx: Tx, statuses: StatusSnapshot, entries: Sequence[StatusEntry]) -> tuple[object, ...]:
-    """Return what a verdict depends on outside the fleet view: failed nodes and their jobs, secrets, and routes."""
+    """Return the inputs outside the fleet view: failed nodes and their jobs, held-up work, secrets, and routes."""
     return (
         {(entry.uid, entry.reason) for entry in entries if entry.kind == "node" or may_be_victim(entry)},
+        {entry.uid for entry in entries if entry.reason == "WaitingForJob" and entry.node},
+        {entry.uid for entry in statuses.unsettled.values() if (entry.kind, entry.reason) == ("bundle", "Broken")},
         [(key.project, key.name, key.key) for key in secrets.list_all(tx)],
         [route.uid for route in statuses.of("route")],
     )

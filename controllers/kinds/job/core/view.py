@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from rmctl.controllers.cloud.launch_limits import machine_image
 from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
-from rmctl.controllers.fleet.node_loss import fenced, is_machine_ending
+from rmctl.controllers.fleet.node_loss import fenced, has_machine_ended, is_machine_ending
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.rollout_origin import expects_undo
 from rmctl.controllers.fleet.traffic import read_bundle_tags, read_table
@@ -323,7 +323,9 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
         server_started_at=reader.server_started_at,
         siblings=_summarize(siblings, reader, is_moving=moves),
         supply=Supply.of(reader, job.spec.pool) if reader.scheduling().clouds else NO_SUPPLY,
-        ended_launches=frozenset(launch.node for launch in job.status.launches if _has_ended(launch.node, reader)),
+        ended_launches=frozenset(
+            launch.node for launch in job.status.launches if has_machine_ended(reader.by_name(Node, launch.node))
+        ),
         migrations=migrations,
         slots=reader.move_slots(job) if moves else (),
         abandoned=frozenset(_abandoned(migrations, job.status.node, reader)),
@@ -397,11 +399,6 @@ def _is_placed_early(job: Job, siblings: Sequence[Job], reader: FleetReader) -> 
     gang = (other for other in siblings if job.spec.gang_size is not None and other.spec.entry == job.spec.entry)
     is_needed = any(member.spec.is_placed_early for member in (job, *gang))
     return is_needed or is_address_used_elsewhere(reader, job.project, job.spec)
-
-
-def _has_ended(name: str, reader: FleetReader) -> bool:
-    node = reader.by_name(Node, name)
-    return node is None or node.deleting or node.status.given_up or is_machine_ending(node)
 
 
 def _is_changing(job: Job) -> bool:
