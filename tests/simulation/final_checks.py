@@ -12,7 +12,7 @@ from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import canonical
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import ManagedResource, Unchanged
 from rmctl.store import clock_jumps, effects, events, nodes, queue, resources
@@ -119,6 +119,8 @@ class FinalChecks:
                     continue  # no event signals that cloud capacity is back, so the job polls
                 if _waits_for_another_resource(decision):
                     continue  # a reconcile would not give it a node
+                if _only_loses_expected_start(stored, decision) and any(_is_overdue(each, tx.now) for each in asleep):
+                    continue  # a late nominee has outdated the estimate, but there is no capacity to offer
                 if _would_change(tx, stored, decision):
                     since = seen[job.uid, row.available_at] = self._asleep_since.get((job.uid, row.available_at), now)
                     if now - since > ENQUEUE_TIMEOUT_SECONDS:
@@ -261,6 +263,23 @@ def _waits_for_another_resource(decision: Decision) -> bool:
     if ready is None:
         return False
     return ready.reason in ("WaitingForReservation", "NodeSilent") or "for the primary replica" in ready.message
+
+
+def _only_loses_expected_start(job: AnyResource, decision: Decision) -> bool:
+    status = decision.status
+    if not isinstance(status, JobStatus) or status.queue is None or decision.ledger_changes:
+        return False
+    return _expected_start(job.status) is not None and _expected_start(status) is None
+
+
+def _is_overdue(job: Job, now: float) -> bool:
+    start = _expected_start(job.status)
+    return start is not None and start <= now
+
+
+def _expected_start(status: JobStatus) -> float | None:
+    nomination = status.queue and status.queue.nomination
+    return None if nomination is None else nomination.start
 
 
 def _reason(resource: AnyResource) -> str:
