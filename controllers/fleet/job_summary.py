@@ -33,6 +33,7 @@ from rmctl.resources.values import changed
 class JobSummary(NamedTuple):
     plans: bool
     """Whether placement has been attempted. The attempt count is hidden, since it changes with every attempt."""
+    has_lingering_move: bool
     phase: str
     observed_generation: int
     history_generation: int
@@ -53,7 +54,6 @@ class JobSummary(NamedTuple):
     kept_references: tuple[str, ...]
     flap: Flap | None
     cutover_at: float | None
-    has_lingering_move: bool
     hold_until: float | None
     data_node: str | None
     fallback_directories: dict[str, str] | None
@@ -80,7 +80,7 @@ class JobSummary(NamedTuple):
     conditions: tuple[Condition, ...]
 
 
-_copied_fields = attrgetter(*JobSummary._fields[1:])
+_copied_fields = attrgetter(*JobSummary._fields[2:])
 
 
 def summarized(job: Job) -> Job:
@@ -93,4 +93,5 @@ def summary_changed(_owner: Any, before: Job, after: Job) -> bool:
 
 
 def _summary(status: JobStatus) -> JobSummary:
-    return JobSummary(status.plans > 0, *_copied_fields(status))
+    has_lingering_move = status.move is not None and status.has_lingering_move  # most writes skip the call
+    return JobSummary(status.plans > 0, has_lingering_move, *_copied_fields(status))
