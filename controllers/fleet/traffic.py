@@ -188,6 +188,9 @@ def table_entry(route: Route, certificate: StoredCertificate | None, users: User
         if users is not None:
             entry["basicAuth"] |= {"users": list(users.names), "revision": users.revision}
     settings = {
+        # Not rendered, but it causes a reload when the jobs become ready. HAProxy then forgets the checks that they
+        # have failed, so a proxy that has confirmed a ready route is forwarding its requests.
+        "unready": spec.forwards_http and bool(spec.backends) and not spec.is_ready,
         "cuts": spec.has_standby and spec.listen is not None,
         "host": None if spec.host == route.name else spec.host,
         "path": spec.prefix,

@@ -45,6 +45,8 @@ class TrafficFleet(ElasticFleet):
         self.files: dict[str, dict[str, str]] = {}
         """The latest files of each instance."""
         self.unheard: set[str] = set()
+        self.slow_to_reload: set[str] = set()
+        """The nodes that confirm no new files for now."""
         self.executed: list[str] = []
         """The type of each command so far."""
         self.closings: list[tuple[str, float]] = []
@@ -101,6 +103,9 @@ class TrafficFleet(ElasticFleet):
             agent, command = self.commands.pop(0)
             if isinstance(command, SetRank) and agent.name in self.unheard:
                 self._connections.resolve(agent.name, command.effect, Deferred("the agent has not responded", 1.0))
+                continue
+            if isinstance(command, WriteFiles) and agent.name in self.slow_to_reload:
+                self._connections.resolve(agent.name, command.effect, Deferred("", 0.5))
                 continue
             if isinstance(command, SetRank) and command.close_seconds is not None:
                 self.closings.append((agent.name, command.close_seconds))

@@ -406,6 +406,42 @@ def test_a_proxy_has_time_to_notice_a_job_that_has_just_become_ready(fleet: Traf
     assert fleet.condition(f"route/{HOST}")[0] == "NoBackend"
 
 
+@pytest.mark.parametrize("outage", ["first start", "crash", "failed probe"])
+def test_a_host_is_not_serving_until_each_proxy_has_forgotten_its_failed_checks(
+    fleet: TrafficFleet, outage: str
+) -> None:
+    """HAProxy refuses requests from a failed check until its next check or reload, and its agent reports that late."""
+    serve(fleet)
+    job, route = "job/blog/primary/web", f"route/{HOST}"
+    requirements = {"requiredCapacity": 0.5, "requiredHostPorts": ["8102/tcp"]}
+    entry = a_job_entry(node="c", requirements=requirements, routes=[{"host": HOST, "tls": False}])
+    fleet.becomes_ready = outage != "first start"
+    fleet.apply("bundle/blog", a_bundle(entry))
+    fleet.becomes_ready = False
+    if outage == "crash":
+        fleet.exit(job, 1)
+    elif outage == "failed probe":
+        fleet.set_ready(job, ready=False)
+    fleet.advance(10)
+    assert fleet.condition(route)[0] == "NoBackend"
+
+    fleet.slow_to_reload.add("b")
+    fleet.agents["c"].report(fleet.get(job).status.instance_id, state="ready", ready=True, ready_at=fleet.clock.time)
+    fleet.advance(0.5)
+    assert fleet.condition(route) == ("Reloading", "is waiting for the proxy on b to reload")
+    fleet.slow_to_reload.clear()
+    fleet.advance(1)
+    assert fleet.condition(route)[0] == "Serving"
+
+
+def test_readiness_alone_does_not_reload_the_proxy_of_a_port(fleet: TrafficFleet) -> None:
+    serve(fleet)
+    fleet.executed.clear()
+    fleet.set_ready(SITE, ready=False)
+    fleet.set_ready(SITE, ready=True)
+    assert "WriteFiles" not in fleet.executed
+
+
 def restart_site(fleet: TrafficFleet) -> None:
     fleet.exit(SITE, 1)
     fleet.advance(10)

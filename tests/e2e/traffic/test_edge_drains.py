@@ -34,7 +34,6 @@ def serve(lan, **entry):
     (holder,) = until(lambda: lan.holders(FRONT), lambda holders: len(holders) == 1)
     lan.apply("bundle", "shop", a_graceful_site(1, node=other_than(holder), **entry), *WAIT)
     lan.wait(ROUTE, "Serving")
-    until(lambda: all(lan.fetch(lan.machines[name].ip, HOST)[0] == 200 for name in "ab"))
     return holder
 
 
