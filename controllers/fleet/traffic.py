@@ -28,9 +28,6 @@ from rmctl.store.db.transaction import Tx
 
 MAX_NAMED_NODES = 5
 MAX_HELD_REQUESTS = 1000
-NEW_ROUTE_SECONDS = 60.0
-MAX_ROUTES_WITHOUT_DEBOUNCE = 20
-DEBOUNCE_SECONDS = 1.0
 CHALLENGES = "acme"
 """The key under which a proxy confirms the thumbprint that it answers challenges with."""
 
@@ -147,23 +144,20 @@ def served_routes(reader: Reader, edge: Edge) -> Sequence[Route]:
 @cache_last
 def _served(edge: Edge, *stored: Route) -> Sequence[Route]:
     routes = sorted((route for route in stored if not route.deleting), key=seniority)
-    by_entrance = defaultdict(list)
+    by_entrance, by_wildcard = defaultdict(list), defaultdict(list)
     for route in routes:
         by_entrance[route.spec.entrance].append(route)
+        if route.spec.host:
+            by_wildcard[wildcard_of(route.spec.host)].append(route)
     served: dict[str, Route] = {}
     for route in routes:
         if route.spec.is_wildcard:
-            overlapping = [other for other in routes if route.spec.overlaps(other.spec)]
+            overlapping = by_wildcard[route.spec.entrance]
         else:
             overlapping = [other for entrance in _entrances_covering(route.spec) for other in by_entrance[entrance]]
         if not refusal_of(route, edge, overlapping):
             served.setdefault(route.name, route)
     return [served[name] for name in sorted(served)]
-
-
-def new_route_debounce_seconds(tx: Tx, _key: Ref) -> float:
-    """Let new routes share a rebuild of a large table. Otherwise, applying many of them takes quadratic time."""
-    return DEBOUNCE_SECONDS if resources.peek_count(tx, "route") > MAX_ROUTES_WITHOUT_DEBOUNCE else 0.0
 
 
 def edge_changed(before: Edge, after: Edge) -> bool:

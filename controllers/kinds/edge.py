@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from rmctl.controllers.fleet import new_routes
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.traffic import MAX_NAMED_NODES, new_route_debounce_seconds, served_routes
+from rmctl.controllers.fleet.traffic import MAX_NAMED_NODES, served_routes
 from rmctl.controllers.messages import counted
 from rmctl.controllers.providers.certificates import PROVIDER, REGISTER
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts, ForgetEffects
@@ -67,7 +68,7 @@ class EdgeController:
             Route,
             on=("spec", "removal"),
             when=lambda _before, _after: False,
-            debounce_seconds=new_route_debounce_seconds,
+            debounce_seconds=new_routes.debounce_seconds,
         ),
         Watches(Address, on=("status", "removal"), when=lambda before, after: _standing(before) != _standing(after)),
         Watches(Node, on=("metadata", "removal"), when=lambda before, after: before.labels != after.labels),

@@ -13,6 +13,7 @@ from rmctl.controllers.providers.agent_commands import File
 from rmctl.controllers.providers.volume_commands import Secrets
 from rmctl.resources.canonical_json import Document, digest_of
 from rmctl.resources.kinds.route import WILDCARD, check_host, check_host_or_wildcard, check_path, wildcard_of
+from rmctl.resources.values import cache_last
 from rmctl.store.auth.certificates import KEY, PROJECT
 
 ENDPOINT = re.compile(r"([A-Za-z0-9][-A-Za-z0-9.]*|\[[0-9a-fA-F:.]+\]):[0-9]+", re.ASCII)
@@ -151,10 +152,15 @@ def _forwarding(route: HostRoute, table: Document) -> Iterator[str]:
 
 def _redirect_origin(target: str, route: HostRoute, table: Document) -> str:
     """A host on this edge has the edge's port and its own scheme. Any other is assumed to have the route's scheme."""
-    entries = {entry.get("host", name): entry for name, entry in table["routes"].items()}
+    entries = _entries_by_host(table)
     if entry := entries.get(target) or entries.get(wildcard_of(target)):
         return _origin(target, table, has_tls="plain" not in entry)
     return f"https://{target}" if route.has_tls else f"http://{target}"
+
+
+@cache_last
+def _entries_by_host(table: Document) -> dict[str, Document]:
+    return {entry.get("host", name): entry for name, entry in table["routes"].items()}
 
 
 def _origin(host: str, table: Document, *, has_tls: bool) -> str:

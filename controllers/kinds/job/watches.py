@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from rmctl.controllers.fleet import new_routes
 from rmctl.controllers.fleet.proxy_targets import record_stray
-from rmctl.controllers.fleet.traffic import NEW_ROUTE_SECONDS, edge_changed, new_route_debounce_seconds
+from rmctl.controllers.fleet.traffic import edge_changed
 from rmctl.controllers.kinds.job.core import kept_spec
 from rmctl.controllers.kinds.job.core.view import node_state
 from rmctl.controllers.kinds.job.gate import permits
@@ -45,7 +46,7 @@ def _proxies_of(tx: Tx, route: Route) -> Sequence[Ref]:
 
 def _proxies_of_established(tx: Tx, route: Route) -> Sequence[Ref]:
     """Such a route has clients, so its changes are never debounced."""
-    return () if 0 <= tx.now - route.created_at < NEW_ROUTE_SECONDS else _proxies_of(tx, route)
+    return () if new_routes.is_new(route, tx.now) else _proxies_of(tx, route)
 
 
 def _route_changed(before: Route, after: Route) -> bool:
@@ -97,7 +98,7 @@ WATCHES = (
     *after.WATCHES,
     *permits.PROTECTION_WATCHES,
     volumes.WATCH,
-    Watches(Route, _proxies_of, when=_route_changed, debounce_seconds=new_route_debounce_seconds),
+    Watches(Route, _proxies_of, when=_route_changed, debounce_seconds=new_routes.debounce_seconds),
     Watches(Route, _proxies_of_established, when=_route_changed),
     Watches(Edge, _proxies, when=edge_changed),
 )

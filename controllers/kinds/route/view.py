@@ -93,6 +93,10 @@ def observe(route: Route, reader: FleetReader) -> RouteView:
     agents = filter(None, (reader.facts(job.spec.job_name) for job in proxies if spec.host))
     failing = [facts.node for facts in agents if route.name in facts.hosts_without_backend]
     overlapping = list_overlapping(reader, spec)
+    stored = reader.certificate(certificate) if certificate else None
+    previous = None
+    if (served := route.status.certificate) is not None:
+        previous = stored if served.id == certificate else reader.certificate(served.id)
     return RouteView(
         edge,
         None if edge is None else refusal_of(route, edge, overlapping),
@@ -100,8 +104,8 @@ def observe(route: Route, reader: FleetReader) -> RouteView:
         proxies,
         reader.effects(route.uid),
         certificate,
-        reader.certificate(certificate) if certificate else None,
-        reader.certificate(route.status.certificate.id) if route.status.certificate else None,
+        stored,
+        previous,
         source,
         failing,
         _find_orderer(route, overlapping),
@@ -122,7 +126,7 @@ def is_starting(proxy: Job) -> bool:
 def is_unheard(proxy: Job) -> bool:
     """Return True if the proxy may still be serving on a silent or lost node, where it cannot be updated."""
     ready = find(proxy.status.conditions, "Ready")
-    if ready is None or proxy.deleting or proxy.status.proxy_targets is None:
+    if ready is None or ready.cause is None or proxy.deleting or proxy.status.proxy_targets is None:
         return False
     return ready.cause == Cause.of(Ref("node", proxy.spec.job_name))
 

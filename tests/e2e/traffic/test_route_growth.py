@@ -83,6 +83,48 @@ def test_many_new_routes_share_a_reload_but_an_established_one_does_not_wait(fle
     assert fleet.executed.count("WriteFiles") == 2
 
 
+def begin_setting_up_routes(fleet: TrafficFleet) -> None:
+    """Serve 30 established routes and a new one. The table that was just sent also has one whose job is starting."""
+    fleet.write(lambda tx: label(tx, "a"))
+    fleet.apply(EDGE, {"nodes": "edge=yes"})
+    run(fleet, "others", 8000, [f"h{number}.example.com" for number in range(30)])
+    fleet.advance(60, step=10)
+    run(fleet, "shop", 8001, [HOST], seconds=0)
+    fleet.becomes_ready = False
+    run(fleet, "slow", 8002, ["slow.example.com"], seconds=1)
+    fleet.becomes_ready = True
+    fleet.executed.clear()
+
+
+def test_new_routes_wait_for_one_that_is_starting_but_for_five_seconds_at_most(fleet: TrafficFleet) -> None:
+    begin_setting_up_routes(fleet)
+    for number in range(4):
+        run(fleet, f"new-{number}", 8100 + number, [f"new{number}.example.com"], seconds=1)
+    assert fleet.condition("route/new0.example.com")[0] == "Reloading"
+    fleet.advance(1)
+    assert fleet.executed.count("WriteFiles") == 1
+    assert fleet.condition("route/new3.example.com")[0] == "Serving"
+
+
+URGENT_CHANGES = {
+    "crash": lambda fleet: fleet.exit("job/shop/primary/web", 1),
+    "failed probe": lambda fleet: fleet.set_ready("job/shop/primary/web", ready=False),
+    "setting": lambda fleet: run(fleet, "shop", 8001, [HOST], tls=True, seconds=0),
+    "removal": lambda fleet: fleet.delete("bundle/shop"),
+    "established route": lambda fleet: fleet.set_ready("job/others/primary/web", ready=False),
+    "edge": lambda fleet: fleet.apply(EDGE, {"nodes": "edge=yes", "requestLog": False}),
+}
+
+
+@pytest.mark.parametrize("change", URGENT_CHANGES)
+def test_other_changes_do_not_wait_for_a_route_that_is_starting(fleet: TrafficFleet, change: str) -> None:
+    begin_setting_up_routes(fleet)
+    fleet.becomes_ready = False
+    URGENT_CHANGES[change](fleet)
+    fleet.advance(1)
+    assert "WriteFiles" in fleet.executed
+
+
 def test_a_certificate_is_read_again_only_when_its_digest_changes(fleet: TrafficFleet) -> None:
     name, now = name_for("acme", ACME["directory"], HOST), int(fleet.clock.time)
     fleet.write(lambda tx: label(tx, "a"))

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from rmctl.controllers.fleet import new_routes
 from rmctl.controllers.fleet.traffic import revisions_in, with_ports
 from rmctl.controllers.kinds.job.core import instances, messages
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
@@ -131,6 +132,10 @@ def _write(builder: DecisionBuilder, sent: Sequence[EffectRecord]) -> DecisionBu
         return builder
     if writes and (writes[0].request.get(TABLE) == table if table else writes[0].generation == job.generation):
         return builder
+    due_at = base.created_at + new_routes.MAX_WAIT_SECONDS
+    has_recent_table = TABLE in request and len(sent) == 1 and base.created_at <= builder.now < due_at
+    if table and has_recent_table and new_routes.can_wait(request[TABLE], table, builder.view.new_routes):
+        return builder.requeue_at(due_at)
     instance = instances.parse_id(builder.wanted)
     key = f"{KEY_PREFIX}{instance.generation}/{instance.attempt}/{job.generation}"
     if table:

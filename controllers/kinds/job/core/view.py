@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from rmctl.controllers.cloud.launch_limits import machine_image
 from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
+from rmctl.controllers.fleet.new_routes import list_new_hosts
 from rmctl.controllers.fleet.node_loss import fenced, has_machine_ended, is_machine_ending
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.rollout_origin import expects_undo
@@ -162,6 +163,8 @@ class JobView:
     """For a job of the edge, its proxy's routing table."""
     bundle_tags: Mapping[str, str] = field(default_factory=dict)
     """For a job of the edge, the bundle of each route."""
+    new_routes: Sequence[Route] = ()
+    """For a job of the edge, the host routes that were created recently."""
     server_started_at: float = 0.0
     budget: Budget = DEFAULT_BUDGET
     owner_restarted_at: float | None = None
@@ -300,6 +303,7 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
             address=reader.by_name(Address, job.spec.address) if job.spec.address else None,
             table=read_table(job.spec, reader) if job.spec.proxy else None,
             bundle_tags=read_bundle_tags(reader) if job.spec.proxy else {},
+            new_routes=list_new_hosts(reader) if job.spec.proxy else (),
         )
     if own.drains and job.spec.failover_seconds is not None:
         own = changed(own, sibling_drains=_read_drains(filter(None, (other.status.node for other in siblings)), reader))
