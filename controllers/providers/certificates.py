@@ -149,8 +149,13 @@ class CertificateDriver:
             not_after=leaf.not_valid_after_utc.timestamp(),
             source=source,
         )
-        self._put(certificate.id, KEY, pem)
-        self._store.write(partial(_put_if_new, certificate))
+        digest = self._files.put(PROJECT, certificate.id, KEY, pem).scoped
+
+        def index(tx: Tx) -> None:
+            secrets.put(tx, PROJECT, certificate.id, KEY, digest)
+            _put_if_new(certificate, tx)
+
+        self._store.write(index)
         return certificate.digest
 
     def _value(self, name: str) -> str | None:

@@ -85,8 +85,9 @@ def _has_new_instance(before: Job, after: Job) -> bool:
 
 
 def _routes_of_backend(tx: Tx, job: Job) -> Sequence[Ref]:
+    """Only a route with ready jobs reports the addresses that they were started with."""
     routes = Reader(tx, 0.0).owned(Route, job.owner) if job.spec.routed and job.owner else ()
-    return [route.ref for route in routes if route.spec.job == job.spec.entry]
+    return [route.ref for route in routes if route.spec.job == job.spec.entry and route.spec.is_ready]
 
 
 def _overlapping(tx: Tx, route: Route) -> Sequence[Ref]:
