@@ -27,11 +27,18 @@ SEE_OWNER = "an administrator sees which with: rmctl get routes -A"
 
 def count_routes(bundle: Document) -> int:
     """Count an unvalidated spec's routes. An entry with too many counts as none, so that validation can report it."""
-    entries = bundle.get("jobs")
-    if not isinstance(entries, list):
-        return 0
-    lists = (entry.get("routes") for entry in entries if isinstance(entry, dict))
+    lists = (entry.get("routes") for entry in _entries(bundle))
     return sum(len(routes) for routes in lists if isinstance(routes, list) and len(routes) <= MAX_HOSTS)
+
+
+def has_claims(bundle: Document) -> bool:
+    """Return True if an unvalidated spec has a route or an address."""
+    return any(entry.get("routes") or entry.get("address") for entry in _entries(bundle))
+
+
+def _entries(bundle: Document) -> list[Document]:
+    entries = bundle.get("jobs")
+    return [entry for entry in entries if isinstance(entry, dict)] if isinstance(entries, list) else []
 
 
 def check_route_count(ref: Ref, bundle: Document, before: Document, lookups: Lookups) -> FieldError | None:

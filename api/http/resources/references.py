@@ -9,7 +9,7 @@ from functools import cached_property
 from pydantic import ValidationError
 
 from rmctl.controllers.admission.route_index import RouteIndex
-from rmctl.controllers.admission.traffic import count_routes
+from rmctl.controllers.admission.traffic import count_routes, has_claims
 from rmctl.controllers.fleet.traffic import claims_of, list_claiming_bundles
 from rmctl.resources.bounded_validation import validate_bounded
 from rmctl.resources.canonical_json import Document
@@ -143,6 +143,8 @@ class References:
         """The batch's specs replace the stored ones, so one apply can move a host from one bundle to another."""
         bundles = dict(self._untouched_bundles)
         for ref in self._refs_by_kind.get("bundle", ()):
+            if not has_claims(self._batch[ref]):
+                continue
             if isinstance(self._tx, Draft):
                 self._tx.checkpoint()
             with suppress(ValidationError):  # reported when that bundle is admitted

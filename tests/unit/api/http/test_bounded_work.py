@@ -153,6 +153,21 @@ def test_a_large_apply_with_an_error_never_takes_the_write_lock(served):
         assert served.apply(*bundles("bad", 3, count=32, template="none")).status_code == 422
 
 
+def test_only_a_batchs_bundles_with_a_route_or_an_address_are_parsed_for_their_claims(served):
+    specs = {
+        "plain": a_bundle(),
+        "routed": a_bundle(
+            a_job_entry(routes=[{"host": "a.example.com"}], requirements={"requiredHostPorts": ["81/tcp"]})
+        ),
+        "floating": a_bundle(a_job_entry(address="front")),
+        "no-list": {"jobs": 1},
+        "no-entry": {"jobs": [1]},
+    }
+    with served.store.read() as tx:
+        references = References(tx, {Ref("bundle", name, "default"): spec for name, spec in specs.items()})
+        assert [ref.name for ref in references.routes().bundles] == ["routed", "floating"]
+
+
 def test_a_result_is_reused_until_its_inputs_or_lookups_change(served):
     memo, computed = Memo(), []
 
