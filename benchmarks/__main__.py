@@ -28,6 +28,7 @@ SUITES = (
     "agents",
     "one_thread",
     "whole",
+    "thousand",
     "schedulers",
     "streams",
     "volumes",

@@ -7,7 +7,7 @@ import json
 import resource
 import sqlite3
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import asynccontextmanager, closing
 from multiprocessing import get_context
@@ -31,7 +31,7 @@ from rmctl.store.nodes import list_instances
 from rmctl.store.store import Store
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.fake_agents import prepare_directory
-from tests.support.fake_workers import Workers
+from tests.support.fake_workers import Worker, Workers
 from tests.support.fleet import Fleet, a_fleet
 
 T = TypeVar("T")
@@ -73,10 +73,10 @@ class ServerUnderTest:
     """A server under test, observed through a separate database connection that sees only durable writes."""
 
     def __init__(self, fleet: Fleet, pid: int, workers: Workers, database: sqlite3.Connection) -> None:
-        self._fleet = fleet
+        self.fleet = fleet
         self.process = psutil.Process(pid)
-        self._workers = workers
-        self._database = database
+        self.workers = workers
+        self.database = database
         self.jobs = sum(len(agent.instances) for agent in workers.workers.values())
 
     async def apply(self, items: list[Document]) -> None:
@@ -108,7 +108,7 @@ class ServerUnderTest:
         await self.settle()
 
     async def rmctl(self, *args: str, stdin: str = "") -> None:
-        result = await asyncio.to_thread(self._fleet.rmctl, *args, stdin=stdin)
+        result = await asyncio.to_thread(self.fleet.rmctl, *args, stdin=stdin)
         assert result.code == 0, result.err
 
     async def free_capacity(self, jobs: int, *args: str) -> tuple[float, float]:
@@ -117,39 +117,45 @@ class ServerUnderTest:
         Returns the seconds until they are running, and the server's CPU time per job.
         """
         revision = self._value("SELECT max(revision) FROM changes")
-        began, busy = time.time(), self._cpu_seconds()
+        began, busy = time.time(), self.cpu_seconds()
         async with asyncio.timeout(TIMEOUT_SECONDS), asyncio.TaskGroup() as tasks:
             tasks.create_task(self.rmctl(*args))
             _, _, running = await self._follow(revision, jobs)
-        return running - began, (self._cpu_seconds() - busy) / jobs
+        return running - began, (self.cpu_seconds() - busy) / jobs
 
     async def idle(self, seconds: float) -> float:
         """Sleep, and return the fraction of a core that the server used in the meantime."""
-        busy, began = self._cpu_seconds(), time.monotonic()
+        busy, began = self.cpu_seconds(), time.monotonic()
         await asyncio.sleep(seconds)
-        return (self._cpu_seconds() - busy) / (time.monotonic() - began)
+        return (self.cpu_seconds() - busy) / (time.monotonic() - began)
 
     async def restart(self) -> Restart:
         """Kill the server and start a new one. A node's jobs count as adopted once its agent has been welcomed."""
-        self.process.kill()
-        await asyncio.to_thread(self.process.wait)
-        self._workers.expect_welcomes()
+        await self.kill()
         began = time.monotonic()
-        self.process = psutil.Process(await _start_server(self._fleet))
+        await self.start()
         ready = time.monotonic() - began
-        await asyncio.wait_for(self._workers.welcomed(), TIMEOUT_SECONDS)
-        restart = Restart(ready, time.monotonic() - began, self._cpu_seconds())
+        await asyncio.wait_for(self.workers.welcomed(), TIMEOUT_SECONDS)
+        restart = Restart(ready, time.monotonic() - began, self.cpu_seconds())
         await self.settle()
-        agents = self._workers.workers.values()
+        agents = self.workers.workers.values()
         counts = sum(agent.starts for agent in agents), sum(len(agent.instances) for agent in agents)
         assert counts == (self.jobs, self.jobs), f"expected {self.jobs} starts and instances, got {counts}"
         return restart
 
+    async def kill(self) -> None:
+        self.process.kill()
+        await asyncio.to_thread(self.process.wait)
+        self.workers.expect_welcomes()
+
+    async def start(self) -> None:
+        self.process = psutil.Process(await _start_server(self.fleet))
+
     async def lose_node(self) -> float:
         """Disconnect the node that runs all jobs. Returns the seconds from its loss until they run on other nodes."""
-        (node,) = (name for name, agent in self._workers.workers.items() if agent.instances)
+        (node,) = (name for name, agent in self.workers.workers.items() if agent.instances)
         revision = self._value("SELECT max(revision) FROM changes")
-        await self._workers.cut(node)
+        await self.workers.cut(node)
         _, _, running = await asyncio.wait_for(self._follow(revision, self.jobs, but=node), TIMEOUT_SECONDS)
         lost_at = "SELECT json_extract(status, '$.lostAt') FROM resources WHERE kind = 'node' AND name = ?"
         return running - instant(self._value(lost_at, node))
@@ -169,7 +175,7 @@ class ServerUnderTest:
         placed, running, first_at, placed_at = set[str](), set[str](), 0.0, 0.0
         while len(running) < jobs:
             await asyncio.sleep(POLL_SECONDS)
-            rows = self._database.execute(JOB_CHANGES, (revision,)).fetchall()
+            rows = self.database.execute(JOB_CHANGES, (revision,)).fetchall()
             revision = rows[-1][0] if rows else revision
             placed |= {uid for _, uid, node, _ in rows if node and node != but}
             running |= {uid for _, uid, node, phase in rows if phase == "running" and node != but}
@@ -180,23 +186,26 @@ class ServerUnderTest:
         return first_at, placed_at, time.time()
 
     def _value(self, sql: str, *arguments: object) -> Any:
-        return self._database.execute(sql, arguments).fetchall()[0][0]
+        return self.database.execute(sql, arguments).fetchall()[0][0]
 
     def _times(self) -> tuple[float, float, float]:
         """Return the cumulative CPU time as (total, event loop, kernel)."""
         (loop,) = (thread for thread in self.process.threads() if thread.id == self.process.pid)
-        return self._cpu_seconds(), loop.user_time + loop.system_time, self.process.cpu_times().system
+        return self.cpu_seconds(), loop.user_time + loop.system_time, self.process.cpu_times().system
 
-    def _cpu_seconds(self) -> float:
+    def cpu_seconds(self) -> float:
         times = self.process.cpu_times()
         return float(times.user + times.system)
 
 
 @asynccontextmanager
 async def served(
-    nodes: int, vcpu: float, disconnect: Document | None = None, jobs: int = 0
+    nodes: int, vcpu: float, disconnect: Document | None = None, jobs: int = 0, custom: Iterable[Worker] = ()
 ) -> AsyncIterator[ServerUnderTest]:
-    """Yield an idle server with connected nodes and `jobs` running jobs. `disconnect` is the pool's setting."""
+    """Yield an idle server with connected nodes and `jobs` running jobs. `disconnect` is the pool's setting.
+
+    The workers in `custom` replace the plain ones of the same names.
+    """
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     names = [f"node-{number}" for number in range(nodes)]
@@ -205,6 +214,7 @@ async def served(
         workers = Workers(
             address, behaviours, vcpu=vcpu, heartbeat=Disconnect(**disconnect or {}).heartbeat_interval_seconds
         )
+        workers.workers.update({worker.name: worker for worker in custom})
         if jobs:
             fill_directory(fleet.directory, nodes, vcpu, jobs)
             _assign_instances(fleet.directory, workers)

@@ -29,12 +29,16 @@ REJECTION_CODE = "JOB_REJECTED_NO_CAPACITY"
 
 
 class Worker:
-    """A fake node. `starts` counts the start commands that it has received."""
+    """A fake node. `starts` counts the start commands that it has received.
+
+    While `is_silent` is set, its messages are dropped in both directions, and its stream is left open.
+    """
 
     def __init__(self, name: str, manner: Behavior, vcpu: float) -> None:
         self.name = name
         self.manner = manner
         self.starts = 0
+        self.is_silent = False
         self.instances: dict[str, wire.Instance] = {}
         self._directories: dict[str, wire.JobFolder] = {}
         self._batches: dict[str, wire.TaskBatch] = {}
@@ -62,11 +66,19 @@ class Worker:
         self.instances[instance.instance_id] = instance
         self._directories[instance.job] = wire.JobFolder(project=project, job=instance.job, job_uid=instance.job_uid)
 
+    def heartbeat(self, seq: int) -> wire.Heartbeat:
+        return wire.Heartbeat(seq=seq)
+
     def send(self, up: wire.Up) -> None:
-        self._up.put_nowait(up)
+        if not self.is_silent:
+            self._up.put_nowait(up)
 
     async def next_message(self) -> wire.Up:
         return await self._up.get()
+
+    def receive(self, down: wire.Down) -> None:
+        if down.HasField("command"):
+            self.execute(down.command)
 
     def execute(self, command: wire.Command) -> None:
         match command.WhichOneof("action"):
@@ -177,7 +189,7 @@ class Worker:
 
 
 class Workers:
-    """Fake agents that reconnect like real ones. `cut` disconnects a node permanently."""
+    """Fake agents that reconnect like real ones. `cut` disconnects a node until `reconnect`."""
 
     def __init__(self, address: str, manners: dict[str, Behavior], *, vcpu: float = 4, heartbeat: float = 1.0) -> None:
         self._address = address
@@ -210,9 +222,14 @@ class Workers:
         self._tasks[name].cancel()
         await asyncio.gather(self._tasks[name], return_exceptions=True)
 
+    async def reconnect(self, name: str) -> None:
+        await self.cut(name)
+        self.workers[name].is_silent = False
+        self._tasks[name] = asyncio.create_task(self._run_agent(self.workers[name]))
+
     async def _run_agent(self, worker: Worker) -> None:
         backoff = reconnect_delays(random.uniform)
-        while True:
+        while not worker.is_silent:
             with suppress(grpc.RpcError, asyncio.InvalidStateError):
                 await self._connect(worker)
                 backoff = reconnect_delays(random.uniform)
@@ -223,14 +240,16 @@ class Workers:
         async with aio.insecure_channel(self._address, options=OPTIONS) as channel:
             stream = AgentsStub(channel).Session()
             await stream.write(wire.Up(hello=worker.hello()))
-            assert (await stream.read()) is not aio.EOF
+            welcome = await stream.read()
+            assert welcome is not aio.EOF
+            worker.receive(welcome)
             self._welcomed[worker.name].set()
             writer = asyncio.create_task(self._write_messages(worker, stream))
             heartbeats = asyncio.create_task(self._send_heartbeats(worker))
             try:
                 while (down := await stream.read()) is not aio.EOF:
-                    if down.WhichOneof("message") == "command":
-                        worker.execute(down.command)
+                    if not worker.is_silent:
+                        worker.receive(down)
             except grpc.RpcError:
                 return
             finally:
@@ -242,7 +261,7 @@ class Workers:
         await asyncio.sleep(random.uniform(0, self._heartbeat))
         while True:
             seq += 1
-            worker.send(wire.Up(heartbeat=wire.Heartbeat(seq=seq)))
+            worker.send(wire.Up(heartbeat=worker.heartbeat(seq)))
             await asyncio.sleep(until_heartbeat(self._heartbeat, time.time()))
 
     async def _write_messages(self, worker: Worker, stream: aio.StreamStreamCall[wire.Up, wire.Down]) -> None:
