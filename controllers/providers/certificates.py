@@ -7,18 +7,12 @@ from functools import partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
-from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
-
 from rmctl.controllers.providers.certificate_errors import AccountLost, TryLater, Unusable
 from rmctl.controllers.providers.challenge_answer import ChallengeAnswer
 from rmctl.controllers.runtime.driver import Safety
 from rmctl.controllers.runtime.retry import exponential_delay
 from rmctl.resources.canonical_json import Document, digest_of
 from rmctl.resources.extras import install_hint
-from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.route import CHAIN_KEY, PRIVATE_KEY
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.effect import Absent, Applied, ApplyResult, Deferred, EffectRecord, Observation, Rejected
@@ -38,7 +32,6 @@ REGISTER, OPEN_ORDER, FINISH_ORDER, IMPORT = "RegisterAccount", "OpenOrder", "Fi
 NEXT_KEY = "next"
 """The private key of a host's open order."""
 MIN_RETRY_SECONDS, MAX_RETRY_SECONDS = 5.0, 3600.0
-MIN_RSA_BITS = 2048
 NOT_INSTALLED = f"ACME support is not installed on the server; {install_hint('acme')}, then restart the server"
 
 
@@ -139,12 +132,13 @@ class CertificateDriver:
         return self._connect(account, key, self._environment)
 
     def _keep(self, request: Document, chain: str, key: str, *, source: str) -> str:
-        pem, leaf = _validated(chain, key, request["host"], self._environment.now())
-        issuer = leaf.issuer.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
+        from rmctl.controllers.providers import certificate_keys  # noqa: PLC0415 - slow to import
+
+        pem, leaf = certificate_keys.validated(chain, key, request["host"], self._environment.now())
         certificate = StoredCertificate(
             id=request["name"],
             digest=digest_of(chain)[:16],
-            issuer=str(issuer[0].value) if issuer else leaf.issuer.rfc4514_string(),
+            issuer=certificate_keys.issuer_of(leaf),
             not_before=leaf.not_valid_before_utc.timestamp(),
             not_after=leaf.not_valid_after_utc.timestamp(),
             source=source,
@@ -194,47 +188,6 @@ def _forget(names: list[str], tx: Tx, *, has_lost_account: bool) -> None:
 
 
 def _new_key() -> str:
-    return _key_pem(ec.generate_private_key(ec.SECP256R1()))
+    from rmctl.controllers.providers import certificate_keys  # noqa: PLC0415 - slow to import
 
-
-def _key_pem(key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey) -> str:
-    return key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    ).decode()
-
-
-def _validated(chain: str, key: str, host: str, now: float) -> tuple[str, x509.Certificate]:
-    """Return the chain and key as one PEM file, and the host's certificate. Raises Unusable.
-
-    HAProxy refuses its whole configuration over one certificate that OpenSSL does not accept.
-    """
-    try:
-        links = x509.load_pem_x509_certificates(chain.encode())
-        weak = [link for link in links if _is_weak(link)]
-    except (ValueError, UnsupportedAlgorithm):
-        raise Unusable(f"{CHAIN_KEY} is not a certificate chain in PEM format") from None
-    try:
-        private = serialization.load_pem_private_key(key.encode(), None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
-        raise Unusable(f"{PRIVATE_KEY} is not an unencrypted private key in PEM format") from None
-    leaf = next((link for link in links if link.public_key() == private.public_key()), None)
-    if leaf is None:
-        raise Unusable(f"{PRIVATE_KEY} is not the key of a certificate in {CHAIN_KEY}")
-    if weak or not isinstance(private, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
-        raise Unusable(f"the chain needs ECDSA or RSA keys of at least {MIN_RSA_BITS} bits, and SHA-256 or stronger")
-    alternatives = (each.value for each in leaf.extensions if isinstance(each.value, x509.SubjectAlternativeName))
-    names = [name.lower() for each in alternatives for name in each.get_values_for_type(x509.DNSName)]
-    if {host, f"*.{host.partition('.')[2]}"}.isdisjoint(names):
-        raise Unusable(f"the certificate is for {', '.join(names) or 'no host name'}, not for {host}")
-    if (expiry := leaf.not_valid_after_utc.timestamp()) <= now:
-        raise Unusable(f"the certificate expired at {rfc3339(expiry)}")
-    ordered = (leaf, *(link for link in links if link != leaf))
-    return "".join(link.public_bytes(serialization.Encoding.PEM).decode() for link in ordered) + _key_pem(private), leaf
-
-
-def _is_weak(link: x509.Certificate) -> bool:
-    key = link.public_key()
-    has_weak_signature = link.issuer != link.subject and isinstance(
-        link.signature_hash_algorithm, hashes.SHA1 | hashes.MD5
-    )
-    return has_weak_signature or (isinstance(key, rsa.RSAPublicKey) and key.key_size < MIN_RSA_BITS)
+    return certificate_keys.new_key()

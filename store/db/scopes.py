@@ -17,9 +17,9 @@ Columns that are not listed may have any value.
 """
 
 
-def scope_reader(element: Any) -> Callable[[Mapping[str, Any]], Scope]:
-    """Return a function that maps the statement's parameters to its scope."""
-    pins = pinned_columns(element).items()
+def scope_reader(element: Any, pinned: Mapping[str, str]) -> Callable[[Mapping[str, Any]], Scope]:
+    """Return a function that maps the statement's parameters to its scope, given its `pinned_columns`."""
+    pins = pinned.items()
     if element.is_insert and dict(pins) == {name: name for name in element.table.c.keys()}:  # noqa: SIM118
         return lambda values: values
     is_update = element.is_update

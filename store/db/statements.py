@@ -100,11 +100,12 @@ class Statement:
 
         Raises ValueError if the query does not filter by its key, because it could then return other rows.
         """
-        if key and (unpinned := set(key) - set(pinned_columns(element))):
+        pinned = pinned_columns(element) if key or element.is_dml else {}  # this compiles a query
+        if unpinned := set(key) - set(pinned):
             raise ValueError(f"the query does not filter by its key columns {sorted(unpinned)}")
         assert key or not batchable, "read-ahead results are invalidated by key"
         self.element = element
-        self.scope = scope_reader(element) if key or element.is_dml else lambda _values: {}
+        self.scope = scope_reader(element, pinned)
         self.cascades = cascades(element)
         self._key = itemgetter(*key) if key else lambda _scope: ANY_KEY
         self._tags = tuple((tags or {}).items())

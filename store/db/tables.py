@@ -217,7 +217,7 @@ allocations = Table(
     Index("ix_allocations_uid", "uid"),
     Index("ix_allocations_node", "node"),
     Index("ix_allocations_pool", "pool"),
-    Index("ix_allocations_timed", "node", sqlite_where=text(TIMED), postgresql_where=text(TIMED)),
+    Index("ix_allocations_timed", "node", sqlite_where=text(TIMED)),
 )
 node_scalars = Table(
     "node_scalars",

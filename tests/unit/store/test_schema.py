@@ -477,7 +477,8 @@ def test_migration_files_are_named_after_their_revisions() -> None:
 
 @pytest.mark.slow
 def test_a_server_starts_without_importing_libraries_that_it_may_not_need(tmp_path: Path) -> None:
-    imported = "sorted({'alembic', 'jinja2', 'ruamel'} & sys.modules.keys())"
+    libraries = {"alembic", "cryptography", "jinja2", "ruamel", "sqlalchemy.dialects.postgresql"}
+    imported = f"sorted({libraries} & sys.modules.keys())"
     code = f"{OPEN}import rmctl.cli.server.composition\nprint({imported})"
     command = [sys.executable, "-c", code, tmp_path, ROOT / "migrations"]  # a fork would have imported them
     assert [subprocess.check_output(command, cwd=ROOT, text=True).split()[-1] for _ in range(2)] == ["[]", "[]"]

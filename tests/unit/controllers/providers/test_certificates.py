@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from rmctl.controllers.providers import certificates
+from rmctl.controllers.providers import certificate_keys, certificates
 from rmctl.controllers.providers.certificate_errors import TryLater, Unusable
 from tests.support.lan import a_certificate
 
@@ -36,13 +36,13 @@ OTHER_CHAIN, OTHER_KEY = a_certificate("example.com", "*.app.example.com")
 )
 def test_an_unusable_certificate_is_refused(chain, key, text):
     with pytest.raises(Unusable, match=text):
-        certificates._validated(chain, key, HOST, time.time())
+        certificate_keys.validated(chain, key, HOST, time.time())
 
 
 def test_a_wildcard_in_a_reversed_chain_with_crlf_is_normalized():
     chain, key = a_certificate("*.example.com")
     saved = f"Bag Attributes\n{OTHER_CHAIN}{chain}".replace("\n", "\r\n")
-    assert certificates._validated(saved, key, HOST, time.time())[0] == chain + OTHER_CHAIN + key
+    assert certificate_keys.validated(saved, key, HOST, time.time())[0] == chain + OTHER_CHAIN + key
 
 
 def test_a_server_without_acme_support_says_how_to_install_it(monkeypatch):
