@@ -48,12 +48,13 @@ class CatalogStatements(PGCompiler_psycopg):
 
 
 class Tables(PGDDLCompiler):
-    def visit_create_index(self, create: Any, **options: Any) -> str:
+    def visit_create_index(self, create: Any, *flags: Any, **options: Any) -> str:
         """Use SQLite's condition for a partial index. `postgresql_where` makes every server import this dialect."""
         settings = create.element.dialect_options
         if settings["postgresql"]["where"] is None:
             settings["postgresql"]["where"] = settings["sqlite"]["where"]
-        return super().visit_create_index(create, **options)
+        statement: str = super().visit_create_index(create, *flags, **options)
+        return statement
 
     def get_column_specification(self, column: Any, **options: Any) -> str:
         """Sort text bytewise regardless of the database's locale, and omit sequences: the store assigns row IDs."""
