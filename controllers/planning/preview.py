@@ -120,7 +120,7 @@ class JobPreviews:
 
     def __init__(self, sandbox: Sandbox, owners: Sequence[Bundle | NodeService], *, traced: bool = False) -> None:
         self._sandbox, self._traced = sandbox, traced
-        self._by_owner = sandbox.read(lambda reader: {owner.ref: list(_subjects(reader, owner)) for owner in owners})
+        self._by_owner = sandbox.read(lambda reader: dict(self._expand(owners, reader)))
         self._open = {subject.ref: subject for subjects in self._by_owner.values() for subject in subjects}
         self._answers: dict[Ref, Preview] = {}
         self._decisions: dict[Ref, tuple[Mapping[str, Any], str]] = {}
@@ -144,6 +144,13 @@ class JobPreviews:
             sandbox.settle()
         sandbox.read(self._answer_held_jobs)
         return {owner: list(map(self._finish, subjects)) for owner, subjects in self._by_owner.items()}
+
+    def _expand(
+        self, owners: Sequence[Bundle | NodeService], reader: FleetReader
+    ) -> Iterator[tuple[Ref, list[_Subject]]]:
+        for owner in owners:
+            self._sandbox.stop_if_abandoned()
+            yield owner.ref, list(_subjects(reader, owner))
 
     def _note_decision(self, reconcile: Reconcile) -> None:
         subject, decision = self._open.get(reconcile.resource.ref), reconcile.decision

@@ -128,9 +128,10 @@ class Sandbox:
         """Have resources reconciled even if they have not changed, and even if their kind is usually skipped."""
 
         def write(tx: Tx) -> None:
-            for ref in (ref for ref in refs if resources.find(tx, ref)):
-                self.skipped.discard(ref.kind)
-                queue.enqueue(tx, ref)
+            for ref in refs:
+                if not self.is_abandoned() and resources.find(tx, ref):
+                    self.skipped.discard(ref.kind)
+                    queue.enqueue(tx, ref)
 
         self.write(write)
 
@@ -150,6 +151,10 @@ class Sandbox:
         """Move the clock of a settled sandbox forward. However far it moves, no node falls silent."""
         self.clock.time = time
         self.write(self.assumptions.keep_alive)
+
+    def stop_if_abandoned(self) -> None:
+        if self.is_abandoned():
+            raise Stopped
 
     def may_continue(self) -> bool:
         if not self.problem and not self._has_time():
@@ -180,8 +185,7 @@ class Sandbox:
             reconciles, self._is_running = self._loop.reconcile_count, True
             acted = self.write(self.assumptions.act)
             self._is_running = False
-            if self.is_abandoned():
-                raise Stopped
+            self.stop_if_abandoned()
             if not acted and reconciles == self._loop.reconcile_count and self._domain.trigger.due_at > self.clock.time:
                 return True
             self.clock.time += TICK_SECONDS

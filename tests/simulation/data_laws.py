@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 class DataLaws(LossAware):
     def __init__(self, world: World) -> None:
         super().__init__(world)
+        self.has_operator_acted = False
         self.persistent: set[str] = set()
         """The volumes that the workload has asked to keep."""
         self.deleted: set[str] = set()
@@ -243,11 +244,19 @@ class DataLaws(LossAware):
 
     def explains(self, job: Job) -> bool:
         """Only an administrator can resolve volumes that are lost, unclaimed or on different nodes."""
+        if self.has_operator_acted and not self._lacks_capacity():
+            return False
         volumes = [volume for volume in self.volumes.values() if volume.status.unclaimed or not volume.image_job]
         ready = conditions.find(job.status.conditions, "Ready")
         is_waiting = ready is not None and ("volume/" in ready.message or ready.reason in ("WaitingForVolume", "NoFit"))
         is_split = len({volume.node for volume in volumes} - {None}) > 1
         return is_waiting and (is_split or any(volume.status.state in ("Lost", "Unclaimed") for volume in volumes))
+
+    def _lacks_capacity(self) -> bool:
+        """The operator was told to add capacity for a lost volume, which the workload does not do."""
+        lost = (volume.status for volume in self.volumes.values() if volume.status.state == "Lost")
+        errors = (operation.error or "" for status in lost for operation in status.finished)
+        return any("add a node or a hot spare" in error for error in errors)
 
     def awaits_blocked_update(self, volume: Volume) -> bool:
         """A backup or a move waits for an update that is halted or cannot start, which other laws must explain."""

@@ -85,7 +85,7 @@ class VolumeMix(Mix):
             self.request(step)
             while any(each.status.operation and not laws.awaits_blocked_update(each) for each in laws.volumes.values()):
                 self.world.scheduler.sleep(2.0)
-        self.world.data_laws.explains = lambda _job: False  # type: ignore[method-assign]
+        laws.has_operator_acted = True
 
 
 def _set_spec(tx: Tx, document: dict[str, Any]) -> None:

@@ -52,7 +52,7 @@ class RolloutPlan:
     progress: str = ""
     """What the rollout is waiting for."""
     backup_problem: str = ""
-    """Describes an unschedulable backup job, with a suggested fix."""
+    """Describes an unschedulable job of the replica that goes first, with a suggested fix."""
     waiting: str = ""
     """Describes a job that keeps its old spec because a peer has no address yet."""
     surplus: Surplus = field(default_factory=Surplus)
@@ -295,6 +295,10 @@ def _unschedulable_backup(members: Sequence[RolloutMember], jobs: Mapping[str, J
         unschedulable = conditions.find(job.status.conditions, "Unschedulable")
         if unschedulable is not None and unschedulable.status == "True":
             remedy = f"{quoted('why', job.ref)} suggests a fix"
-            alternative = "with update.strategy allAtOnce, the primary does not wait"
-            return f"{member.label} is unschedulable: {unschedulable.message}. {remedy}; {alternative}"
+            waiting = "primary" if job.spec.role == "backup" else "backup"
+            return (
+                f"the {waiting} keeps its old spec until the {job.spec.role} is ready: "
+                f"{member.label} is unschedulable: {unschedulable.message}. "
+                f"{remedy}; with update.strategy allAtOnce, the {waiting} does not wait"
+            )
     return None

@@ -266,7 +266,7 @@ def _warnings(worst: Trouble | None, jobs: Sequence[Job], plan: RolloutPlan) -> 
     if meaning_of("job", reason).needs_capacity and plan.progress and not plan.backup_problem:
         text += f"; {plan.progress}"
     if plan.backup_problem:
-        text += f"; the primary keeps its old spec until the backup is ready: {plan.backup_problem}"
+        text += f"; {plan.backup_problem}"
     if plan.waiting:
         text += f"; {plan.waiting}"
     return text

@@ -160,7 +160,10 @@ def _place(
             result = _try(trial, job, names, node, excluded, reader)
         if isinstance(result, Granted):
             return target_within_limits(result, turn, fleet)
-    return TargetNode(None, f"no existing node fits {job.ref}: {result.reason}")
+    problem = f"no existing node fits {job.ref}: {result.reason}"
+    if node is None and (pool := reader.by_name(Pool, job.spec.pool)) and pool.spec.elastic_tier:
+        problem += ". No instance is launched for a volume: first free capacity, or add a node or a hot spare"
+    return TargetNode(None, problem)
 
 
 def target_within_limits(granted: Granted, turn: Turn | None, fleet: FleetView) -> TargetNode:

@@ -13,8 +13,10 @@ from rmctl.api.http import threads
 from rmctl.api.http.resources import writes
 from rmctl.api.http.sandboxes import open_sandbox
 from rmctl.api.http.services import Caller
+from rmctl.controllers.planning import preview
 from rmctl.controllers.runtime.outcomes import Stopped
 from rmctl.resources.names import Ref
+from rmctl.store import resources
 from rmctl.store.draft import Draft
 from tests.support.http_serving import API, a_document, serving
 from tests.support.previews import read_fleet
@@ -86,6 +88,24 @@ def test_a_stopped_preview_runs_no_further_reconcile(slow):
         with pytest.raises(Stopped):
             sandbox.settle()
     assert len(reconciles) == 1
+
+
+def test_a_stopped_preview_expands_no_further_bundle(slow, monkeypatch):
+    expanded, store = [], slow.served.store
+    slow.served.apply(*(a_document(name=name) for name in "abc")).raise_for_status()
+    monkeypatch.setattr(preview, "_subjects", lambda _reader, owner: expanded.append(owner.name) or ())
+
+    def checkpoint():
+        if expanded:
+            raise Stopped
+
+    with (
+        store.read() as tx,
+        open_sandbox(Draft(tx, str, checkpoint), read_fleet(store, tx)) as sandbox,
+        pytest.raises(Stopped),
+    ):
+        preview.JobPreviews(sandbox, resources.list_all(tx, "bundle")).run()
+    assert expanded == ["a"]
 
 
 def test_a_queued_plan_never_starts_after_its_caller_hangs_up(slow):

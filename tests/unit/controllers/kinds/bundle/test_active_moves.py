@@ -20,6 +20,7 @@ from tests.support.disrupted_shop import FAILOVER, SHOP, WEB, apply, drain, proc
 from tests.support.disruptions import active_role, protect, variants
 from tests.support.elastic_fleet import ref_of
 from tests.support.previews import sandbox_of
+from tests.support.shop_bundle import declare_lost
 from tests.support.traffic_fleet import TRAFFIC_DRIVERS
 
 pytestmark = pytest.mark.slow
@@ -248,3 +249,16 @@ def test_a_drain_does_not_switch_away_from_a_protected_peer_that_is_drained_too(
     protect(fleet, protected, None)
     fleet.advance(4)
     assert {each.status.phase for each in fleet.list("drain")} == {"done"}
+
+
+def test_an_update_that_waits_for_an_unschedulable_primary_names_the_right_replicas(fleet):
+    apply(fleet, process("web"), **FAILOVER)
+    for node in fleet.list("node"):
+        fleet.apply(str(node.ref), {"cordoned": True})
+    declare_lost(fleet, fleet.get(WEB).status.node)
+    fleet.advance(5)
+    assert active_role(fleet, SHOP)[0] == "backup"
+    apply(fleet, process("web", env={"V": "2"}), **FAILOVER)
+    message = fleet.condition(SHOP)[1]
+    assert "the backup keeps its old spec until the primary is ready" in message
+    assert "the backup does not wait" in message

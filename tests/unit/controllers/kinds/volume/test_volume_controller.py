@@ -26,7 +26,7 @@ from rmctl.store.db.transaction import Tx
 from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
 from tests.support.builders import a_pool
 from tests.support.copies import COPY_DRIVERS, FakeCopy
-from tests.support.elastic_fleet import DRIVERS, ElasticFleet, a_tier, ref_of
+from tests.support.elastic_fleet import DRIVERS, SMALL, ElasticFleet, a_tier, ref_of
 from tests.support.shop_bundle import DB, SHOP, declare_lost, delay_stops, deploy, running, service
 from tests.support.shop_volume import BACKUP, DATA, PG, copies, failing, mounted, run, set_status, shop, shop_with_data
 
@@ -452,6 +452,19 @@ def test_a_persistent_volume_keeps_a_drained_cloud_instance(fleet: ElasticFleet)
     fleet.write(lambda tx: volume_requests.delete(tx, ref_of(PG)))
     fleet.advance(20, step=5)
     assert not fleet.cloud.live_instances
+
+
+def test_a_lost_volume_that_fits_no_existing_node_says_what_would_help(fleet: ElasticFleet) -> None:
+    shop(fleet)
+    tier = a_tier()
+    fleet.apply("pool/local", {"tiers": [*a_pool()["tiers"], tier]})
+    declare_lost(fleet, "a")
+    assert run(fleet, "reset").error.endswith("first free capacity, or add a node or a hot spare")
+    shape = {"instanceType": SMALL["instanceType"], "region": tier["region"]}
+    fleet.apply("spare-pool/local", {"pool": "local", "targetCount": 1, "shape": shape})
+    fleet.wait(lambda: fleet.get("spare-pool/local").status.ready, 300)
+    assert not run(fleet, "reset").error
+    fleet.wait(fleet.is_running, 60)
 
 
 def test_an_older_agent_is_never_made_to_remove_a_volume(fleet: ElasticFleet) -> None:
