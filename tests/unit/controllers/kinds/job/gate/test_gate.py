@@ -364,6 +364,7 @@ IMPOSSIBLE = {
     *(("nextRun", rule) for rule in ("LastReady", "Active")),  # a cron job has no peers, and no replica needs it
     *(("gang", rule) for rule in ("Busy", "LastReady", "Active")),  # a gang has neither peers nor a backup replica
     *(("notRunning", rule) for rule in ("UpdateBlocked", "LastReady", "Active")),  # they guard a ready instance
+    ("addresses", "UpdateBlocked"),  # it applies only to a job without a kept spec
 }
 """The last test covers these."""
 IN_CI = {"update", "move", "scheduledBackup", "volumeMove", "jobRestart"}
@@ -393,6 +394,18 @@ def test_a_cause_waits_for_every_rule_that_it_does_not_waive(fleet, cause, rule,
         shop.lift_rule()
         fleet.advance(30, step=30)
         fleet.wait(lambda: shop.is_disrupted, 12)
+
+
+def test_a_job_whose_update_is_blocked_follows_an_address_with_its_kept_spec(fleet):
+    shop = Shop(fleet, "addresses", "UpdateBlocked")
+    shop.invoke_rule()
+    shop.request("addresses")
+    fleet.advance(12, step=6)
+    status = fleet.get(DB).status
+    assert shop.is_disrupted
+    assert (status.phase, status.deferred.reason) == ("running", "NoSecret")
+    start = next(each for each in fleet.agents[status.node].starts if each.instance == status.instance_id)
+    assert not start.spec.secret_env
 
 
 def invoking(rule):
