@@ -18,12 +18,13 @@ from typing import NamedTuple
 
 import psutil
 
-from tests import defects, mutants
+from tests import defects, mutants, restic_versions
 
 ROOT = Path(__file__).resolve().parents[1]
 MAX_MINUTES = 80
 NIGHTS_PER_DEFECT_CYCLE = 4
 NIGHTS_PER_MUTANT_CYCLE = 21
+NIGHTS_PER_RESTIC_CYCLE = 7
 NIGHTS_PER_TEST_CYCLE = 4
 STOP_GRACE_SECONDS = 5
 
@@ -49,10 +50,11 @@ class Result(NamedTuple):
 
 
 def suites(day: int, seed: int) -> list[Suite]:
-    """The defects, mutants and full-size tests each take an hour or more, so `day` selects a part of each list."""
+    """The defects, mutants, backup scenarios and full-size tests take too long, so `day` selects a part of each."""
     some_defects = defects.listed()[day % NIGHTS_PER_DEFECT_CYCLE :: NIGHTS_PER_DEFECT_CYCLE]
     some_mutants = mutants.listed()[day % NIGHTS_PER_MUTANT_CYCLE :: NIGHTS_PER_MUTANT_CYCLE]
     some_files = list_test_files()[day % NIGHTS_PER_TEST_CYCLE :: NIGHTS_PER_TEST_CYCLE]
+    some_backups = restic_versions.list_tests()[day % NIGHTS_PER_RESTIC_CYCLE :: NIGHTS_PER_RESTIC_CYCLE]
     pytest = ("pytest", "-q", "--dist", "worksteal")
     shuffled = ("--random-order", f"--random-order-seed={seed}")
     database = ("--postgres",) if day % 2 else ()
@@ -74,7 +76,7 @@ def suites(day: int, seed: int) -> list[Suite]:
         Suite("slurm", 5, ("tests.slurm",)),
         # This soak keeps one core busy. The suites below it tolerate that, and the next four need only the other core.
         Suite("soak-server", 35, ("tests.soak", "server", "--jobs", "10000"), in_background=True),
-        Suite("restic", 35, ("tests.restic_versions",), in_background=True),
+        Suite("restic", 35, ("tests.restic_versions", *some_backups), in_background=True),
         Suite("mutants", 7, ("tests.mutants", *(mutant.name for mutant in some_mutants))),
         Suite("powerloss", 1.5, ("tests.powerloss", "1000", str(seed))),
         Suite("manual", 2, ("sphinx", "-E", "-W", "--keep-going", "docs", ".docs")),

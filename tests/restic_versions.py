@@ -7,6 +7,7 @@ Arguments replace the list of tests.
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from pathlib import Path
 from tests.proxy_versions import CACHE, ROOT, download, output_of
 
 TESTS = ("tests/e2e/volumes", "tests/unit/cli/test_server_backups.py", "tests/unit/agent/test_retention.py")
+TEST_NAME = re.compile(r"^def (test_\w+)", re.MULTILINE)
 
 
 def main(arguments: list[str]) -> int:
@@ -23,6 +25,12 @@ def main(arguments: list[str]) -> int:
     command = [sys.executable, "-m", "pytest", "-q", "--all", *(arguments or ("-n", "2", *TESTS))]
     variables = {"PATH": f"{program.parent}:{os.environ['PATH']}"}
     return subprocess.run(command, cwd=ROOT, env=os.environ | variables, check=False).returncode
+
+
+def list_tests() -> list[str]:
+    paths = (ROOT / name for name in TESTS)
+    files = sorted(file for path in paths for file in (path.glob("test_*.py") if path.is_dir() else [path]))
+    return [f"{file.relative_to(ROOT)}::{name}" for file in files for name in TEST_NAME.findall(file.read_text())]
 
 
 def ensure_restic() -> Path:

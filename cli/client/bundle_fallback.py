@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 
-from rmctl.cli.client import paths
+from rmctl.cli.client.fetching import ensure_server_version
 from rmctl.cli.client.kinds import BUNDLE, VOLUME
 from rmctl.cli.client.session import Session
-from rmctl.cli.errors import ApiStatusError, UsageError
+from rmctl.cli.errors import UsageError
 from rmctl.cli.manifests.manifest import Manifest
 from rmctl.cli.output.terminal import warn
 from rmctl.resources.canonical_json import Document
@@ -20,9 +19,8 @@ PERSISTENT = "persistentVolumes"
 def fall_back_if_needed(session: Session, manifests: Sequence[Manifest]) -> None:
     """Change the documents in place. A newer server gets them unchanged. Raises UsageError."""
     bundles = [manifest for manifest in manifests if _sets_persistence(manifest)]
-    if bundles and not session.client.server.version:
-        with suppress(ApiStatusError):  # an error names the version too
-            session.client.get(paths.VERSION)
+    if bundles:
+        ensure_server_version(session)
     if not session.client.server.predates(VOLUME.since):
         return
     server = f"the server has version {session.client.server.version}"

@@ -221,3 +221,10 @@ def _display_order(kind: KindName) -> tuple[int, str]:
 
 def has_custom_servers(session: Session) -> bool:
     return any(kind.plural == "servers" for kind in served_kinds(session))
+
+
+def ensure_server_version(session: Session) -> None:
+    """Ask for the server's version, unless a response has already named it."""
+    if not session.client.server.version:
+        with suppress(ApiStatusError):  # an error names the version too
+            session.client.get(paths.VERSION)

@@ -12,7 +12,7 @@ import typer
 from rmctl.cli.client import paths, volumes
 from rmctl.cli.client.copying import read_output
 from rmctl.cli.client.deleting import CONFLICT
-from rmctl.cli.client.fetching import fetch, fetch_all
+from rmctl.cli.client.fetching import ensure_server_version, fetch, fetch_all
 from rmctl.cli.client.kinds import BUNDLE, JOB, NODE, VOLUME
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, volume_target
@@ -197,6 +197,7 @@ def _choose_snapshot(session: Session, volume: Target, wanted: str, node: str | 
 
 
 def _snapshots(session: Session, volume: Target, node: str | None) -> list[Snapshot]:
+    ensure_server_version(session)
     fields = {} if session.client.server.predates(INCOMPLETE_BACKUPS_SINCE) else {"incomplete": True}
     try:
         with _open(session, volume, "history", node=node, **fields) as stream:

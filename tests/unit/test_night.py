@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from tests import defects, mutants, night
+from tests import defects, mutants, night, restic_versions
 from tests.night import Suite
 from tests.simulation import __main__ as simulation
 from tests.simulation.runs import Tally
@@ -44,6 +44,14 @@ def test_consecutive_nights_cover_every_test_file():
     files = sorted(word for suite in suites for word in suite.arguments if word.endswith(".py"))
     assert files == night.list_test_files()
     assert "tests/unit/test_night.py" in files
+
+
+def test_consecutive_nights_cover_every_backup_scenario():
+    days = range(night.NIGHTS_PER_RESTIC_CYCLE)
+    suites = (suite for day in days for suite in night.suites(day, 0) if suite.name == "restic")
+    tests = [word for suite in suites for word in suite.arguments[1:]]
+    assert sorted(tests) == sorted(restic_versions.list_tests())
+    assert all(any(test.startswith(path) for test in tests) for path in restic_versions.TESTS)
 
 
 def test_consecutive_nights_run_the_day_on_both_databases():

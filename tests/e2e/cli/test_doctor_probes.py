@@ -118,5 +118,5 @@ def test_ctrl_c_terminates_an_instance_that_is_booting(cloud):
     node = fleet.rmctl("get", "nodes", "-o", "name").out.strip()
     doctor.send_signal(signal.SIGINT)
     doctor.communicate()
-    until(lambda: fleet.rmctl("get", node).code or get(fleet, node)["status"]["phase"] == "terminated")
+    until(lambda: get(fleet, node), lambda got: got.get("code") == 404 or got["status"]["phase"] == "terminated")
     assert (doctor.returncode, bundles(fleet), len(launches(site))) == (130, "", 1)
