@@ -12,7 +12,7 @@ from typing import NamedTuple
 from rmctl.api.http.presenters.report import Advice, Link, Section
 from rmctl.controllers.messages import despite_protection
 from rmctl.controllers.providers.agent_driver import PREPARE, START, WRITE
-from rmctl.controllers.workloads.disruption.policy import is_running_to_completion, is_serving
+from rmctl.controllers.workloads.disruption.policy import is_running_to_completion, is_serving, peers_of
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, command
@@ -139,7 +139,7 @@ def advise(tx: Tx, holders: Sequence[Holder]) -> list[Advice]:
             text = f"{unready.ref} starts with the current value and is not ready, so a restart may break the others"
             advice.append(Advice(f"{text}. Check it first", command("why", unready.ref)))
         else:
-            advice.append(_advise_canary(tx, restartable, users) or _advise_restart(tx, restartable))
+            advice += _advise_restarts(tx, restartable, users)
     return advice
 
 
@@ -154,6 +154,22 @@ def _list_current_users(tx: Tx, job: Job, holders: Sequence[Holder]) -> Iterator
             continue
         if used - {(holder.secret, holder.key) for holder in find_holders(tx, [other])}:
             yield other
+
+
+def _advise_restarts(tx: Tx, jobs: Sequence[Job], current_users: Sequence[Job]) -> Iterator[Advice]:
+    """Unlike its owner's restart, a job's own does not wait for a ready peer."""
+    children = () if jobs[0].owner is None else resources.children(tx, jobs[0].owner)
+    siblings = [child for child in children if isinstance(child, Job)]
+    safe = []
+    for job in jobs:
+        peers = peers_of(job, siblings, with_stopped=False)
+        if peers and is_serving(job) and not any(map(is_serving, peers)):
+            text = f"{job.ref} is the only ready job of its entry. Check the others first"
+            yield Advice(text, command("why", job.belongs_to))
+        else:
+            safe.append(job)
+    if safe:
+        yield _advise_canary(tx, safe, current_users) or _advise_restart(safe, siblings, current_users)
 
 
 def _advise_canary(tx: Tx, jobs: Sequence[Job], current_users: Sequence[Job]) -> Advice | None:
@@ -192,13 +208,15 @@ def _find_obstacle(job: Job) -> Advice | None:
     return None
 
 
-def _advise_restart(tx: Tx, jobs: Sequence[Job]) -> Advice:
+def _advise_restart(jobs: Sequence[Job], siblings: Sequence[Job], current_users: Sequence[Job]) -> Advice:
     """A restart of several jobs in one command would stop them together, so the commands are chained."""
     first = jobs[0]
     if len(jobs) == 1:
         return Advice(f"To restart {first.ref}", command("restart", first.ref))
-    if first.owner is not None and len(resources.children(tx, first.owner)) == len(jobs):
+    if len(siblings) == len(jobs):
         return Advice(f"To restart the jobs of {first.belongs_to}", command("restart", first.belongs_to))
+    if not current_users:  # a chain would go on before a wrong value has had time to show
+        return Advice(f"To try the value on one job of {first.belongs_to} first", command("restart", first.ref))
     chain = " && ".join(command("restart", job.ref) for job in jobs)
     return Advice(f"To restart them in {first.belongs_to}, one at a time", chain)
 

@@ -83,7 +83,8 @@ def list_downtimes(sandbox: Sandbox, reader: FleetReader, affected: Sequence[Job
         if routes and bundle.status.active is not None and not any(job.spec.failover_seconds for job in members):
             members = [job for job in members if job.spec.role == bundle.status.active.role]  # nothing would switch
         seconds = _find_longest_gap(members, sandbox.jobs)
-        if seconds is None or (seconds == math.inf and sandbox.problem):
+        is_starting = sandbox.assumptions.next_at is not None and any(job.status.phase == "running" for job in jobs)
+        if seconds is None or (seconds == math.inf and (sandbox.problem or is_starting)):
             continue
         hold_seconds = min((route.max_hold_seconds for route in routes), default=None)
         stop = _stop_within(hold_seconds, before[0], jobs[0]) if hold_seconds else None

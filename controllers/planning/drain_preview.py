@@ -198,6 +198,10 @@ def _describe_wait(seen: ObservedJob, terms: DrainContext, obstacle: Obstacle | 
             return f"once the protection of the jobs that would restart ends at {rfc3339(until)}"
         return f"once its protection ends at {rfc3339(until)}"
     if obstacle is not None and obstacle.reason == "NodeSilent":
+        verdict = seen.job and check_disruption(seen, seen.job, terms)
+        if isinstance(verdict, disruption.Wait) and verdict.reason in (PROTECTED, "RunningToCompletion"):
+            rule = disruption.explain(verdict, "move")
+            return f"once {terms.spec.node} is declared lost; if it responds again, {rule}"
         return f"once {terms.spec.node} responds again or is declared lost"
     if obstacle is not None and obstacle.reason == "OutsideWindow" and terms.next_window is not None:
         return f"once its pool allows moves at {rfc3339(terms.next_window)}"

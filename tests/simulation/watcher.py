@@ -265,6 +265,7 @@ class Watcher:
             return
         deferred = job.status.deferred
         explained = deferred is not None and (ready.status != "True" or deferred.reason == "RunningToCompletion")
+        explained |= deferred is not None and job.status.phase == "dormant"  # it runs neither spec
         fingerprint = run_fingerprint(job.spec)
         is_stopped_midway = job.outlasts_stop and job.status.pending_fingerprint == fingerprint
         if job.status.run_fingerprint != fingerprint and not (explained or is_stopped_midway):

@@ -144,7 +144,7 @@ def _departure_obstacle(observed: ObservedJob, job: Job, terms: DrainContext) ->
         return None
     if observed.active_migration is not None:
         return _pause(job)
-    return _unresponsive_node(terms) if job.status.node != terms.spec.node else None
+    return _unresponsive_node(job, terms) if job.status.node != terms.spec.node else None
 
 
 def _pause(job: Job) -> Obstacle | None:
@@ -156,16 +156,16 @@ def _obstacle(observed: ObservedJob, job: Job, terms: DrainContext) -> Obstacle 
     if (pause := _pause(job)) is not None:
         return pause
     if job.spec.tasks is not None:
-        return _unresponsive_node(terms) or _running_to_completion(terms, "has running tasks")
+        return _unresponsive_node(job, terms) or _running_to_completion(terms, "has running tasks")
     verdict = check_disruption(observed, job, terms)
     if isinstance(verdict, Wait) and verdict.job.uid == job.uid and verdict.reason == "RunningToCompletion":
-        return _unresponsive_node(terms) or _running_to_completion(terms)
+        return _unresponsive_node(job, terms) or _running_to_completion(terms)
     if not job.spec.active:
         return _disruption_obstacle(verdict)
     move = terms.volume_move_of(job.ref)
     if move is not None and move.volume.status.operation is not None:
         return None
-    persistent = _unresponsive_node(terms) or _pinned(job, terms.spec.node, move) or _missing_secret(observed)
+    persistent = _unresponsive_node(job, terms) or _pinned(job, terms.spec.node, move) or _missing_secret(observed)
     if persistent is not None:
         return persistent
     if observed.restarts_itself:
@@ -183,14 +183,16 @@ def _disruption_obstacle(verdict: Proceed | Wait) -> Obstacle | None:
     return Obstacle(verdict.reason, disruption.explain(verdict, "move"), is_clause=True)
 
 
-def _unresponsive_node(terms: DrainContext) -> Obstacle | None:
+def _unresponsive_node(job: Job, terms: DrainContext) -> Obstacle | None:
     node = terms.node
     if node is None or node.status.phase not in ("silent", "lost"):
         return None
-    if node.status.phase == "silent":
-        state = "is not responding: waiting until it is declared lost"
-    else:
+    if node.status.phase == "lost":
         state = "is lost: waiting for it to return"
+    elif job.spec.on_disconnect == "hold":
+        state = "is not responding: waiting for it to return"
+    else:
+        state = "is not responding: waiting until it is declared lost"
     return Obstacle("NodeSilent", f"{node.name} {state}, or for {node_lost_command(node.name)}")
 
 

@@ -17,6 +17,7 @@ from rmctl.store.draft import Draft
 from tests.fixtures.controller_fleets import four_cpu_fleet  # noqa: F401
 from tests.support.api_user import CALLER
 from tests.support.builders import a_bundle, a_job_entry
+from tests.support.disruptions import protect
 from tests.support.elastic_fleet import ElasticFleet
 from tests.support.traffic_fleet import TRAFFIC_DRIVERS
 
@@ -68,6 +69,13 @@ def test_an_update_is_down_for_as_long_as_the_last_start(
 ) -> None:
     start_in_40_seconds(fleet, a_bundle(a_job_entry(requirements=PORT, **entry), **bundle))
     assert plan(fleet, a_bundle(a_job_entry(requirements=PORT, env={"V": "2"}, **entry), **bundle)) == expected
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(3500, [DOWN]), (3590, [])])
+def test_a_start_that_outlasts_the_preview_is_no_lasting_outage(fleet: ElasticFleet, seconds, expected) -> None:
+    start_in_40_seconds(fleet, a_bundle(a_job_entry()))
+    protect(fleet, "job/shop/primary/web", seconds)
+    assert plan(fleet, a_bundle(a_job_entry(env={"V": "2"}))) == expected
 
 
 def test_a_job_that_keeps_running_or_is_removed_has_no_downtime(fleet: ElasticFleet) -> None:

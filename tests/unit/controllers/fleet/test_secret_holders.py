@@ -155,7 +155,7 @@ def test_the_advice_restarts_no_other_job_and_interrupts_no_run(fleet):
         f"job/{idle} is stopped, and keeps its value until its process exits. To end it now: rmctl stop {idle} --now",
         "job/shop/primary/once keeps its value until this run ends",
         "job/shop/primary/tasks gives new tasks the current value; running tasks keep theirs until they end",
-        f"To restart them in bundle/shop, one at a time: rmctl restart {WEB} && rmctl restart {WEB_2}",
+        f"To try the value on one job of bundle/shop first: rmctl restart {WEB}",
     ]
 
 
@@ -166,6 +166,30 @@ def test_no_restart_is_advised_while_a_job_with_the_current_value_is_not_ready(f
     restart(fleet, WEB)
     risk = f"{WEB} starts with the current value and is not ready, so a restart may break the others"
     assert advice(fleet) == [f"{risk}. Check it first: rmctl why {WEB}"]
+
+
+@pytest.mark.parametrize("outage", ["silent node", "failed probe"])
+def test_the_last_ready_job_is_not_to_be_restarted(fleet, outage):
+    fleet.join("n2", vcpu=8)
+    deploy(fleet, a_job_entry("db"), count=2, **VARIABLE)
+    peer = fleet.get(WEB_2).status
+    if outage == "silent node":
+        fleet.disconnect(peer.node)
+    else:
+        fleet.agents[peer.node].report(peer.instance_id, ready=False)
+    fleet.advance(17, step=10)
+    set_secret(fleet, "b")
+    assert advice(fleet) == [
+        f"{WEB} is the only ready job of its entry. Check the others first: rmctl why bundle/shop",
+        f"To restart {WEB_2}: rmctl restart {WEB_2}",
+    ]
+
+
+def test_a_bundle_with_a_route_is_restarted_as_a_whole(fleet):
+    ports = {"requiredCapacity": 0.1, "requiredHostPorts": ["8000+/tcp"]}
+    deploy(fleet, count=2, routes=[{"host": "a.example.com", "tls": False}], requirements=ports, **VARIABLE)
+    set_secret(fleet, "b")
+    assert advice(fleet) == ["To restart the jobs of bundle/shop: rmctl restart bundle/shop"]
 
 
 def deploy_with_canary(fleet, revision):

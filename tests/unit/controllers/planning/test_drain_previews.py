@@ -164,6 +164,25 @@ def test_a_preview_says_that_a_silent_node_delays_a_move(fleet):
     assert row_of(fleet.preview_drain(node))["reason"] == f"once {node} responds again or is declared lost"
 
 
+def test_a_preview_names_the_protection_that_applies_if_a_silent_node_returns(fleet):
+    fleet.set_up(2)
+    apply(fleet, process("db"))
+    protect(fleet, DB, 7200)
+    node = fleet.get(DB).status.node
+    silence(fleet, node)
+    reason = row_of(fleet.preview_drain(node))["reason"]
+    assert reason.startswith(f"once {node} is declared lost; if it responds again, shop/primary/db is protected")
+
+
+def test_a_drain_does_not_expect_a_lost_node_to_release_a_held_job(fleet):
+    fleet.set_up(2)
+    apply(fleet, process("db", onDisconnect="hold"))
+    silence(fleet, fleet.get(DB).status.node)
+    drain(fleet, DB)
+    (job,) = fleet.list("drain")[0].status.jobs
+    assert "is not responding: waiting for it to return, or for `rmctl node lost" in job.reason
+
+
 def test_a_drain_names_the_lost_node_that_holds_a_job_with_no_other_node(fleet):
     fleet.set_up(1)
     apply(fleet, process("db"))
