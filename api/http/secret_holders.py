@@ -162,7 +162,7 @@ def _advise_restarts(tx: Tx, jobs: Sequence[Job], current_users: Sequence[Job]) 
     siblings = [child for child in children if isinstance(child, Job)]
     safe = []
     for job in jobs:
-        peers = peers_of(job, siblings, with_stopped=False)
+        peers = peers_of(job, [other for other in siblings if other.uid != job.uid], with_stopped=False)
         if peers and is_serving(job) and not any(map(is_serving, peers)):
             text = f"{job.ref} is the only ready job of its entry. Check the others first"
             yield Advice(text, command("why", job.belongs_to))

@@ -42,6 +42,7 @@ class LossLaws(LostNodes):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._given_up: list[Process] = []
+        self._reserved: set[tuple[str, str]] = set()
 
     def notified(self, note: object) -> None:
         super().notified(note)
@@ -50,7 +51,8 @@ class LossLaws(LostNodes):
                 instance = wanted(job.uid, before.status)
                 if instance != wanted(job.uid, job.status) and (process := self._find_awaited(instance)):
                     self._judge(before, job, process)
-            case Reserved(allocation=allocation):
+            case Reserved(allocation=allocation) if (allocation.id, allocation.node) not in self._reserved:
+                self._reserved.add((allocation.id, allocation.node))  # it is written again when its end moves
                 self._check_neighbors(allocation)
             case _:
                 pass
@@ -90,7 +92,7 @@ class LossLaws(LostNodes):
         return now >= lost_at + timeouts.give_up_after_seconds - timeouts.lost_seconds
 
     def _check_neighbors(self, allocation: Allocation) -> None:
-        """A node service is placed even on a cordoned node, and an allocation is also written when its end moves."""
+        """A node service is placed even on a cordoned node."""
         jobs, agent = self.world.watcher.jobs, self.world.find_node(allocation.node)
         self._given_up = [process for process in self._given_up if process.alive and process.facts.uid in jobs]
         if (
