@@ -150,6 +150,8 @@ class AdviceLaws(Laws):
             error = self._terminal.refusal(tx, *each.lines)
             if error and RESTART.match(each.lines[-1]) and MISSING_TEMPLATE.search(error):
                 continue  # the manual says that the template has to be restored first
+            if error and each.situation == "Paused" and "is already being moved" in error:
+                continue  # a pause freezes the other conditions, and what they suggest has been requested since
             if error:
                 commands = "`, then `".join(each.lines)
                 yield f"{each.source} ({each.situation}) suggests `{commands}`, which fails: {error}"

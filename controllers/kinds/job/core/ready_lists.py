@@ -130,7 +130,7 @@ def _write(builder: DecisionBuilder, sent: Sequence[EffectRecord]) -> DecisionBu
         return builder
     if any(not write.final for write in writes):
         return builder
-    if writes and (writes[0].request.get(TABLE) == table if table else writes[0].generation == job.generation):
+    if _has_been_tried(writes, table, job.generation):
         return builder
     due_at = base.created_at + new_routes.MAX_WAIT_SECONDS
     has_recent_table = TABLE in request and len(sent) == 1 and base.created_at <= builder.now < due_at
@@ -148,6 +148,14 @@ def _write(builder: DecisionBuilder, sent: Sequence[EffectRecord]) -> DecisionBu
         "signal": request["spec"].get("reloadSignal") if "spec" in request else request["signal"],
     }
     return builder.adding(effects=(Effect(WRITE, key, base.provider, repeated | fields, target=base.target),))
+
+
+def _has_been_tried(writes: Sequence[EffectRecord], table: Document | None, generation: int) -> bool:
+    """If new files were refused, the lists and the state that came with them are sent again with the old files."""
+    if table:
+        return bool(writes) and writes[0].request.get(TABLE) == table
+    current = (write for write in writes if write.generation == generation)
+    return any(is_list_write(write) or write.state == "applied" for write in current)
 
 
 def _report_error(builder: DecisionBuilder, latest: EffectRecord) -> DecisionBuilder:
