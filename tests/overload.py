@@ -16,7 +16,9 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
@@ -204,16 +206,18 @@ def validate_compose_file() -> bool:
     """This runs in the client, where unknown keys are a warning.
 
     Reading this much YAML takes seconds, so the CPU bound applies to the time beyond that of a valid file with the same
-    keys. The row shows the whole time, as the best of three.
+    keys. Both run concurrently on one CPU, so that a change in its speed affects them alike.
     """
 
     def validate(section: str, keys: int) -> tuple[int, float, int]:
         extension = "".join(f"      {key}: 1\n" for key in unknown_fields(keys))
+        path = fleet.directory / f"compose.{section}.yaml"
         path.write_text(f"name: a\nservices:\n  web:\n    image: web:1\n    {section}:\n{extension}")
         command, peak_mib = [*COMMAND, "validate", "-f", str(path)], 0
         with subprocess.Popen(
             command, env=fleet.environment, stdout=subprocess.DEVNULL, stderr=subprocess.STDOUT
         ) as process:
+            os.sched_setaffinity(process.pid, {min(os.sched_getaffinity(0))})
             # `ru_maxrss` would include this process's memory, which the child has until its exec.
             with suppress(KeyError):  # it has exited
                 while True:
@@ -222,12 +226,10 @@ def validate_compose_file() -> bool:
             cpu = cpu_seconds(process.pid)
         return process.returncode, cpu, peak_mib
 
-    with a_fleet() as fleet:
-        path = fleet.directory / "compose.yaml"
+    with a_fleet() as fleet, ThreadPoolExecutor() as pool:
         _, _, idle_mib = validate("x-rmctl", 1)
-        rounds = [(validate("x-other", 20_000), validate("x-rmctl", 20_000)) for _ in range(3)]
-        (_, valid_cpu, _), (code, cpu, peak_mib) = map(min, zip(*rounds, strict=True))
-        size = path.stat().st_size
+        (_, valid_cpu, _), (code, cpu, peak_mib) = pool.map(partial(validate, keys=20_000), ("x-other", "x-rmctl"))
+        size = (fleet.directory / "compose.x-rmctl.yaml").stat().st_size
     cells = (size // 1000, code, "", f"{cpu:.2f} s", "", "", f"{peak_mib} MiB", f"{peak_mib - idle_mib} MiB")
     return report(
         COMPOSE, cells, [*(["expected 0"] if code else []), *cost_misses(cpu - valid_cpu, peak_mib - idle_mib)]
