@@ -69,7 +69,7 @@ def suites(day: int, seed: int) -> list[Suite]:
         # Each profile's share of `simulation` is too few seeds for the planner to take every kind of action.
         Suite("planner", 8, ("tests.simulation", "--seeds", "60", "0", str(seed), "planner"), in_background=True),
         # The search keeps one core busy, so it starts well before the other suite that does.
-        Suite("explore", 35, ("tests.explore", "--depth", "3"), in_background=True),
+        Suite("explore", 55, ("tests.explore", "--depth", "3"), in_background=True),
         Suite("soak-agent", 5, ("tests.soak", "agent", "--jobs", "2000")),
         Suite("everything", 6, ("tests.simulation", "270", str(seed), "everything"), in_background=True),
         Suite("engines", 10, ("tests.engine_versions",), in_background=True),
