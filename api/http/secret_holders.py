@@ -162,14 +162,26 @@ def _advise_restarts(tx: Tx, jobs: Sequence[Job], current_users: Sequence[Job]) 
     siblings = [child for child in children if isinstance(child, Job)]
     safe = []
     for job in jobs:
-        peers = peers_of(job, [other for other in siblings if other.uid != job.uid], with_stopped=False)
-        if peers and is_serving(job) and not any(map(is_serving, peers)):
+        if _is_last_ready(job, siblings):
             text = f"{job.ref} is the only ready job of its entry. Check the others first"
             yield Advice(text, command("why", job.belongs_to))
         else:
             safe.append(job)
     if safe:
         yield _advise_canary(tx, safe, current_users) or _advise_restart(safe, siblings, current_users)
+
+
+def _is_last_ready(job: Job, siblings: Sequence[Job]) -> bool:
+    """Stops at the first ready peer, because a node service has a job on every node."""
+    if not is_serving(job):
+        return False
+    has_peer = False
+    for other in siblings:
+        if other.uid != job.uid and peers_of(job, (other,), with_stopped=False):
+            if is_serving(other):
+                return False
+            has_peer = True
+    return has_peer
 
 
 def _advise_canary(tx: Tx, jobs: Sequence[Job], current_users: Sequence[Job]) -> Advice | None:

@@ -199,7 +199,7 @@ def _describe_wait(seen: ObservedJob, terms: DrainContext, obstacle: Obstacle | 
         return f"once its protection ends at {rfc3339(until)}"
     if obstacle is not None and obstacle.reason == "NodeSilent":
         verdict = seen.job and check_disruption(seen, seen.job, terms)
-        if isinstance(verdict, disruption.Wait) and verdict.reason in (PROTECTED, "RunningToCompletion"):
+        if isinstance(verdict, disruption.Wait) and verdict.reason != obstacle.reason:
             rule = disruption.explain(verdict, "move")
             return f"once {terms.spec.node} is declared lost; if it responds again, {rule}"
         return f"once {terms.spec.node} responds again or is declared lost"
