@@ -127,10 +127,12 @@ def test_setting_a_secret_names_its_holders_and_commands_that_work_as_printed(sh
     rmctl("apply -f - --wait", ROTATED)
     assert shop.rmctl("secret", "set", "rotated", "word", stdin="another project").err.startswith("Jobs receive")
     rmctl(f"protect {jobs[2]} --for 1h")
-    holders, protected, others = rmctl("secret set rotated word", "second word").err.splitlines()
+    holders, protected, trial = rmctl("secret set rotated word", "second word").err.splitlines()
     assert holders == f"Still running with an old value: {', '.join(jobs)}"
     assert protected.startswith(f"{jobs[2]} is protected until ")
-    run_as_printed(others)
+    run_as_printed(trial)
+    until(words, lambda found: found == ["second word\n", "first word\n", "first word\n"])
+    run_as_printed(rmctl("secret list").err.splitlines()[-1])
     until(words, lambda found: found == ["second word\n", "second word\n", "first word\n"])
     assert rmctl("secret list").out.endswith(f"  {jobs[2]} (old value), {jobs[0]}, {jobs[1]}\n")
     assert "holds an old value of secret rotated, key word" in rmctl(f"why {jobs[2]}").out
