@@ -304,11 +304,11 @@ def test_srun_submits_a_job_for_a_layout_that_only_its_step_has(api, rmctl, text
 
 
 def test_another_users_home_is_passed_over_as_after_sudo(monkeypatch, tmp_path):
-    nobody = pwd.getpwnam("nobody")
+    other = next(user for user in pwd.getpwall() if user.pw_uid not in (0, os.getuid()))
     for name in ("RMCTL_CONFIG", "XDG_CONFIG_HOME"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setattr(os, "getuid", lambda: nobody.pw_uid)
+    monkeypatch.setattr(os, "getuid", lambda: other.pw_uid)
     assert contexts_file().parents[2] == tmp_path
     monkeypatch.setattr(os, "access", lambda *_: False)
-    assert contexts_file().parents[2] == Path(nobody.pw_dir)
+    assert contexts_file().parents[2] == Path(other.pw_dir)
