@@ -198,7 +198,7 @@ def _describe_wait(seen: ObservedJob, terms: DrainContext, obstacle: Obstacle | 
             return f"once the protection of the jobs that would restart ends at {rfc3339(until)}"
         return f"once its protection ends at {rfc3339(until)}"
     if obstacle is not None and obstacle.reason == "NodeSilent":
-        verdict = seen.job and check_disruption(seen, seen.job, terms)
+        verdict = None if seen.job is None else check_disruption(seen, seen.job, terms)
         if isinstance(verdict, disruption.Wait) and verdict.reason != obstacle.reason:
             rule = disruption.explain(verdict, "move")
             return f"once {terms.spec.node} is declared lost; if it responds again, {rule}"

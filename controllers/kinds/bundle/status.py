@@ -137,8 +137,7 @@ def ready_condition(
     if problem:
         reason: BundleReason = "RollingOut" if jobs else "Starting"
         return condition("Ready", False, reason, f"cannot be expanded into jobs: {problem}")
-    worst = _find_worst(services)
-    worst = worst and _with_restarts(worst, services, plan)
+    worst = _with_restarts(_find_worst(services), services, plan)
     if plan.failed:
         message = f"has halted: {plan.failed}; {summary}{_warnings(worst, services, plan)}"
         return condition("Ready", False, "RolloutFailed", message)
@@ -206,9 +205,9 @@ def _find_worst(jobs: Sequence[Job]) -> Trouble | None:
     return min(troubles, key=lambda trouble: not entries.isdisjoint(trouble.job.spec.after))
 
 
-def _with_restarts(worst: Trouble, jobs: Sequence[Job], plan: RolloutPlan) -> Trouble:
+def _with_restarts(worst: Trouble | None, jobs: Sequence[Job], plan: RolloutPlan) -> Trouble | None:
     """A wait is no problem, so its reason would hide that another service is down."""
-    if worst.health.nature != "waiting" or not any(map(_is_restarting, jobs)):
+    if worst is None or worst.health.nature != "waiting" or not any(map(_is_restarting, jobs)):
         return worst
     return worst._replace(reason="RollingOut" if plan.rolling else "Starting")
 

@@ -87,7 +87,8 @@ def record_proof(builder: DecisionBuilder) -> DecisionBuilder:
     before = builder.job.status
     if not before.ever_ran:
         return builder
-    is_ready, is_kept_until_now = ready_since(builder.status) is not None, before.kept and not builder.status.kept
+    is_ready = ready_since(builder.status) is not None
+    is_kept_until_now = before.kept and not builder.status.kept
     if is_ready and not is_kept_until_now and before.proof_started_at is None:
         return builder
     since = before.ready_at if is_kept_until_now else ready_since(before)
@@ -103,7 +104,9 @@ def record_proof(builder: DecisionBuilder) -> DecisionBuilder:
     if since is not None and (version := _find_proven_version(builder, since)) is not None:
         return builder.with_status(proven_version=version, proof_started_at=None)
     started_at = since if may_continue else None
-    return builder if started_at == before.proof_started_at else builder.with_status(proof_started_at=started_at)
+    if started_at == before.proof_started_at:
+        return builder
+    return builder.with_status(proof_started_at=started_at)
 
 
 def _may_still_be_ready(builder: DecisionBuilder) -> bool:
