@@ -12,7 +12,20 @@ from typing import NamedTuple
 from rmctl.api.http.presenters.report import Advice, Link, Section
 from rmctl.controllers.messages import despite_protection
 from rmctl.controllers.providers.agent_driver import PREPARE, START, WRITE
-from rmctl.controllers.workloads.disruption.policy import is_running_to_completion, is_serving, peers_of
+from rmctl.controllers.runtime.reader import Reader
+from rmctl.controllers.workloads.address_users import read_budget
+from rmctl.controllers.workloads.disruption.policy import (
+    Budget,
+    Request,
+    Wait,
+    find_successor,
+    is_available,
+    is_running_to_completion,
+    is_serving,
+    is_vital,
+    may_disrupt,
+    peers_of,
+)
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, command
@@ -163,41 +176,74 @@ def _advise_restarts(tx: Tx, jobs: Sequence[Job], current_users: Sequence[Job]) 
     safe = []
     for job in jobs:
         if _is_last_ready(job, siblings):
-            text = f"{job.ref} is the only ready job of its entry. Check the others first"
+            text = f"{job.ref} is the only available job of its entry. Check the others first"
             yield Advice(text, command("why", job.belongs_to))
         else:
             safe.append(job)
     if safe:
-        yield _advise_canary(tx, safe, current_users) or _advise_restart(safe, siblings, current_users)
+        yield _advise_next_step(tx, safe, siblings, current_users)
 
 
 def _is_last_ready(job: Job, siblings: Sequence[Job]) -> bool:
-    """Stops at the first ready peer, because a node service has a job on every node."""
+    """Stops at the first available peer, because a node service has a job on every node."""
     if not is_serving(job):
         return False
     has_peer = False
     for other in siblings:
         if other.uid != job.uid and peers_of(job, (other,), with_stopped=False):
-            if is_serving(other):
+            if is_available(other):
                 return False
             has_peer = True
     return has_peer
 
 
-def _advise_canary(tx: Tx, jobs: Sequence[Job], current_users: Sequence[Job]) -> Advice | None:
-    """Return the next step if the jobs' owner tries changes on a canary, which restarts would bypass."""
-    owner = resources.find(tx, jobs[0].belongs_to)
-    if not isinstance(owner, Bundle | NodeService) or not owner.spec.update.canary:
-        return None
-    if not current_users:
-        text = f"A restart of {owner.ref} would skip its canary. To try the value on one job first"
-        return Advice(text, command("restart", jobs[0].ref)) if len(jobs) > 1 else None
+def _advise_next_step(tx: Tx, jobs: Sequence[Job], siblings: Sequence[Job], current_users: Sequence[Job]) -> Advice:
+    """Prefer a command for the owner, because its rollout waits for peers and switches replicas by itself."""
+    ref, skips_canary = jobs[0].belongs_to, False
+    owner = resources.find(tx, ref)
+    if isinstance(owner, Bundle | NodeService) and owner.spec.update.canary:
+        if current_users and _is_paused_for_secrets(owner):
+            text = f"{ref} is paused after its canary, and {current_users[0].ref} has the current value. If it works"
+            return Advice(text, command("promote", ref))
+        skips_canary = not current_users
+    if 1 < len(jobs) == len(siblings) and not skips_canary:
+        return Advice(f"To restart the jobs of {ref}", command("restart", ref))
+    restartable = [job for job in jobs if not _needs_switch(job, siblings)]
+    if not restartable:
+        return _advise_switch(jobs[0], siblings, read_budget(owner, Reader(tx, 0.0)))
+    restartable.sort(key=lambda job: not job.spec.is_standby)
+    restarts = [command("restart", job.ref) for job in restartable]
+    if len(jobs) > 1 and skips_canary:
+        return Advice(f"A restart of {ref} would skip its canary. To try the value on one job first", restarts[0])
+    if len(jobs) > 1 and not current_users:  # a chain would go on before a wrong value has had time to show
+        return Advice(f"To try the value on one job of {ref} first", restarts[0])
+    if len(restartable) == 1:
+        return Advice(f"To restart {restartable[0].ref}", restarts[0])
+    # A restart of several jobs in one command would stop them together.
+    return Advice(f"To restart them in {ref}, one at a time", " && ".join(restarts))
+
+
+def _is_paused_for_secrets(owner: Bundle | NodeService) -> bool:
     rollout = owner.status.rollout
     changes = () if rollout.cause is None else rollout.cause.changes
-    if not (rollout.is_paused and changes and all(change.only_secrets for change in changes)):
-        return None
-    text = f"{owner.ref} is paused after its canary, and {current_users[0].ref} has the current value. If it works"
-    return Advice(text, command("promote", owner.ref))
+    return rollout.is_paused and bool(changes) and all(change.only_secrets for change in changes)
+
+
+def _needs_switch(job: Job, siblings: Sequence[Job]) -> bool:
+    return is_vital(job) and find_successor(job, [other for other in siblings if other.uid != job.uid]) is not None
+
+
+def _advise_switch(job: Job, siblings: Sequence[Job], budget: Budget) -> Advice:
+    """`rmctl switch` bypasses the gate, so it is advised only if the gate would switch too."""
+    match may_disrupt(job, siblings, Request("ownerRestart"), budget):
+        case Wait(reason="Active") as wait:
+            switch = command("switch", Name(job.belongs_to), "--to", wait.job.spec.role)
+            return Advice(f"{job.ref} is in the active replica. Before you restart it, switch to the standby", switch)
+        case Wait() as wait:
+            text = f"{job.ref} is in the active replica, and a switch should wait for {wait.job.ref}. Check it first"
+            return Advice(text, command("why", wait.job.ref))
+        case _:
+            return Advice(f"To restart {job.ref}", command("restart", job.ref))
 
 
 def _find_obstacle(job: Job) -> Advice | None:
@@ -218,19 +264,6 @@ def _find_obstacle(job: Job) -> Advice | None:
         text = f"{job.ref} is protected until {rfc3339(job.status.protection.until)}. To restart it regardless"
         return Advice(text, command("restart", job.ref))
     return None
-
-
-def _advise_restart(jobs: Sequence[Job], siblings: Sequence[Job], current_users: Sequence[Job]) -> Advice:
-    """A restart of several jobs in one command would stop them together, so the commands are chained."""
-    first = jobs[0]
-    if len(jobs) == 1:
-        return Advice(f"To restart {first.ref}", command("restart", first.ref))
-    if len(siblings) == len(jobs):
-        return Advice(f"To restart the jobs of {first.belongs_to}", command("restart", first.belongs_to))
-    if not current_users:  # a chain would go on before a wrong value has had time to show
-        return Advice(f"To try the value on one job of {first.belongs_to} first", command("restart", first.ref))
-    chain = " && ".join(command("restart", job.ref) for job in jobs)
-    return Advice(f"To restart them in {first.belongs_to}, one at a time", chain)
 
 
 def old_secrets_section(tx: Tx, jobs: Iterable[Job]) -> Section:

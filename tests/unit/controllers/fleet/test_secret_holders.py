@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rmctl.api.http.secret_holders import advise, find_holders, list_held_keys
+from rmctl.controllers.fleet import drains
 from rmctl.resources.instants import rfc3339
 from rmctl.store import resources
 from rmctl.store.auth import secrets
@@ -12,7 +13,8 @@ from rmctl.store.db import meta
 from tests.support.array_fleet import array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.disruptions import protect
-from tests.support.elastic_fleet import DRIVERS, Driver
+from tests.support.elastic_fleet import DRIVERS, Driver, ref_of
+from tests.support.failover_bundle import switch
 
 KEY = ("default", "db", "word")
 SOURCE = {"secret": "db", "key": "word"}
@@ -59,6 +61,10 @@ def holders(fleet):
 def advice(fleet):
     with fleet.store.read() as tx:
         return advise(tx, find_holders(tx, fleet.list("job")))
+
+
+def commands(fleet):
+    return [text.rpartition(": ")[2] for text in advice(fleet)]
 
 
 def restart(fleet, name):
@@ -180,9 +186,60 @@ def test_the_last_ready_job_is_not_to_be_restarted(fleet, outage):
     fleet.advance(17, step=10)
     set_secret(fleet, "b")
     assert advice(fleet) == [
-        f"{WEB} is the only ready job of its entry. Check the others first: rmctl why bundle/shop",
+        f"{WEB} is the only available job of its entry. Check the others first: rmctl why bundle/shop",
         f"To restart {WEB_2}: rmctl restart {WEB_2}",
     ]
+
+
+def test_a_peer_that_is_being_moved_does_not_count_as_available(fleet):
+    fleet.join("n2", vcpu=8)
+    deploy(fleet, a_job_entry("db"), count=2, migrationStrategy="overlap", **VARIABLE)
+    set_secret(fleet, "b")
+    fleet.becomes_ready = False
+    fleet.write(lambda tx: drains.request(tx, resources.get(tx, ref_of(WEB_2)).status.node, {}))
+    fleet.advance(2)
+    assert advice(fleet)[0].startswith(f"{WEB} is the only available job of its entry")
+
+
+def deploy_with_standby(fleet, *others, active="primary", **fields):
+    fleet.join("n2", vcpu=8, drivers=(*DRIVERS, Driver("traffic")))
+    fields |= {"resiliencePolicy": {"sameNode": "forbid"}, "failover": {}}
+    fleet.apply("bundle/tv", a_bundle(jobs=[a_job_entry("web", **VARIABLE), *others], **fields))
+    fleet.advance(30)
+    switch(fleet, active)
+    set_secret(fleet, "b")
+
+
+@pytest.mark.parametrize("update", [{}, {"canary": 1}], ids=["rolling", "canary"])
+@pytest.mark.parametrize(("active", "standby"), [("primary", "backup"), ("backup", "primary")])
+def test_the_active_replica_is_restarted_only_after_a_switch(fleet, active, standby, update):
+    deploy_with_standby(fleet, a_job_entry("db"), active=active, update=update)
+    assert commands(fleet) == [f"rmctl restart job/tv/{standby}/web"]
+    restart(fleet, f"job/tv/{standby}/web")
+    assert commands(fleet) == [f"rmctl switch tv --to {standby}"]
+    switch(fleet, standby)
+    fleet.advance(3)
+    assert commands(fleet) == [f"rmctl restart job/tv/{active}/web"]
+
+
+def test_no_switch_away_from_a_protected_job_is_advised(fleet):
+    deploy_with_standby(fleet, a_job_entry("db"))
+    protect(fleet, "job/tv/primary/db")
+    restart(fleet, "job/tv/backup/web")
+    assert commands(fleet) == ["rmctl why job/tv/primary/db"]
+
+
+def test_no_switch_is_advised_that_would_restart_a_protected_client(fleet):
+    deploy_with_standby(fleet, a_job_entry("db"))
+    deploy(fleet, env={"DB": "${job.tv/db.address}"})
+    protect(fleet, WEB)
+    restart(fleet, "job/tv/backup/web")
+    assert commands(fleet) == [f"rmctl why {WEB}"]
+
+
+def test_a_bundle_with_a_standby_is_restarted_as_a_whole_if_every_job_holds_the_value(fleet):
+    deploy_with_standby(fleet)
+    assert commands(fleet) == ["rmctl restart bundle/tv"]
 
 
 def test_a_bundle_with_a_route_is_restarted_as_a_whole(fleet):
@@ -215,4 +272,4 @@ def test_a_promotion_is_advised_only_while_the_canary_has_the_current_value(flee
     state = f"bundle/shop is paused after its canary, and {WEB} has the current value"
     assert advice(fleet) == [f"{state}. If it works: rmctl promote bundle/shop"]
     set_secret(fleet, "c")
-    assert [text.rpartition(": ")[2] for text in advice(fleet)] == [f"rmctl restart {WEB}"]
+    assert commands(fleet) == [f"rmctl restart {WEB}"]
