@@ -87,24 +87,40 @@ def record_proof(builder: DecisionBuilder) -> DecisionBuilder:
     before = builder.job.status
     if not before.ever_ran:
         return builder
-    is_ready = ready_since(builder.status) is not None
-    is_kept_until_now = before.kept and not builder.status.kept
-    if is_ready and not is_kept_until_now and before.proof_started_at is None:
+    if before.kept and not builder.status.kept:
+        since = before.ready_at
+    elif _is_still_proving(builder):
         return builder
-    since = before.ready_at if is_kept_until_now else ready_since(before)
-    may_continue = (since or before.proof_started_at) is not None and _may_still_be_ready(builder)
-    if may_continue and is_ready and not is_kept_until_now:
+    else:
+        since = ready_since(before)
+    if since is None:
+        return _follow_unfinished_minute(builder)
+    return _record_ready_period(builder, since)
+
+
+def _is_still_proving(builder: DecisionBuilder) -> bool:
+    """Return True if the job is ready, and has no unfinished minute from another instance or version."""
+    if ready_since(builder.status) is None:
+        return False
+    return builder.job.status.proof_started_at is None or _may_still_be_ready(builder)
+
+
+def _follow_unfinished_minute(builder: DecisionBuilder) -> DecisionBuilder:
+    before = builder.job.status
+    if before.proof_started_at is None or _may_still_be_ready(builder):
         return builder
-    if since is None and before.proof_started_at is not None:
-        if may_continue:
-            return builder
-        row = builder.view.instance(before.instance_id or "")
-        if row is not None and row.cause == "exited":  # its node has returned, and says how long it ran
-            since = before.proof_started_at
-    if since is not None and (version := _find_proven_version(builder, since)) is not None:
+    row = builder.view.instance(before.instance_id or "")
+    if row is not None and row.cause == "exited":  # its node has returned, and says how long it ran
+        return _record_ready_period(builder, before.proof_started_at)
+    return builder.with_status(proof_started_at=None)
+
+
+def _record_ready_period(builder: DecisionBuilder, since: float) -> DecisionBuilder:
+    """Record the version if the period has proven it, or else the period's start if it may be continuing."""
+    if (version := _find_proven_version(builder, since)) is not None:
         return builder.with_status(proven_version=version, proof_started_at=None)
-    started_at = since if may_continue else None
-    if started_at == before.proof_started_at:
+    started_at = since if _may_still_be_ready(builder) else None
+    if started_at == builder.job.status.proof_started_at:
         return builder
     return builder.with_status(proof_started_at=started_at)
 
