@@ -54,8 +54,10 @@ class ServiceLaws:
                 self._world.fail(f"{allocation.id} of {allocation.owner} is placed on {allocation.node}")
             return
         node = self._nodes.get(allocation.node)
+        uids = {claim.uid for claim in claims}  # a reservation's amount includes the jobs inside it
+        used = sum(claim.capacity_milli for claim in claims if claim.inside not in uids)
         with self._world.committed() as tx:
-            free = node_capacity(tx, allocation.node)["vcpu"][1] - sum(claim.capacity_milli for claim in claims)
+            free = node_capacity(tx, allocation.node)["vcpu"][1] - used
         owners = {claim.owner.name for claim in claims}
         for service in self._services.values():
             needs = service.status.needs

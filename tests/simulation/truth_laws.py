@@ -155,4 +155,15 @@ class TruthLaws(Laws):
                 if machines.is_sound(resource):
                     yield Lie(resource, "is called a root cause", "its agent is connected", seconds)
             elif not root.health.stalled and (node := machines.absent_node(resource)):
+                if root.health.reason == "NoFit" and self._lacks_capacity(resource, node):
+                    continue
                 yield Lie(resource, "is called a root cause", f"it depends on {node}, which is out of reach", seconds)
+
+    def _lacks_capacity(self, resource: AnyResource, node: str) -> bool:
+        """A job that would not fit even if its node returned has a fault of its own."""
+        agent = self.world.find_node(node)
+        if not isinstance(resource, Job) or agent is None:
+            return False
+        claims = (claim for claim in self.world.watcher.allocations.values() if claim.owner.kind == "job")
+        used = sum(claim.capacity_milli for claim in claims if claim.node == node and claim.uid != resource.uid)
+        return used + round(resource.spec.requirements.required_capacity * 1000) > agent.inventory.capacity_milli
