@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 
 
 class Mailbox:
-    """Fails the run if a message is delivered again after a successful response."""
+    """Fails the run if a message is delivered again after a successful response.
+
+    While the disk is full, only the server that sent the message can know the response.
+    """
 
     provider = PROVIDER
     creates = frozenset({SEND})
@@ -24,6 +27,7 @@ class Mailbox:
 
     def __init__(self, world: World) -> None:
         self._world = world
+        self._answered: set[str] = set()
 
     def observe(self, effect: EffectRecord, reader: FleetReader) -> Observation:
         return Absent()
@@ -31,10 +35,12 @@ class Mailbox:
     def apply(self, effect: EffectRecord) -> ApplyResult:
         if not self._world.healing and self._world.random.random() < 0.2:
             return Deferred("connection refused", 5.0)
-        if effect.id in self._world.answered:
+        if effect.id in self._answered or effect.id in self._world.answered:
             self._world.fail(f"{effect.id} was delivered twice")
         self._world.counts["messages"] += 1
         if not self._world.healing and self._world.random.random() < 0.2:
             return Unknown("the answer was lost")
-        self._world.answered.add(effect.id)
+        self._answered.add(effect.id)
+        if not self._world.disk.rejects_commits:
+            self._world.answered.add(effect.id)
         return Applied(effect.id)

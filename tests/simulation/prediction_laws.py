@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.planning.drain_preview import preview_drain
+from rmctl.controllers.planning.drain_preview import REQUEUED, preview_drain
 from rmctl.controllers.planning.loss_forecast import job_name
 from rmctl.controllers.planning.loss_preview import Loss, preview_loss
 from rmctl.controllers.planning.sandbox import ALL_KINDS, Sandbox
@@ -91,6 +91,8 @@ class PredictionLaws:
         jobs = self._jobs()
         for job in (job for job in preview["jobs"] if jobs[_name_in(job)].spec.active):
             actual, predicted = jobs[_name_in(job)].status.node, job["target"] or node
+            if job["reason"] == REQUEUED:
+                predicted = None
             if jobs[_name_in(job)].spec.peers and node not in (actual, predicted):
                 continue  # a new address can cancel its move, and how long a stop takes then decides its node
             if actual is None and any(f"preempt {job['job']}" in other["warning"] for other in preview["jobs"]):

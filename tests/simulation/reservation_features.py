@@ -80,7 +80,9 @@ def _submit_fillers(mix: Mix) -> None:
 def update_holder(mix: Mix) -> None:
     for bundle in [owner for owner in mix.world.watcher.owners.values() if owner.ref == HOLDER]:
         (entry,) = bundle.document["jobs"]
-        mix.apply_manifest(HOLDER, a_bundle(entry | {"parameters": {"version": mix.next_version()}}))
+        changed = entry | {"parameters": {"version": mix.next_version()}}
+        update = {"readyTimeoutSeconds": mix.world.profile.settle_seconds / 2}  # the default may outlast the run
+        mix.apply_manifest(HOLDER, a_bundle(changed, update=update))
 
 
 @register(ACTIONS, 3)

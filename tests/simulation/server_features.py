@@ -47,6 +47,7 @@ def fill_the_disk(mix: Mix) -> None:
     server, seconds = world.server, mix.pick(4.0, ALERT_SECONDS, ALERT_SECONDS)
     world.counts["full disks"] += 1
     world.disk.rejects_commits = True
+    world.answered.clear()  # the response to the alert's test message may not be stored yet
     world.disturb(seconds)
     if (victim := mix.pick_process("web")) is not None:
         victim[0].end(victim[1], "exited", signal=9)

@@ -84,12 +84,22 @@ class TruthLaws(Laws):
         lies = {(lie.resource.uid, lie.claim): lie for lie in found}
         self._since = {key: self._since.get(key, now) for key in lies}
         for key, (resource, claim, truth, detection_seconds) in lies.items():
-            excused_until = self._losses_held_until if isinstance(resource, Volume) else 0.0
+            excused_until = self._excused_until(resource)
             if (seconds := now - max(self._since[key], self._blind_until, excused_until)) > detection_seconds:
                 entry = verdicts.by_uid[resource.uid]
                 world.fail(
                     f"for {seconds:.0f} s, {resource.ref} {claim} ({entry.reason}: {entry.message}), but {truth}"
                 )
+
+    def _excused_until(self, resource: AnyResource) -> float:
+        """A heartbeat that the network has delayed may arrive after its agent has died, and the silence starts then."""
+        if isinstance(resource, Volume):
+            return self._losses_held_until
+        agent = self.world.find_node(resource.name) if isinstance(resource, Node) else None
+        if agent is None or agent.up or not agent.arrivals:
+            return 0.0
+        arrived_at, _ = agent.arrivals[-1]
+        return arrived_at
 
     def _follow_servers(self, now: float) -> None:
         """A stalled server sees nothing, and the nodes of a dead or hung one are its own until its lease expires.
