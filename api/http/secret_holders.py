@@ -206,7 +206,8 @@ def _advise_next_step(tx: Tx, jobs: Sequence[Job], siblings: Sequence[Job], curr
             text = f"{ref} is paused after its canary, and {current_users[0].ref} has the current value. If it works"
             return Advice(text, command("promote", ref))
         skips_canary = not current_users
-    if 1 < len(jobs) == len(siblings) and not skips_canary:
+    is_every_job = len(jobs) == len(siblings)
+    if len(jobs) > 1 and is_every_job and not skips_canary:
         return Advice(f"To restart the jobs of {ref}", command("restart", ref))
     restartable = [job for job in jobs if not _needs_switch(job, siblings)]
     if not restartable:

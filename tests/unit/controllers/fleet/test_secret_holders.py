@@ -222,6 +222,14 @@ def test_the_active_replica_is_restarted_only_after_a_switch(fleet, active, stan
     assert commands(fleet) == [f"rmctl restart job/tv/{active}/web"]
 
 
+def test_no_switch_to_a_standby_on_a_silent_node_is_advised(fleet):
+    deploy_with_standby(fleet, a_job_entry("db"))
+    restart(fleet, "job/tv/backup/web")
+    fleet.disconnect(fleet.get("job/tv/backup/web").status.node)
+    fleet.advance(17, step=10)
+    assert commands(fleet) == ["rmctl why job/tv/backup/web"]
+
+
 def test_no_switch_away_from_a_protected_job_is_advised(fleet):
     deploy_with_standby(fleet, a_job_entry("db"))
     protect(fleet, "job/tv/primary/db")
