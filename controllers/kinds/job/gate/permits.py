@@ -239,6 +239,8 @@ def _is_needed(builder: DecisionBuilder, permit: Permit) -> bool:
         return builder.finalizers is None
     if builder.wanted == permit.instance:
         return permit.cause == "reload" and status.deferred is not None and status.deferred.reason == "Reloading"
+    if moving and not disruption.is_serving(changed(builder.job, status=status)):
+        return True  # a handover's new instance is ready before it has taken over
     state = builder.wanted_state
     has_been_ready = isinstance(state, Running) and state.row.state == "ready"
     return status.phase in ("stopping", "pending", "starting", "running") and not has_been_ready

@@ -29,8 +29,13 @@ def restart_on_address_change(builder: DecisionBuilder) -> DecisionBuilder:
         return builder
     is_running = builder.wanted_life not in (None, *RELEASABLE)
     changed = [spec.peers[key] for key in changed_peers(spec.peers, status.peers)]
-    if not is_running or not changed:
+    if not changed:
         return builder.with_status(peers=current)
+    # A move's new instance may have the old addresses too. If it takes over, the change must still be detected.
+    has_target = builder.active_move is not None and builder.active_move.target is not None
+    peers_after_restart = status.peers if has_target else current
+    if not is_running:
+        return builder.with_status(peers=peers_after_restart)
     if builder.is_about_to_update:
         return builder
     if not restarting_peers(spec, status.peers) and not spec.runs_to_completion:
@@ -45,7 +50,7 @@ def restart_on_address_change(builder: DecisionBuilder) -> DecisionBuilder:
         return waiting
     event = Event("PeerMoved", f"restarted because {_describe_changes(changed)}")
     return gate.end_instance(
-        builder, Request("addresses"), event=event, peers=current, **gate.in_place(builder)
+        builder, Request("addresses"), event=event, peers=peers_after_restart, **gate.in_place(builder)
     ).builder
 
 

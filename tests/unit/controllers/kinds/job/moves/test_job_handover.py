@@ -133,6 +133,15 @@ def test_the_move_goes_forward_if_the_old_instance_ends_after_its_position_is_st
     assert env.condition_tuple() == ("True", "Running", "is running on node-b")
 
 
+@either_cause
+def test_the_permit_is_kept_until_the_new_instance_has_taken_over_from_a_dead_one(cause):
+    env = paused(cause)
+    env.report("exited", OLD, code=1).run()
+    assert env.job.status.disruption is not None
+    env.respond("apply/1", "applied").run()
+    assert env.job.status.disruption is None
+
+
 def test_the_job_restarts_if_the_new_instance_never_takes_over_from_a_dead_one():
     env = paused()
     env.report("exited", OLD, code=1).run()

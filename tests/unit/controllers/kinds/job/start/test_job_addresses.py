@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from tests.support.job_stage import JobStage, complete_start, stage
 
 COMMAND = ["serve", "${job.db.address}:${job.db.port}", "$${job.db.port}", "${job.web.all}"]
@@ -109,3 +111,24 @@ def test_cron_run_keeps_the_addresses_it_started_with() -> None:
     complete_start(env)
     env.spec(peers={"db": [MOVED]}).run()
     assert (env.job.status.phase, env.job.status.peers) == ("running", {"db": "10.0.0.1:5432"})
+
+
+@pytest.mark.parametrize("first", ["new instance", "exit", "both"])
+@pytest.mark.parametrize("strategy", ["overlap", "stopThenStart"])
+def test_an_address_that_changes_during_a_move_reaches_the_instance_that_remains(strategy, first):
+    env = stage(command=COMMAND[:2], peers={"db": [DB]}, migrationStrategy=strategy).up().migrate()
+    env.run()
+    env.spec(peers={"db": [MOVED]}).run()
+    key, state = ("start/1/2", "ready") if strategy == "overlap" else ("prepare/1/2", "prepared")
+    env.respond(key, "applied").run()
+    if first != "exit":
+        env.report(state, "u-1.1.2")
+    if first == "new instance":
+        env.run()
+    env.report("exited", "u-1.1.1", cause="stopped").run()
+    if "begin/1/2" in env.effects:
+        env.respond("begin/1/2", "applied").report("ready", "u-1.1.2").run()
+    assert "stop/1/2" in env.effects
+    env.report("exited", "u-1.1.2", cause="stopped").reconcile_migrations().run()
+    complete_start(env)
+    assert (started(env)[-1][2], env.condition_tuple()[0]) == (["serve", "10.0.0.2:5432"], "True")
