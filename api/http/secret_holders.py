@@ -22,6 +22,7 @@ from rmctl.controllers.workloads.disruption.policy import (
     is_available,
     is_running_to_completion,
     is_serving,
+    is_unheard,
     is_vital,
     may_disrupt,
     peers_of,
@@ -176,8 +177,8 @@ def _advise_restarts(tx: Tx, jobs: Sequence[Job], current_users: Sequence[Job]) 
     safe = []
     for job in jobs:
         if _is_last_ready(job, siblings):
-            text = f"{job.ref} is the only available job of its entry. Check the others first"
-            yield Advice(text, command("why", job.belongs_to))
+            peer = next(each for each in peers_of(job, siblings, with_stopped=False) if each.uid != job.uid)
+            yield Advice(f"{job.ref} has no available peer. Check {peer.ref} first", command("why", peer.ref))
         else:
             safe.append(job)
     if safe:
@@ -199,29 +200,37 @@ def _is_last_ready(job: Job, siblings: Sequence[Job]) -> bool:
 
 def _advise_next_step(tx: Tx, jobs: Sequence[Job], siblings: Sequence[Job], current_users: Sequence[Job]) -> Advice:
     """Prefer a command for the owner, because its rollout waits for peers and switches replicas by itself."""
-    ref, skips_canary = jobs[0].belongs_to, False
+    ref = jobs[0].belongs_to
     owner = resources.find(tx, ref)
+    needs_trial = len(jobs) > 1 and not current_users  # a chain would go on before a wrong value has had time to show
+    trial = f"To try the value on one job of {ref} first"
+    may_restart_owner = len(jobs) == len(siblings) > 1 and all(job.status.protection is None for job in jobs)
     if isinstance(owner, Bundle | NodeService) and owner.spec.update.canary:
         if current_users and _is_paused_for_secrets(owner):
             text = f"{ref} is paused after its canary, and {current_users[0].ref} has the current value. If it works"
             return Advice(text, command("promote", ref))
-        skips_canary = not current_users
-    is_every_job = len(jobs) == len(siblings)
-    if len(jobs) > 1 and is_every_job and not skips_canary:
+        may_restart_owner = may_restart_owner and not needs_trial
+        if not owner.status.rollout.is_paused:
+            trial = f"A restart of {ref} would skip its canary. To try the value on one job first"
+    if may_restart_owner:
         return Advice(f"To restart the jobs of {ref}", command("restart", ref))
-    restartable = [job for job in jobs if not _needs_switch(job, siblings)]
-    if not restartable:
-        return _advise_switch(jobs[0], siblings, read_budget(owner, Reader(tx, 0.0)))
-    restartable.sort(key=lambda job: not job.spec.is_standby)
-    restarts = [command("restart", job.ref) for job in restartable]
-    if len(jobs) > 1 and skips_canary:
-        return Advice(f"A restart of {ref} would skip its canary. To try the value on one job first", restarts[0])
-    if len(jobs) > 1 and not current_users:  # a chain would go on before a wrong value has had time to show
-        return Advice(f"To try the value on one job of {ref} first", restarts[0])
-    if len(restartable) == 1:
-        return Advice(f"To restart {restartable[0].ref}", restarts[0])
+    if restartable := [job for job in jobs if not _needs_switch(job, siblings)]:
+        return _advise_job_restarts(restartable, trial if needs_trial else None)
+    return _advise_switch(jobs[0], siblings, read_budget(owner, Reader(tx, 0.0)))
+
+
+def _advise_job_restarts(jobs: Sequence[Job], trial: str | None) -> Advice:
+    """Standbys go first, and protected jobs last, one at a time. `trial` is the text for restarting just one job."""
+    jobs = sorted(jobs, key=lambda job: (job.status.protection is not None, not job.spec.is_standby))
+    first = jobs[0]
+    if first.status.protection is not None:
+        text = f"{first.ref} is protected until {rfc3339(first.status.protection.until)}. To restart it regardless"
+        return Advice(text, command("restart", first.ref))
+    restarts = [command("restart", job.ref) for job in jobs if job.status.protection is None]
+    if trial or len(restarts) == 1:
+        return Advice(trial or f"To restart {first.ref}", restarts[0])
     # A restart of several jobs in one command would stop them together.
-    return Advice(f"To restart them in {ref}, one at a time", " && ".join(restarts))
+    return Advice(f"To restart them in {first.belongs_to}, one at a time", " && ".join(restarts))
 
 
 def _is_paused_for_secrets(owner: Bundle | NodeService) -> bool:
@@ -236,12 +245,19 @@ def _needs_switch(job: Job, siblings: Sequence[Job]) -> bool:
 
 def _advise_switch(job: Job, siblings: Sequence[Job], budget: Budget) -> Advice:
     """`rmctl switch` bypasses the gate, so it is advised only if the gate would switch too."""
+    prefix = f"{job.ref} is in the active replica"
+    if job.spec.held_generation is not None:  # the standby may be running a version that has not been promoted
+        rollout = f"the rollout of {job.belongs_to} is complete or undone"
+        return Advice(f"{prefix}, and a switch should wait until {rollout}", "")
+    if job.status.protection is not None:
+        text = f"{prefix}, and is protected until {rfc3339(job.status.protection.until)}. Check it first"
+        return Advice(text, command("why", job.ref))
     match may_disrupt(job, siblings, Request("ownerRestart"), budget):
         case Wait(reason="Active") as wait:
             switch = command("switch", Name(job.belongs_to), "--to", wait.job.spec.role)
-            return Advice(f"{job.ref} is in the active replica. Before you restart it, switch to the standby", switch)
+            return Advice(f"{prefix}. Before you restart it, switch to the standby", switch)
         case Wait() as wait:
-            text = f"{job.ref} is in the active replica, and a switch should wait for {wait.job.ref}. Check it first"
+            text = f"{prefix}, and a switch should wait for {wait.job.ref}. Check it first"
             return Advice(text, command("why", wait.job.ref))
         case _:
             return Advice(f"To restart {job.ref}", command("restart", job.ref))
@@ -261,9 +277,8 @@ def _find_obstacle(job: Job) -> Advice | None:
         return Advice(text, command("stop", Name(job.ref), "--now"))
     if is_running_to_completion(job):
         return Advice(f"{job.ref} keeps its value until this run ends", "")
-    if job.status.protection is not None:
-        text = f"{job.ref} is protected until {rfc3339(job.status.protection.until)}. To restart it regardless"
-        return Advice(text, command("restart", job.ref))
+    if is_unheard(job):
+        return Advice(f"{job.ref} is on {job.status.node}, which is not responding", "")
     return None
 
 

@@ -165,8 +165,11 @@ def test_the_advice_restarts_no_other_job_and_interrupts_no_run(fleet):
     ]
 
 
-def test_no_restart_is_advised_while_a_job_with_the_current_value_is_not_ready(fleet):
+@pytest.mark.parametrize("is_protected", [False, True])
+def test_no_restart_is_advised_while_a_job_with_the_current_value_is_not_ready(fleet, is_protected):
     deploy(fleet, count=2, **VARIABLE)
+    if is_protected:
+        protect(fleet, "bundle/shop")
     set_secret(fleet, "b")
     fleet.becomes_ready = False
     restart(fleet, WEB)
@@ -185,10 +188,11 @@ def test_the_last_ready_job_is_not_to_be_restarted(fleet, outage):
         fleet.agents[peer.node].report(peer.instance_id, ready=False)
     fleet.advance(17, step=10)
     set_secret(fleet, "b")
-    assert advice(fleet) == [
-        f"{WEB} is the only available job of its entry. Check the others first: rmctl why bundle/shop",
-        f"To restart {WEB_2}: rmctl restart {WEB_2}",
-    ]
+    last = f"{WEB} has no available peer. Check {WEB_2} first: rmctl why {WEB_2}"
+    if outage == "silent node":
+        assert advice(fleet) == [f"{WEB_2} is on {peer.node}, which is not responding", last]
+    else:
+        assert advice(fleet) == [last, f"To restart {WEB_2}: rmctl restart {WEB_2}"]
 
 
 def test_a_peer_that_is_being_moved_does_not_count_as_available(fleet):
@@ -198,7 +202,7 @@ def test_a_peer_that_is_being_moved_does_not_count_as_available(fleet):
     fleet.becomes_ready = False
     fleet.write(lambda tx: drains.request(tx, resources.get(tx, ref_of(WEB_2)).status.node, {}))
     fleet.advance(2)
-    assert advice(fleet)[0].startswith(f"{WEB} is the only available job of its entry")
+    assert advice(fleet)[0].startswith(f"{WEB} has no available peer")
 
 
 def deploy_with_standby(fleet, *others, active="primary", **fields):
@@ -235,6 +239,39 @@ def test_no_switch_away_from_a_protected_job_is_advised(fleet):
     protect(fleet, "job/tv/primary/db")
     restart(fleet, "job/tv/backup/web")
     assert commands(fleet) == ["rmctl why job/tv/primary/db"]
+
+
+@pytest.mark.parametrize("protected", ["bundle/tv", "job/tv/primary/web"])
+def test_a_protected_active_job_is_neither_to_be_restarted_nor_switched(fleet, protected):
+    deploy_with_standby(fleet)
+    protect(fleet, protected)
+    assert commands(fleet) == ["rmctl restart job/tv/backup/web"]
+    restart(fleet, "job/tv/backup/web")
+    assert commands(fleet) == ["rmctl why job/tv/primary/web"]
+    assert "is protected until" in advice(fleet)[0]
+
+
+def test_protected_jobs_come_last_and_one_at_a_time(fleet):
+    deploy(fleet, count=3, **VARIABLE)
+    protect(fleet, WEB)
+    protect(fleet, WEB_2)
+    set_secret(fleet, "b")
+    for job in (f"{WEB}-3", WEB, WEB_2):
+        assert commands(fleet) == [f"rmctl restart {job}"]
+        assert ("is protected" in advice(fleet)[0]) == (job in (WEB, WEB_2))
+        restart(fleet, job)
+
+
+def test_no_switch_to_a_canary_is_advised(fleet):
+    fields = {"resiliencePolicy": {"sameNode": "forbid"}, "failover": {}, "update": {"canary": 1}}
+    deploy_with_standby(fleet, **fields)
+    fleet.apply("bundle/tv", a_bundle(jobs=[a_job_entry("web", env={"VERSION": "2"}, **VARIABLE)], **fields))
+    fleet.advance(30)
+    set_secret(fleet, "c")
+    assert advice(fleet) == ["To try the value on one job of bundle/tv first: rmctl restart job/tv/backup/web"]
+    restart(fleet, "job/tv/backup/web")
+    wait = "a switch should wait until the rollout of bundle/tv is complete or undone"
+    assert advice(fleet) == [f"job/tv/primary/web is in the active replica, and {wait}"]
 
 
 def test_no_switch_is_advised_that_would_restart_a_protected_client(fleet):
