@@ -77,6 +77,8 @@ class LabApi:
             is_new = control_as(tx, ref, request, caller)[0]["outcome"] == "requested"
             if is_new and request.action == "requeue" and caller.is_member and _has_completed_alone(before):
                 assert resources.get(tx, ref).spec.priority <= 0, f"{ref} is run again with its granted priority"
+            if self._world.disk.rejects_commits:  # the caller gets an error, so nothing was promised
+                return
             self._world.counts[f"{request.action}s carried out"] += is_new
             for laws in self._world.feature_laws:
                 laws.controlled(tx, ref, request, is_new=is_new)

@@ -30,7 +30,7 @@ class LaunchLaws(Laws):
         self._pool: PoolSpec | None = None
         self._nodes: dict[str, Node] = {}
         self._used: set[str] = set()
-        """The nodes on which a job's process has started."""
+        """The nodes on which a job's process or a reservation has started."""
         self._takers: dict[str, JobVersion] = {}
         """Keyed by the ID of the allocation that took a spare."""
         self._wasted: defaultdict[JobVersion, list[str]] = defaultdict(list)
@@ -59,7 +59,10 @@ class LaunchLaws(Laws):
 
     def check(self) -> None:
         """A spare on which nothing has started stays a spare."""
-        busy = self._used | {each.node for each in self.world.watcher.allocations.values() if not each.service}
+        claims = self.world.watcher.allocations.values()
+        bookings = (each for each in claims if each.owner.kind == "reservation")
+        self._used.update(each.node for each in bookings if (each.starts_at or 0.0) <= self.world.scheduler.now)
+        busy = self._used | {each.node for each in claims if not each.service}
         idle = (node for node in self._nodes.values() if node.name not in busy and node.status.phase == "running")
         former = (node for node in idle if node.spec.spare is not None and not node.is_spare)
         self._unreturned.observe(f"{node.ref} is no spare, although nothing has started on it" for node in former)

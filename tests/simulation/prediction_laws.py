@@ -148,12 +148,21 @@ class PredictionLaws:
             loss = self._preview(partial(_preview_as_in_production, loss=Loss.parse(outcome.case.name)))
             rows = (row for row in loss["jobs"] if row["node"] and jobs[_name_in(row)].ref not in outcome.uncovered)
             previewed = {_name_in(row): _among(row.get("target"), existing) for row in rows if row["outcome"] != "idle"}
+            if self._may_use_replaced_spare(outcome, previewed):
+                continue
             checked = {job_name(ref): node for ref, node in outcome.targets.items()}
             checked |= dict.fromkeys(previewed.keys() - checked.keys())
             if not (outcome.case.zone and self._world.profile.cloud):  # launches that the zone refuses reorder the jobs
                 self._expect(f"the promise's view of losing {outcome.case.name}", previewed, checked)
             self._expect(f"the jobs down after {outcome.case.name}", [*previewed.values()].count(None), outcome.down)
             self._world.counts["checked losses"] += 1
+
+    def _may_use_replaced_spare(self, outcome: Any, previewed: dict[str, Any]) -> bool:
+        """The quick check does not count on the replacement of a spare, which can save a job at its launch limit."""
+        if "launch_limit" not in self._world.mix.traits or not self._world.watcher.spares.unused():
+            return False
+        is_cautious = outcome.down > [*previewed.values()].count(None)
+        return is_cautious and any(previewed.get(job_name(ref)) == NEW_INSTANCE for ref in outcome.stranded)
 
     def _predict(self, read: Callable[[Sandbox], Any], documents: dict[Ref, Document] | None = None) -> Any:
         prediction = self._preview(read, documents)
