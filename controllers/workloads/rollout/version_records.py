@@ -176,7 +176,7 @@ def _retained(records: Sequence[VersionRecord], numbers: Mapping[str, int]) -> I
 
 def _judged(record: VersionRecord, members: Sequence[Job], now: float, *, may_end: bool) -> VersionRecord:
     """`may_end` is True if this reconcile may replace the members, and their evidence with them."""
-    if record.current:
+    if record.current or members:  # a rollout may hold a job at an earlier version, to which an undo would return
         record = _with_probe_results(record, members)
     if record.state == "proven":
         return record

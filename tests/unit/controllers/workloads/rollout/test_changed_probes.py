@@ -192,6 +192,17 @@ def test_a_restart_warns_of_a_failing_probe_and_its_undo_skips_that_probe(fleet,
     assert marked_generations(fleet) == [4, 3]
 
 
+def test_an_undo_skips_a_probe_whose_failure_was_reported_after_the_next_change(fleet, user):
+    user.apply(SHOP, shop("check", count=2))
+    failure, fleet.probe_result = fleet.probe_result, Deferred("n1 is reconnecting", 5)
+    user.apply(SHOP, shop("typo", count=2))
+    fleet.becomes_ready = False
+    user.apply(SHOP, shop("check", count=2, env={"V": "2"}))
+    fleet.probe_result = failure
+    fleet.advance(6)
+    assert user.undo(SHOP)["repeats"] == 2
+
+
 def test_restarting_one_job_warns_too(fleet, user):
     user.apply(SHOP, shop("typo"))
     before = fleet.get(WEB)
