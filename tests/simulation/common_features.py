@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -11,6 +12,7 @@ from tests.simulation import features, stories
 from tests.simulation.advice_mix import TEMPLATE
 from tests.simulation.features import register
 from tests.simulation.machine import always_exits
+from tests.simulation.mix import BUNDLE
 from tests.support.builders import POOL
 
 if TYPE_CHECKING:
@@ -79,7 +81,14 @@ def calm_down(mix: Mix) -> None:
 
     stories.write(mix.world, write)
     if any(always_exits(job.spec) for job in mix.world.watcher.jobs.values() if job.spec.entry == "web"):
+        stories.write(mix.world, _clear_protection)
         mix.release()
+
+
+def _clear_protection(tx: Tx) -> None:
+    bundle = resources.get(tx, BUNDLE)
+    if PROTECTED_UNTIL in bundle.annotations:
+        resources.replace(tx, bundle, annotations={})
 
 
 def await_deletion(mix: Mix, ref: Ref) -> None:

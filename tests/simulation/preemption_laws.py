@@ -41,6 +41,8 @@ class PreemptionLaws(Laws):
         self._placed: dict[str, str] = {}
         """Each job's latest instance."""
         self._preempted: set[tuple[str, int]] = set()
+        self._sizes: dict[tuple[str, int], int] = {}
+        """The milli-vCPUs of each generation of a job, since one with a deferred update restarts with its kept spec."""
         self._excused: set[str] = set()
         """The instances that were in a reservation or borrowed from one when they were released."""
 
@@ -53,6 +55,7 @@ class PreemptionLaws(Laws):
         if not (isinstance(note, ResourceWritten) and isinstance(job := note.resource, Job)):
             return
         self._record_exemption(job)
+        self._sizes[job.uid, job.generation] = milli(job.spec.requirements.required_capacity)
         nomination, last = nomination_of(job), job.status.last_exit
         victims = set(nomination.victims or ()) if nomination else set()
         if nomination is not None and victims - self._victims.get(job.uid, set()):
@@ -108,7 +111,11 @@ class PreemptionLaws(Laws):
         claims = [claim for claim in claims if claim.owner.kind == "job"]  # ReservationLaws checks the windows
         members = Counter(held.node for held in nomination.nodes)
         held = sum(node.vcpu_milli for node in nomination.nodes)
-        if held < milli(spec.requirements.required_capacity) * (spec.gang_size or 1):
+        is_restart = job.status.phase == "pending" and job.status.kept_generation is not None
+        size = self._sizes[job.uid, job.generation]
+        if is_restart:
+            size = min(size, self._sizes[job.uid, job.status.kept_generation])
+        if held < size * (spec.gang_size or 1):
             yield f"gets only {held} milli-vCPUs"
         for name in sorted(members.keys() & {node.name for node in self.world.nodes}):  # others are being launched
             agent = self.world.node(name)
