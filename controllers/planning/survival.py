@@ -68,7 +68,7 @@ class SurvivalOutcome(NamedTuple):
     doubt: str = ""
     """Why a launch that the recovery needs may fail."""
     depends_on_queue: bool = False
-    """Whether a job preempts others, or has to queue because it is preemptible. Only a preview foresees the result."""
+    """Whether a job preempts others, or competes with waiting jobs. Only a preview foresees the result."""
 
     @property
     def down(self) -> int:
@@ -131,6 +131,8 @@ class SurvivalCheck:
             placed = dict(self._recover(jobs, recovering, case, trial))
             doubt = self._find_doubt(trial, placed.values())
         queues = self.pool.spec.queue is not None and any(job.spec.preemptible for job in jobs if job.ref in covered)
+        if NEW_INSTANCE in placed.values():  # a waiting job may take that instance, or the project's limit, first
+            queues = queues or self._fleet.backlog(self.pool.name).job_count > 0
         obstacles = {job.ref: self._find_start_obstacle(job) for job in jobs if job.ref in placed}
         obstacles |= {job.ref: self._find_placement_obstacle(job) for job in jobs if job.ref not in placed}
         started = {ref: node for ref, node in placed.items() if not obstacles.get(ref)}

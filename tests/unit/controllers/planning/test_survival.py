@@ -89,3 +89,14 @@ def test_a_lost_instance_counts_towards_the_launch_limit_only_until_it_is_termin
     fleet.delete(f"node/{first}")
     assert preview(fleet, second) == {"a/primary/web": "back"}
     assert check(fleet, second).targets == {ref_of(WEB): NEW_INSTANCE}
+
+
+@pytest.mark.parametrize("has_waiting_job", [False, True])
+def test_a_recovery_that_competes_for_new_instances_needs_a_preview(fleet, has_waiting_job):
+    fleet.apply(POOL, a_pool(tiers=[a_tier()], brake={"lostFraction": 1}))
+    run(fleet, "a")
+    fleet.wait(fleet.is_running, 60)
+    if has_waiting_job:
+        fleet.apply("bundle/large", a_bundle(a_job_entry(requirements={"requiredCapacity": 999})))
+    outcome = check(fleet, fleet.get(WEB).status.node)
+    assert (outcome.targets, outcome.is_harmless) == ({ref_of(WEB): NEW_INSTANCE}, not has_waiting_job)
