@@ -311,8 +311,19 @@ class DisruptionLaws:
             covered = any(ready_instance(other) for other in jobs if other is not job and same_group(job, other))
             if deferred.reason in ("NoImage", "NoSecret") and lacks_image_or_secret(job.spec):
                 continue
+            if deferred.reason == "Busy" and self._needs_claim_of_misfit(job):
+                continue
             if deferred.reason not in LASTING_DEFERRALS or (deferred.reason == "LastReady" and covered):
                 yield f"{job.ref} still defers its {deferred.cause}: {deferred.reason}, {deferred.message}"
+
+    def _needs_claim_of_misfit(self, job: Job) -> bool:
+        """Whether the update needs the capacity of a sibling whose own update does not fit, directly or in a chain."""
+        siblings = (other for other in self._world.watcher.jobs.values() if other.owner == job.owner)
+        deferrals = {other.name: other.status.deferred for other in siblings if other.status.deferred is not None}
+        chain = [job.name]
+        for name in chain:
+            chain += [needed for needed in deferrals[name].needs if needed in deferrals and needed not in chain]
+        return any(deferrals[name].reason == "NoFit" for name in chain)
 
     def _old_files(self, job: Job) -> Iterator[str]:
         wanted = job.spec.files.get(CONFIG_FILE)

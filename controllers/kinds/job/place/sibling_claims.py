@@ -40,6 +40,8 @@ def list_replaced(builder: DecisionBuilder) -> list[Job]:
     view, entry = builder.view, builder.job.spec.entry
 
     def is_restarted(job: Job) -> bool:
+        if job.spec.held_generation is not None:  # its pending update is from an earlier change, and is not applied
+            return False
         is_outdated = _is_outdated(job) and not job.spec.runs_to_completion
         return is_outdated and (job.spec.entry != entry or view.budget.all_at_once)
 

@@ -296,3 +296,17 @@ def test_a_job_that_leaves_its_node_starts_only_once_if_its_update_can_start(fle
     disrupt(fleet, WEB)
     fleet.advance(10, step=5)
     assert versions(fleet) == ["old", "new"]
+
+
+def test_an_update_does_not_wait_for_the_superseded_update_of_a_removed_entry(fleet):
+    def entry(name, port, **fields):
+        requirements = {"requiredCapacity": 0.25, "requiredHostPorts": [f"{port}/tcp"]}
+        return a_job_entry(name, node=min(fleet.agents), requirements=requirements, **fields)
+
+    fleet.apply(SHOP, a_bundle(entry("web", 8001), entry("old", 8002)))
+    fleet.advance(4)
+    fleet.apply(SHOP, a_bundle(entry("web", 8001), entry("old", 8002, **NO_SECRET)))
+    fleet.advance(2)
+    fleet.apply(SHOP, a_bundle(entry("web", 8002)))
+    fleet.advance(60, step=10)
+    assert fleet.condition(SHOP)[0] == "AllRunning"
