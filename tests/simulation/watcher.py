@@ -366,6 +366,8 @@ class Watcher:
         where = f"{other.facts.id} is running on {node.name}, and {command.instance} starts on {agent.name}"
         if node.name in self._declared_lost_at.get(command.instance, ()):
             return
+        if agent.name in self._declared_lost_at.get(other.facts.id, ()) and not self.is_responsive(agent.name):
+            return  # a start was under way on the machine that the operator wrongly declared to be down
         if rule != "replace" or other.fenced:
             self._world.fail(f"a job with onDisconnect {'stop' if rule == 'replace' else rule} runs twice: {where}")
         decided = self._reserved_at.get(command.instance, 0.0)
