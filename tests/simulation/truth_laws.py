@@ -92,11 +92,14 @@ class TruthLaws(Laws):
                 )
 
     def _excused_until(self, resource: AnyResource) -> float:
-        """A heartbeat that the network has delayed may arrive after its agent has died, and the silence starts then."""
         if isinstance(resource, Volume):
-            return self._losses_held_until
-        agent = self.world.find_node(resource.name) if isinstance(resource, Node) else None
-        if agent is None or agent.up or not agent.arrivals:
+            return max(self._losses_held_until, self._silence_began_at(resource.node or ""))
+        return self._silence_began_at(resource.name) if isinstance(resource, Node) else 0.0
+
+    def _silence_began_at(self, node: str) -> float:
+        """The last heartbeat may have been delayed by the network, or sent during a return between two checks."""
+        agent = self.world.find_node(node)
+        if agent is None or (agent.up and agent.link.open) or not agent.arrivals:
             return 0.0
         arrived_at, _ = agent.arrivals[-1]
         return arrived_at

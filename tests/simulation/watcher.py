@@ -307,10 +307,12 @@ class Watcher:
             world.fail(f"{node.name} is lost though {len(silent)} of {len(world.nodes)} nodes are silent")
 
     def _reserved(self, allocation: Allocation) -> None:
-        if allocation.id not in self.allocations:  # otherwise only its estimated end has moved
+        before = self.allocations.get(allocation.id)
+        if before is None:  # otherwise only its estimated end has moved
             self.drains.reserved(allocation)
         self.allocations[allocation.id] = allocation
-        self.services.reserved(allocation)
+        if before is None or before.capacity_milli < allocation.capacity_milli:
+            self.services.reserved(allocation)
         if self.clouds is not None:
             self.clouds.reserved(allocation)
         self._reserved_at[allocation.instance] = self._world.scheduler.monotonic
