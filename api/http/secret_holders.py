@@ -182,7 +182,7 @@ def _advise_restarts(tx: Tx, jobs: Sequence[Job], current_users: Sequence[Job]) 
         else:
             safe.append(job)
     if safe:
-        yield _advise_next_step(tx, safe, siblings, current_users)
+        yield from _advise_next_step(tx, safe, siblings, current_users)
 
 
 def _is_last_ready(job: Job, siblings: Sequence[Job]) -> bool:
@@ -198,7 +198,9 @@ def _is_last_ready(job: Job, siblings: Sequence[Job]) -> bool:
     return has_peer
 
 
-def _advise_next_step(tx: Tx, jobs: Sequence[Job], siblings: Sequence[Job], current_users: Sequence[Job]) -> Advice:
+def _advise_next_step(
+    tx: Tx, jobs: Sequence[Job], siblings: Sequence[Job], current_users: Sequence[Job]
+) -> list[Advice]:
     """Prefer a command for the owner, because its rollout waits for peers and switches replicas by itself."""
     ref = jobs[0].belongs_to
     owner = resources.find(tx, ref)
@@ -208,29 +210,32 @@ def _advise_next_step(tx: Tx, jobs: Sequence[Job], siblings: Sequence[Job], curr
     if isinstance(owner, Bundle | NodeService) and owner.spec.update.canary:
         if current_users and _is_paused_for_secrets(owner):
             text = f"{ref} is paused after its canary, and {current_users[0].ref} has the current value. If it works"
-            return Advice(text, command("promote", ref))
+            return [Advice(text, command("promote", ref))]
         may_restart_owner = may_restart_owner and not needs_trial
         if not owner.status.rollout.is_paused:
             trial = f"A restart of {ref} would skip its canary. To try the value on one job first"
     if may_restart_owner:
-        return Advice(f"To restart the jobs of {ref}", command("restart", ref))
+        return [Advice(f"To restart the jobs of {ref}", command("restart", ref))]
     if restartable := [job for job in jobs if not _needs_switch(job, siblings)]:
-        return _advise_job_restarts(restartable, trial if needs_trial else None)
-    return _advise_switch(jobs[0], siblings, read_budget(owner, Reader(tx, 0.0)))
+        return list(_advise_job_restarts(restartable, trial if needs_trial else None))
+    return [_advise_switch(jobs[0], siblings, read_budget(owner, Reader(tx, 0.0)))]
 
 
-def _advise_job_restarts(jobs: Sequence[Job], trial: str | None) -> Advice:
+def _advise_job_restarts(jobs: Sequence[Job], trial: str | None) -> Iterator[Advice]:
     """Standbys go first, and protected jobs last, one at a time. `trial` is the text for restarting just one job."""
     jobs = sorted(jobs, key=lambda job: (job.status.protection is not None, not job.spec.is_standby))
-    first = jobs[0]
+    first, *others = jobs
+    for job in others:
+        if job.status.protection is not None:
+            yield Advice(f"{job.ref} is protected until {rfc3339(job.status.protection.until)}, so it comes later", "")
+    restarts = [command("restart", job.ref) for job in jobs if job.status.protection is None]
     if first.status.protection is not None:
         text = f"{first.ref} is protected until {rfc3339(first.status.protection.until)}. To restart it regardless"
-        return Advice(text, command("restart", first.ref))
-    restarts = [command("restart", job.ref) for job in jobs if job.status.protection is None]
-    if trial or len(restarts) == 1:
-        return Advice(trial or f"To restart {first.ref}", restarts[0])
-    # A restart of several jobs in one command would stop them together.
-    return Advice(f"To restart them in {first.belongs_to}, one at a time", " && ".join(restarts))
+        yield Advice(text, command("restart", first.ref))
+    elif trial or len(restarts) == 1:
+        yield Advice(trial or f"To restart {first.ref}", restarts[0])
+    else:  # a restart of several jobs in one command would stop them together
+        yield Advice(f"To restart them in {first.belongs_to}, one at a time", " && ".join(restarts))
 
 
 def _is_paused_for_secrets(owner: Bundle | NodeService) -> bool:

@@ -136,7 +136,7 @@ def test_setting_a_secret_names_its_holders_and_commands_that_work_as_printed(sh
     until(words, lambda found: found == ["second word\n", "second word\n", "first word\n"])
     assert rmctl("secret list").out.endswith(f"  {jobs[2]} (old value), {jobs[0]}, {jobs[1]}\n")
     assert "holds an old value of secret rotated, key word" in rmctl(f"why {jobs[2]}").out
-    run_as_printed(protected)
+    run_as_printed(rmctl("secret list").err.splitlines()[-1])
     until(words, lambda found: found == ["second word\n"] * 3)
     rmctl("secret delete rotated")
     assert rmctl("secret set rotated word", "second word").err.startswith("Jobs receive")

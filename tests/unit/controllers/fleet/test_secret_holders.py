@@ -256,9 +256,11 @@ def test_protected_jobs_come_last_and_one_at_a_time(fleet):
     protect(fleet, WEB)
     protect(fleet, WEB_2)
     set_secret(fleet, "b")
-    for job in (f"{WEB}-3", WEB, WEB_2):
-        assert commands(fleet) == [f"rmctl restart {job}"]
-        assert ("is protected" in advice(fleet)[0]) == (job in (WEB, WEB_2))
+    for job, later in ((f"{WEB}-3", [WEB, WEB_2]), (WEB, [WEB_2]), (WEB_2, [])):
+        *notes, step = advice(fleet)
+        assert [note.split()[0] for note in notes if note.endswith("so it comes later")] == later
+        assert step.endswith(f": rmctl restart {job}")
+        assert ("is protected" in step) == (job in (WEB, WEB_2))
         restart(fleet, job)
 
 
