@@ -176,8 +176,7 @@ def _advise_restarts(tx: Tx, jobs: Sequence[Job], current_users: Sequence[Job]) 
     siblings = [child for child in children if isinstance(child, Job)]
     safe = []
     for job in jobs:
-        if _is_last_ready(job, siblings):
-            peer = next(each for each in peers_of(job, siblings, with_stopped=False) if each.uid != job.uid)
+        if (peer := _find_awaited_peer(job, siblings)) is not None:
             yield Advice(f"{job.ref} has no available peer. Check {peer.ref} first", command("why", peer.ref))
         else:
             safe.append(job)
@@ -185,17 +184,21 @@ def _advise_restarts(tx: Tx, jobs: Sequence[Job], current_users: Sequence[Job]) 
         yield from _advise_next_step(tx, safe, siblings, current_users)
 
 
-def _is_last_ready(job: Job, siblings: Sequence[Job]) -> bool:
-    """Stops at the first available peer, because a node service has a job on every node."""
+def _find_awaited_peer(job: Job, siblings: Sequence[Job]) -> Job | None:
+    """Return one of the job's peers if the job is serving and none of them is available.
+
+    Stops at the first available peer, because a node service has a job on every node.
+    """
     if not is_serving(job):
-        return False
-    has_peer = False
+        return None
+    awaited = None
     for other in siblings:
         if other.uid != job.uid and peers_of(job, (other,), with_stopped=False):
             if is_available(other):
-                return False
-            has_peer = True
-    return has_peer
+                return None
+            if awaited is None:
+                awaited = other
+    return awaited
 
 
 def _advise_next_step(
@@ -206,12 +209,14 @@ def _advise_next_step(
     owner = resources.find(tx, ref)
     needs_trial = len(jobs) > 1 and not current_users  # a chain would go on before a wrong value has had time to show
     trial = f"To try the value on one job of {ref} first"
-    may_restart_owner = len(jobs) == len(siblings) > 1 and all(job.status.protection is None for job in jobs)
+    is_every_job = len(jobs) == len(siblings)
+    may_restart_owner = len(jobs) > 1 and is_every_job and all(job.status.protection is None for job in jobs)
     if isinstance(owner, Bundle | NodeService) and owner.spec.update.canary:
         if current_users and _is_paused_for_secrets(owner):
             text = f"{ref} is paused after its canary, and {current_users[0].ref} has the current value. If it works"
             return [Advice(text, command("promote", ref))]
-        may_restart_owner = may_restart_owner and not needs_trial
+        if needs_trial:
+            may_restart_owner = False
         if not owner.status.rollout.is_paused:
             trial = f"A restart of {ref} would skip its canary. To try the value on one job first"
     if may_restart_owner:
