@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from http import HTTPStatus
-from http.client import HTTPConnection
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.kinds import BUNDLE, JOB, RESERVATION, KindName, discover_kinds, find_kind
@@ -31,20 +30,6 @@ class ResourceList(NamedTuple):
 
     items: list[Document]
     revision: str
-
-
-class TableClient(ApiClient):
-    """A client that requests Table responses, as kubectl does, instead of full objects."""
-
-    def _connect(self) -> HTTPConnection:
-        connection = super()._connect()
-        request = connection.request
-
-        def request_table(method: str, url: str, body: Any, headers: Mapping[str, str]) -> None:
-            request(method, url, body, {**headers, "Accept": TABLE_MEDIA_TYPE})
-
-        connection.request = request_table  # type: ignore[method-assign,assignment]
-        return connection
 
 
 def fetch(session: Session, target: Target) -> Document:
@@ -182,9 +167,10 @@ def _jobs_of(session: Session, bundle: str, *, manual: bool) -> list[Target]:
     return selected
 
 
-def table_client(session: Session) -> TableClient:
-    """Return a TableClient for the session's server, with a separate connection."""
-    client = TableClient(session.client.addresses, session.client.credentials)
+def table_client(session: Session) -> ApiClient:
+    """Return a separate client that requests Table responses, as kubectl does, instead of full objects."""
+    client = ApiClient(session.client.addresses, session.client.credentials)
+    client.extra_headers["Accept"] = TABLE_MEDIA_TYPE
     client.printed_warnings = session.client.printed_warnings
     client.server = session.client.server
     return client
