@@ -116,7 +116,7 @@ class SurvivalCheck:
         jobs = list(self._jobs_in_recovery_order(case, [each for each in allocations if not each.service]))
         lost = {job.ref for job in jobs}
         excluded = {job.ref for job in jobs if not self._may_recover(job, case, lost)}
-        covered = {job.ref for job in jobs if _is_service(job) and job.ref not in excluded}
+        covered = {job.ref for job in jobs if _must_survive(job) and job.ref not in excluded}
         others = frozenset(job.ref for job in jobs if job.ref not in covered and job.spec.schedule is None)
         silence = self._fleet.nodes.silence_of(self.pool.name, self._now, case.nodes)
         if covered and silence.exceeds(self.pool.spec.brake):
@@ -157,7 +157,7 @@ class SurvivalCheck:
 
     def covers(self, job: Job, node: str) -> bool:
         """Return True if the promise applies to a job whose node has already failed."""
-        if not _is_service(job) or not job.spec.active or job.deleting or job.status.cancellation is not None:
+        if not _must_survive(job) or not job.spec.active or job.deleting or job.status.cancellation is not None:
             return False
         self._bundles = {(job.spec.bundle, job.project): self._reader.bundle_jobs(job.spec.bundle, job.project)}
         lost = {other.ref for other in self._bundle_of(job) if node in _recent_nodes(other)}
@@ -298,7 +298,7 @@ class SurvivalCheck:
         return limited if self.promise.launch else replace(limited, closed=provisioner.closed)
 
 
-def _is_service(job: Job) -> bool:
+def _must_survive(job: Job) -> bool:
     """A job that has been waiting for another job since before the loss is not a running service."""
     spec = job.spec
     return not (spec.runs_to_completion or spec.schedule is not None or spec.node_service or _awaits_other_job(job))

@@ -10,8 +10,8 @@ from rmctl.controllers.fleet.tier_rollouts.view import (
     REMOVED,
     RolloutView,
     entry_of,
+    is_active_service,
     is_pinned,
-    is_service,
     is_unproven,
     rollouts_of,
 )
@@ -100,7 +100,7 @@ def _begin(
 
 def _running_entries(view: RolloutView) -> tuple[str, ...]:
     """The jobs of other tiers count too, since a drain or a failure may bring them here."""
-    services = (job for job in view.jobs.values() if is_service(job))
+    services = (job for job in view.jobs.values() if is_active_service(job))
     alive = (job for job in services if job.status.phase not in ("completed", "dropped"))
     return tuple(sorted({entry_of(job) for job in alive if job.status.ever_ran or not job.status.refusals}))
 

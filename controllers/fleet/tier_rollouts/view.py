@@ -137,7 +137,7 @@ def _arrivals(rollout: TierRollout, reader: FleetReader) -> Iterator[Job]:
         for owner in sorted(owner for owner in node.owners if owner.partition(".")[0] in bundles):
             project, _, name = owner.partition("/")
             job = reader.by_name(Job, name, project)
-            if job is not None and is_service(job) and is_unproven(job, rollout):
+            if job is not None and is_active_service(job) and is_unproven(job, rollout):
                 yield job
 
 
@@ -183,7 +183,7 @@ def is_pinned(job: Job) -> bool:
     return bool(job.spec.node or job.data_node or job.spec.node_service)
 
 
-def is_service(job: Job) -> bool:
+def is_active_service(job: Job) -> bool:
     return job.spec.active and not (job.deleting or job.spec.runs_to_completion or job.spec.node_service)
 
 
