@@ -18,7 +18,7 @@ import psutil
 
 from benchmarks.interpreter import configure_like_server
 from benchmarks.one_thread import BATCH, SingleThreadedServer
-from rmctl.api.http.resources.batch import MAX_DOCUMENTS
+from rmctl.api.http.operations.batch import MAX_DOCUMENTS
 from rmctl.api.proto.translate import instance_to_wire
 from rmctl.controllers.fleet.retention import CHORES
 from rmctl.controllers.registry import WATCHES

@@ -22,6 +22,7 @@ from rmctl.api.http.kubernetes.nodes import CoreNodeRoutes
 from rmctl.api.http.metrics.endpoint import Metrics
 from rmctl.api.http.middleware import AuthMiddleware, ShadowedKindsMiddleware
 from rmctl.api.http.operations.backups import BackupRoutes
+from rmctl.api.http.operations.batch import BatchRoutes
 from rmctl.api.http.operations.blobs import BlobRoutes
 from rmctl.api.http.operations.definitions import DefinitionRoutes
 from rmctl.api.http.operations.diagnosis import DiagnosisRoutes, ReplayRoutes
@@ -31,17 +32,21 @@ from rmctl.api.http.operations.exec import ExecRoutes
 from rmctl.api.http.operations.hold import HoldRoutes
 from rmctl.api.http.operations.interruptions import InterruptionRoutes
 from rmctl.api.http.operations.job_control import JobControlRoutes
+from rmctl.api.http.operations.job_logs import LogRoutes
 from rmctl.api.http.operations.join_tokens import JoinTokenRoutes
 from rmctl.api.http.operations.members import MemberRoutes
+from rmctl.api.http.operations.plan import PlanRoutes
 from rmctl.api.http.operations.promotion import PromotionRoutes
 from rmctl.api.http.operations.pulls import PullRoutes
 from rmctl.api.http.operations.reconcile import ReconcileRoutes
 from rmctl.api.http.operations.removal import RemovalRoutes
+from rmctl.api.http.operations.route_logs import RouteLogRoutes
 from rmctl.api.http.operations.scaling import ScaleRoutes
 from rmctl.api.http.operations.secrets import SecretRoutes
 from rmctl.api.http.operations.server import ServerRoutes
 from rmctl.api.http.operations.streams import StreamRoutes
 from rmctl.api.http.operations.switching import SwitchRoutes
+from rmctl.api.http.operations.tasks import TaskRoutes
 from rmctl.api.http.operations.undo import UndoRoutes
 from rmctl.api.http.operations.usage import UsageRoutes
 from rmctl.api.http.operations.users import UserRoutes
@@ -52,14 +57,9 @@ from rmctl.api.http.operations.workload import WorkloadRoutes
 from rmctl.api.http.pages.routes import Pages, error_page
 from rmctl.api.http.pages.session import is_page
 from rmctl.api.http.problems import Problem
-from rmctl.api.http.resources.batch import BatchRoutes
 from rmctl.api.http.resources.batch_delete import BatchDeleteRoutes
 from rmctl.api.http.resources.endpoints import ResourceRoutes
-from rmctl.api.http.resources.job_logs import LogRoutes
-from rmctl.api.http.resources.plan import PlanRoutes
 from rmctl.api.http.resources.records import RecordRoutes
-from rmctl.api.http.resources.route_logs import RouteLogRoutes
-from rmctl.api.http.resources.tasks import TaskRoutes
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.controllers.runtime.outcomes import Stopped

@@ -6,10 +6,10 @@ from functools import partial
 
 import structlog
 
+from rmctl.api.http.operations import batch
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import batch
-from rmctl.api.http.resources.references import EXPERIMENTS
+from rmctl.api.http.write_rules.references import EXPERIMENTS
 from rmctl.cli.server.settings import ListedService, ServerSettings
 from rmctl.controllers.admission.node_service import NODE_SERVICES
 from rmctl.resources.canonical_json import Document

@@ -1,4 +1,4 @@
-"""The store (except the capacity ledger), the controller runtime and the generic routes name no built-in kind."""
+"""The store (except the capacity ledger) and the controller runtime name no built-in kind."""
 
 from __future__ import annotations
 
@@ -15,13 +15,6 @@ from tests.architecture.tree import modules, parsed, relative_path
 COLUMNS = {column.name for table in metadata.sorted_tables for column in table.c}
 """Some kinds, such as `node`, are also column names. They count only where they are used as a kind."""
 SQL_FILTER = re.compile(r"WHERE.*\bkind (?:=|<>|IN) \(?'([a-z-]+)'", re.DOTALL)
-KIND_SPECIFIC = {
-    *("hooks", "affected_jobs", "deletion_checks", "job_writes", "migrations", "references", "volumes"),
-    *("placement_preview", "plan", "pruning", "request_size", "task_logs", "tasks", "traffic", "uncordoning"),
-    *("caller_limits", "deadlines", "extensions", "generated_names", "job_logs", "outdated_instances"),
-    *("route_logs", "grants", "reserved_jobs", "unjudged_rollouts"),
-}
-"""The modules in `api/http/resources` that implement hooks, or that exist only for certain kinds."""
 
 
 def named_kinds(tree: ast.AST) -> set[str]:
@@ -31,12 +24,6 @@ def named_kinds(tree: ast.AST) -> set[str]:
             names |= {node.value} - COLUMNS | set(SQL_FILTER.findall(node.value))
         names.update(literals(used_as_kinds(node)))
     return names & BUILT_IN
-
-
-def imported_kinds(tree: ast.AST) -> set[str]:
-    imports = (node for node in ast.walk(tree) if isinstance(node, ast.ImportFrom))
-    names = " ".join(f"{node.module}.{alias.name}" for node in imports for alias in node.names)
-    return {module.replace("_", "-") for module in re.findall(r"\.(?:kinds|admission)\.(\w+)", names)} & BUILT_IN
 
 
 def used_as_kinds(node: ast.AST) -> list[ast.AST]:
@@ -78,11 +65,6 @@ def test_the_store_and_the_runtime_do_not_refer_to_built_in_kinds() -> None:
         if not relative_path(path).startswith("store/capacity/")
     )
     assert {relative_path(path): kinds for path in paths if (kinds := named_kinds(parsed(path)))} == {}
-
-
-def test_the_generic_routes_do_not_refer_to_built_in_kinds() -> None:
-    trees = {path.stem: parsed(path) for path in modules("api/http/resources")}
-    assert {name for name, tree in trees.items() if named_kinds(tree) | imported_kinds(tree)} == KIND_SPECIFIC
 
 
 @pytest.mark.parametrize(

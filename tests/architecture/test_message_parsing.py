@@ -27,7 +27,7 @@ EXCEPTIONS = {
     "controllers/workloads/expansion/service_jobs.py: in_service": "renames a field path in any text",
     "api/agents/messages.py: parse_result": "an old agent can only reject files by quoting a marker",
     "api/http/operations/exec.py: _run": "this detail is a document",
-    "api/http/resources/agent_log_reader.py: read": "this detail is a document",
+    "api/http/operations/agent_log_reader.py: read": "this detail is a document",
     "api/http/explain/why.py: _without_reason": "drops a prefix that repeats the reason, whatever that is",
     "api/http/presenters/base.py: headline": "chooses the final punctuation",
     "agent/containers/runner.py: redacted": "removes secret values from an engine's error",

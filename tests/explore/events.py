@@ -9,8 +9,8 @@ from functools import partial
 from rmctl.api.http.operations.switching import request_switch
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources.migrations import system_fields
-from rmctl.api.http.resources.uncordoning import uncordon
+from rmctl.api.http.uncordoning import uncordon
+from rmctl.api.http.write_rules.migrations import system_fields
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.resources.canonical_json import Document

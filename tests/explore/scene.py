@@ -10,7 +10,7 @@ from functools import partial
 
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import patches, writes
-from rmctl.api.http.resources.references import References
+from rmctl.api.http.write_rules.references import References
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle

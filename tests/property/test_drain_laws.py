@@ -13,7 +13,7 @@ from sqlalchemy import delete
 
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources.uncordoning import uncordon
+from rmctl.api.http.uncordoning import uncordon
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any
 
 from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import read
+from rmctl.api.http.operations import batch
 from rmctl.api.http.operations.undo import UndoRequest, undo_all
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import batch
-from rmctl.api.http.resources.references import EXPERIMENTS
+from rmctl.api.http.write_rules.references import EXPERIMENTS
 from rmctl.controllers.admission.node_service import NODE_SERVICES
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document

@@ -6,12 +6,13 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from rmctl.api.http.access import guard, personal, projects, roles
+from rmctl.api.http.operations import batch
 from rmctl.api.http.operations.job_control import control_as
 from rmctl.api.http.problems import Denied, Problem
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import batch, patches, writes
-from rmctl.api.http.resources.references import References
+from rmctl.api.http.resources import patches, writes
 from rmctl.api.http.services import MEMBER, Caller
+from rmctl.api.http.write_rules.references import References
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job_fields.control import Control
 from rmctl.resources.names import Ref

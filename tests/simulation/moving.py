@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from rmctl.api.http import uncordoning
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import uncordoning
-from rmctl.api.http.resources.migrations import system_fields
+from rmctl.api.http.write_rules.migrations import system_fields
 from rmctl.controllers.fleet import drains, interruptions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339

@@ -7,9 +7,9 @@ from copy import deepcopy
 from functools import partial
 from typing import TYPE_CHECKING
 
+from rmctl.api.http.operations import batch, pruning
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import batch, pruning
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
 from rmctl.store import resources

@@ -10,11 +10,11 @@ import pytest
 
 from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import read
+from rmctl.api.http.operations import batch
 from rmctl.api.http.operations.undo import UndoRequest, guard_document, result_of, undo_all
 from rmctl.api.http.presenters.job import next_steps
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import batch
 from rmctl.api.http.undo_guarding import guard_batch
 from rmctl.controllers.fleet import drains
 from rmctl.resources import conditions

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
 
-from rmctl.api.http.resources.references import EXPERIMENTS
+from rmctl.api.http.write_rules.references import EXPERIMENTS
 from rmctl.controllers.admission.node_service import NODE_SERVICES
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.names import Ref

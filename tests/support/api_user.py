@@ -9,16 +9,16 @@ from typing import Any
 
 from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import read
+from rmctl.api.http.operations import batch
 from rmctl.api.http.operations.promotion import promote
 from rmctl.api.http.operations.scaling import ScaleRequest, scale
 from rmctl.api.http.operations.undo import UndoRequest, result_of, undo_all
 from rmctl.api.http.operations.undo_watcher import settle
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import batch
-from rmctl.api.http.resources.references import EXPERIMENTS, References
 from rmctl.api.http.resources.writes import WriteResult, delete
 from rmctl.api.http.services import Caller
 from rmctl.api.http.undo_guarding import guard_batch
+from rmctl.api.http.write_rules.references import EXPERIMENTS, References
 from rmctl.controllers.admission.node_service import NODE_SERVICES
 from rmctl.resources.canonical_json import Document
 from rmctl.store.db import meta

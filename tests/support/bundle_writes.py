@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from rmctl.api.http.operations import batch
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import batch, patches, writes
-from rmctl.api.http.resources.references import References
+from rmctl.api.http.resources import patches, writes
+from rmctl.api.http.write_rules.references import References
 from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.registry import BY_NAME
 from tests.support.array_fleet import ArrayFleet

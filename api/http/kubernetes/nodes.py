@@ -15,13 +15,13 @@ from rmctl.api.http.presentation import show
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.resources import lists, patches, tables, watches, writes
 from rmctl.api.http.resources.endpoints import RouteGroup, included_objects, read_watch, write_options
-from rmctl.api.http.resources.references import References
 from rmctl.api.http.resources.tables import Include, object_of, table_from_rows
-from rmctl.api.http.resources.uncordoning import uncordon
 from rmctl.api.http.resources.writes import Patch
 from rmctl.api.http.services import Services
 from rmctl.api.http.summary import condition
 from rmctl.api.http.threads import Hub, Threads
+from rmctl.api.http.uncordoning import uncordon
+from rmctl.api.http.write_rules.references import References
 from rmctl.resources import merge
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_age

@@ -1,1 +1,1 @@
-"""Routes for operational commands, such as drain, undo and backup."""
+"""Routes for particular commands, such as apply, plan, logs, drain and undo."""

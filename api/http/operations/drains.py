@@ -8,13 +8,12 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import messages, queries
+from rmctl.api.http import messages, queries, uncordoning
 from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.presentation import show
 from rmctl.api.http.problems import bad_request, not_found
-from rmctl.api.http.resources import uncordoning
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
 from rmctl.api.http.sandboxes import copy_fleet, preview_drain
 from rmctl.controllers.fleet import drains

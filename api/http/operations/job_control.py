@@ -11,11 +11,11 @@ from starlette.routing import Route
 from rmctl.api.http import messages
 from rmctl.api.http.access import audit, personal
 from rmctl.api.http.access.roles import action_paths
+from rmctl.api.http.operations.tasks import get_array
 from rmctl.api.http.problems import bad_request, conflict
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
-from rmctl.api.http.resources.grants import revoke_priority
-from rmctl.api.http.resources.tasks import get_array
 from rmctl.api.http.services import Caller
+from rmctl.api.http.write_rules.grants import revoke_priority
 from rmctl.controllers.kinds.job.core.instances import wanted
 from rmctl.controllers.messages import despite_protection
 from rmctl.controllers.runtime.pausing import describe_pause

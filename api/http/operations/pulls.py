@@ -17,11 +17,11 @@ from starlette.routing import Route
 
 from rmctl.api.http import keepalive, messages
 from rmctl.api.http.access import audit
+from rmctl.api.http.operations import batch
 from rmctl.api.http.problems import Problem
-from rmctl.api.http.resources import batch
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
-from rmctl.api.http.resources.references import References
-from rmctl.api.http.resources.volumes import list_jobs
+from rmctl.api.http.write_rules.references import References
+from rmctl.api.http.write_rules.volumes import list_jobs
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.providers.agent_commands import PullImage
 from rmctl.controllers.workloads.rollout.image_pins import is_registry_tag

@@ -11,8 +11,8 @@ from rmctl.api.http.access import audit
 from rmctl.api.http.access.roles import action_paths
 from rmctl.api.http.resources import writes
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
-from rmctl.api.http.resources.hooks import hooks_of
-from rmctl.api.http.resources.volumes import warn_of_lost_volumes
+from rmctl.api.http.write_rules.hooks import hooks_of
+from rmctl.api.http.write_rules.volumes import warn_of_lost_volumes
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
 from rmctl.store import effects, nodes, resource_rows, resources

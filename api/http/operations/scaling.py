@@ -13,15 +13,17 @@ from rmctl.api.http.access import audit
 from rmctl.api.http.access.roles import action_paths
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.notices import pause_warnings
+from rmctl.api.http.operations import batch
+from rmctl.api.http.operations.placement_preview import preview_admission
+from rmctl.api.http.operations.plan import plan_document
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import batch, field_ownership, request_size, writes
+from rmctl.api.http.resources import writes
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref, write_options
-from rmctl.api.http.resources.placement_preview import preview_admission
-from rmctl.api.http.resources.plan import plan_document
-from rmctl.api.http.resources.references import References
-from rmctl.api.http.resources.volumes import describe_volumes
 from rmctl.api.http.sandboxes import copy_fleet
+from rmctl.api.http.write_rules import field_ownership, request_size
+from rmctl.api.http.write_rules.references import References
+from rmctl.api.http.write_rules.volumes import describe_volumes
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.names import Ref

@@ -27,9 +27,9 @@ from rmctl.api.http.operations.exec import (
     is_connecting,
     running_instance,
 )
+from rmctl.api.http.operations.task_logs import find_task_slot
 from rmctl.api.http.problems import Denied, Problem, bad_request, conflict, display_name
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
-from rmctl.api.http.resources.task_logs import find_task_slot
 from rmctl.api.http.services import MEMBER, Caller, Services
 from rmctl.api.http.stream_relay import StreamRelay
 from rmctl.api.http.threads import Threads

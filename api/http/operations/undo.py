@@ -17,6 +17,9 @@ from rmctl.api.http.access.roles import action_paths
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.failed_versions import VersionHistory
 from rmctl.api.http.notices import pause_warnings
+from rmctl.api.http.operations import batch
+from rmctl.api.http.operations.placement_preview import preview_admission
+from rmctl.api.http.operations.plan import plan_document
 from rmctl.api.http.operations.undo_cause import (
     Reversal,
     find_current_cause,
@@ -30,18 +33,17 @@ from rmctl.api.http.operations.undo_tiers import find_last_good_tiers
 from rmctl.api.http.operations.undo_verdict import GuardWait, verdict_of
 from rmctl.api.http.problems import Problem, bad_request, being_deleted, conflict, not_found
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import batch, field_ownership, request_refs, request_size, writes
+from rmctl.api.http.resources import request_refs, writes
 from rmctl.api.http.resources.attached_secrets import warn_of_reverted_revisions, with_current_revisions
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, ref_of, write_options
-from rmctl.api.http.resources.hooks import hooks_of
-from rmctl.api.http.resources.outdated_instances import PLAN_HINT
-from rmctl.api.http.resources.placement_preview import preview_admission
-from rmctl.api.http.resources.plan import plan_document
-from rmctl.api.http.resources.references import References
-from rmctl.api.http.resources.volumes import reclaim_volumes
 from rmctl.api.http.sandboxes import copy_fleet
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.undo_guarding import undone_fields
+from rmctl.api.http.write_rules import field_ownership, request_size
+from rmctl.api.http.write_rules.hooks import hooks_of
+from rmctl.api.http.write_rules.outdated_instances import PLAN_HINT
+from rmctl.api.http.write_rules.references import References
+from rmctl.api.http.write_rules.volumes import reclaim_volumes
 from rmctl.controllers.workloads.expansion.bundle_jobs import template_names
 from rmctl.controllers.workloads.rollout.cause import is_waiting_to_start
 from rmctl.controllers.workloads.rollout.spec_fields import (

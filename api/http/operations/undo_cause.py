@@ -8,10 +8,10 @@ from functools import partial
 from itertools import pairwise
 
 from rmctl.api.http.problems import Problem, conflict
-from rmctl.api.http.resources.affected_jobs import AffectedJob
-from rmctl.api.http.resources.references import References
-from rmctl.api.http.resources.volumes import list_jobs
 from rmctl.api.http.resources.writes import WriteResult
+from rmctl.api.http.write_rules.affected_jobs import AffectedJob
+from rmctl.api.http.write_rules.references import References
+from rmctl.api.http.write_rules.volumes import list_jobs
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint, template_names
 from rmctl.controllers.workloads.expansion.service_jobs import template_name

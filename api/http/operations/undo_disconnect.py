@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from rmctl.api.http.resources.volumes import list_jobs
+from rmctl.api.http.write_rules.volumes import list_jobs
 from rmctl.controllers.workloads.rollout.spec_fields import SpecField, entries
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle

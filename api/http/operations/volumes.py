@@ -16,8 +16,8 @@ from rmctl.api.http.access import audit, personal, projects
 from rmctl.api.http.access.roles import action_paths
 from rmctl.api.http.problems import Denied, Problem, bad_request, conflict
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref, write_options
-from rmctl.api.http.resources.volumes import warn_of_retired_copies
 from rmctl.api.http.services import Caller
+from rmctl.api.http.write_rules.volumes import warn_of_retired_copies
 from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.controllers.fleet.volumes.image_volumes import describe_move
 from rmctl.controllers.fleet.volumes.lookup import Site, VolumeGroup, copy_ref, list_neighbors, list_users

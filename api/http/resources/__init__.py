@@ -1,1 +1,1 @@
-"""HTTP routes for reading, writing and watching resources."""
+"""HTTP routes for reading, writing and watching resources of any kind."""

@@ -14,8 +14,8 @@ from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources import request_refs, writes
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
-from rmctl.api.http.resources.volumes import lost_volumes, read_with_volumes
 from rmctl.api.http.services import Caller
+from rmctl.api.http.write_rules.volumes import lost_volumes, read_with_volumes
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.deletion import MAX_DELETIONS_PER_REQUEST
 from rmctl.resources.names import Ref

@@ -19,12 +19,13 @@ from rmctl.api.http.presenters.base import NO_TIERS, Tiers
 from rmctl.api.http.presenters.registry import presenter_class
 from rmctl.api.http.problems import Problem, bad_request, not_found
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import lists, patches, request_size, tables, watches, writes
-from rmctl.api.http.resources.hooks import hooks_of
-from rmctl.api.http.resources.references import References
-from rmctl.api.http.resources.volumes import read_with_volumes
+from rmctl.api.http.resources import lists, patches, tables, watches, writes
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
+from rmctl.api.http.write_rules import request_size
+from rmctl.api.http.write_rules.hooks import hooks_of
+from rmctl.api.http.write_rules.references import References
+from rmctl.api.http.write_rules.volumes import read_with_volumes
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Kind
 from rmctl.resources.names import Ref, from_display_name, label_problem

@@ -22,7 +22,9 @@ from rmctl.api.http.problems import (
     stale,
 )
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import (
+from rmctl.api.http.resources.attached_secrets import SecretChange
+from rmctl.api.http.services import Caller
+from rmctl.api.http.write_rules import (
     caller_limits,
     deadlines,
     deletion_checks,
@@ -33,19 +35,17 @@ from rmctl.api.http.resources import (
     scaled_counts,
     validation,
 )
-from rmctl.api.http.resources.affected_jobs import UNINTERRUPTED, Interrupted, pending_without_change
-from rmctl.api.http.resources.attached_secrets import SecretChange
-from rmctl.api.http.resources.extensions import check_extension, record_adjustment
-from rmctl.api.http.resources.hooks import admit, hooks_of
-from rmctl.api.http.resources.job_writes import VERBS_MANAGER
-from rmctl.api.http.resources.references import References
-from rmctl.api.http.resources.volumes import (
+from rmctl.api.http.write_rules.affected_jobs import UNINTERRUPTED, Interrupted, pending_without_change
+from rmctl.api.http.write_rules.extensions import check_extension, record_adjustment
+from rmctl.api.http.write_rules.hooks import admit, hooks_of
+from rmctl.api.http.write_rules.job_writes import VERBS_MANAGER
+from rmctl.api.http.write_rules.references import References
+from rmctl.api.http.write_rules.volumes import (
     check_apply_by_old_client,
     check_deletion_by_old_client,
     describe_retention,
     warn_of_lost_volumes,
 )
-from rmctl.api.http.services import Caller
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.admission.missing_references import check_blobs
 from rmctl.controllers.runtime.outcomes import FAILING_REASON

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from rmctl.api.http.resources.references import References
+from rmctl.api.http.write_rules.references import References
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.names import Ref

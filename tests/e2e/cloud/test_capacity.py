@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from rmctl.api.http.problems import Problem
-from rmctl.api.http.resources.deletion_checks import check_pool_unused
+from rmctl.api.http.write_rules.deletion_checks import check_pool_unused
 from rmctl.controllers.fleet import drains, interruptions
 from rmctl.controllers.planning.replay import replay
 from rmctl.resources.devices import Device

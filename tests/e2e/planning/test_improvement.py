@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.api.http.resources.hooks import hooks_of
+from rmctl.api.http.write_rules.hooks import hooks_of
 from rmctl.cli.views.improvements import improvement_lines
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.planning.improvement.planner import Planner

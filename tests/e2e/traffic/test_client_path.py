@@ -8,7 +8,7 @@ import pytest
 
 from rmctl.api.http.operations.diagnosis import describe_traffic
 from rmctl.api.http.problems import Problem
-from rmctl.api.http.resources.hooks import hooks_of
+from rmctl.api.http.write_rules.hooks import hooks_of
 from rmctl.cli.client.waiting import READY
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.incident_text import describe

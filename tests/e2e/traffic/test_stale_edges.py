@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.api.http.resources.hooks import hooks_of
+from rmctl.api.http.write_rules.hooks import hooks_of
 from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION
 from rmctl.controllers.planning.replay import DECISIONS, replay
 from rmctl.resources.instants import rfc3339

@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 
 from rmctl.api.http.envelope import read
+from rmctl.api.http.operations import batch
 from rmctl.api.http.operations.job_control import control_as
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import batch, patches, writes
-from rmctl.api.http.resources.references import References
+from rmctl.api.http.resources import patches, writes
 from rmctl.api.http.services import Caller
+from rmctl.api.http.write_rules.references import References
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.planning.feasibility import check_bundle
 from rmctl.resources.defaults import EXTEND_MANAGER

@@ -8,7 +8,7 @@ import pytest
 
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources.uncordoning import uncordon
+from rmctl.api.http.uncordoning import uncordon
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.kinds.node.controller import NodeController
 from rmctl.controllers.kinds.node.view import ObservedNode

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources.uncordoning import uncordon
+from rmctl.api.http.uncordoning import uncordon
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.names import Ref

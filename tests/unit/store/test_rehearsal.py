@@ -11,9 +11,10 @@ from typing import Any
 import pytest
 from sqlalchemy import select
 
+from rmctl.api.http.operations import batch
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import batch, writes
+from rmctl.api.http.resources import writes
 from rmctl.api.http.services import Caller
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.kinds.bundle import BundleStatus

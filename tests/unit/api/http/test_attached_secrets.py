@@ -11,10 +11,10 @@ import pytest
 from sqlalchemy import update
 
 from rmctl.api.http.envelope import read
-from rmctl.api.http.operations import undo
+from rmctl.api.http.operations import batch, undo
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import attached_secrets, batch
+from rmctl.api.http.resources import attached_secrets
 from rmctl.api.http.resources.writes import WriteResult
 from rmctl.api.http.services import Caller
 from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention

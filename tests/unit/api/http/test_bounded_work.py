@@ -13,7 +13,7 @@ import pytest
 from rmctl.api.http import threads
 from rmctl.api.http.memo import Memo
 from rmctl.api.http.resources import writes
-from rmctl.api.http.resources.references import References
+from rmctl.api.http.write_rules.references import References
 from rmctl.controllers.admission import expanded_jobs
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning.sandbox import Sandbox

@@ -11,7 +11,7 @@ import pytest
 from pydantic import BaseModel, Field, ValidationError
 
 from rmctl.api.http import app, messages
-from rmctl.api.http.resources.validation import check_spec
+from rmctl.api.http.write_rules.validation import check_spec
 from rmctl.resources import bounded_validation
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.model import Frozen

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rmctl.api.http.resources.validation import check_spec
+from rmctl.api.http.write_rules.validation import check_spec
 from rmctl.resources.kinds.bundle import BundleSpec
 from tests.support.builders import a_bundle, a_job_entry
 

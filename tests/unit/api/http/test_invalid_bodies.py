@@ -14,7 +14,7 @@ from pydantic import BaseModel
 
 from rmctl.api.http import messages, threads
 from rmctl.api.http.access import roles
-from rmctl.api.http.resources.references import EXPERIMENTS
+from rmctl.api.http.write_rules.references import EXPERIMENTS
 from rmctl.cli.main import main
 from rmctl.resources import validation
 from rmctl.store.db import meta

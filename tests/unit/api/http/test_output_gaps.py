@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from rmctl.api.http.resources.agent_log_reader import LogSource, NodeOutput, OutputReader
-from rmctl.api.http.resources.job_logs import has_earlier
+from rmctl.api.http.operations.agent_log_reader import LogSource, NodeOutput, OutputReader
+from rmctl.api.http.operations.job_logs import has_earlier
 from rmctl.controllers.providers.agent_commands import ReadOutput
 from rmctl.resources.records.effect import Applied
 

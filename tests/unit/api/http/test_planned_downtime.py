@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from rmctl.api.http.envelope import read
+from rmctl.api.http.operations import batch
+from rmctl.api.http.operations.placement_preview import preview_admission
+from rmctl.api.http.operations.plan import plan_document
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import batch
-from rmctl.api.http.resources.placement_preview import preview_admission
-from rmctl.api.http.resources.plan import plan_document
 from rmctl.cli.views.previews import disruption_lines
 from rmctl.store.draft import Draft
 from tests.fixtures.controller_fleets import four_cpu_fleet  # noqa: F401

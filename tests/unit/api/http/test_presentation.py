@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from rmctl.api.http.openapi.v3 import document
+from rmctl.api.http.operations.job_logs import GAP_NOTICE, new_output
 from rmctl.api.http.presentation import read_tiers
-from rmctl.api.http.resources.job_logs import GAP_NOTICE, new_output
 from rmctl.api.http.resources.tables import accepts_table
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.registry import KINDS

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from rmctl.api.http.operations.agent_log_reader import NodeOutput
+from rmctl.api.http.operations.route_logs import RouteReader
 from rmctl.api.http.presenters.requests import request_cells
-from rmctl.api.http.resources.agent_log_reader import NodeOutput
-from rmctl.api.http.resources.route_logs import RouteReader
 from rmctl.api.http.route_requests import read_load
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.providers.agent_commands import ReadOutput

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from rmctl.api.http.operations import batch
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import batch
 from rmctl.resources.kinds import route
 from rmctl.resources.names import Ref
 from rmctl.store import resources

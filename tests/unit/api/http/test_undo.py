@@ -10,14 +10,13 @@ from typing import Any
 import pytest
 
 from rmctl.api.http.envelope import read
-from rmctl.api.http.operations import undo
+from rmctl.api.http.operations import batch, undo
 from rmctl.api.http.operations.undo import UndoRequest
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import batch
-from rmctl.api.http.resources.field_ownership import LAST_APPLIED
-from rmctl.api.http.resources.references import EXPERIMENTS
 from rmctl.api.http.services import Caller
+from rmctl.api.http.write_rules.field_ownership import LAST_APPLIED
+from rmctl.api.http.write_rules.references import EXPERIMENTS
 from rmctl.controllers.admission.node_service import NODE_SERVICES
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources import registry

@@ -12,11 +12,11 @@ import pytest
 
 from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import read
+from rmctl.api.http.operations import batch
 from rmctl.api.http.operations.undo import guard_document
 from rmctl.api.http.operations.undo_watcher import UndoWatcher, settle
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import batch
 from rmctl.api.http.services import Caller, ServerInfo, Services
 from rmctl.api.http.threads import Threads
 from rmctl.api.http.undo_guarding import guard_batch, read_undo_timeout

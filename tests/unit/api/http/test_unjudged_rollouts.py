@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from rmctl.api.http.envelope import read
+from rmctl.api.http.operations import batch
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import batch
 from tests.fixtures.controller_fleets import four_cpu_fleet  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry
 

@@ -4,7 +4,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from rmctl.api.http.resources.hooks import admit
+from rmctl.api.http.write_rules.hooks import admit
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import Invalid

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rmctl.api.http.resources.hooks import admit
+from rmctl.api.http.write_rules.hooks import admit
 from rmctl.resources.names import Ref
 from tests.support.admission_cluster import FakeCluster, an_entry, spec_of
 

@@ -6,7 +6,7 @@ import pytest
 
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import patches, writes
-from rmctl.api.http.resources.references import References
+from rmctl.api.http.write_rules.references import References
 from rmctl.controllers.fleet import drains
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.registry import BY_NAME

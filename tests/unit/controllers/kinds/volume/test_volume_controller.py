@@ -10,7 +10,7 @@ import pytest
 
 from rmctl.api.agents.messages import JobDirectory
 from rmctl.api.http.problems import Problem
-from rmctl.api.http.resources.deletion_checks import check_node_unused, check_volume_empty
+from rmctl.api.http.write_rules.deletion_checks import check_node_unused, check_volume_empty
 from rmctl.controllers.fleet.upgrades.volume_upgrade import create_existing_volumes
 from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.controllers.fleet.volumes.requests import VolumeRefused

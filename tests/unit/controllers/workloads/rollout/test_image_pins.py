@@ -11,11 +11,11 @@ import pytest
 
 from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import read
+from rmctl.api.http.operations import batch
 from rmctl.api.http.operations.undo import UndoRequest, history_document, undo_all
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import batch
-from rmctl.api.http.resources.references import EXPERIMENTS
 from rmctl.api.http.services import Caller
+from rmctl.api.http.write_rules.references import EXPERIMENTS
 from rmctl.controllers.admission.node_service import NODE_SERVICES
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet

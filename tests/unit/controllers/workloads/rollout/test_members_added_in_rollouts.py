@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rmctl.api.http.operations.promotion import promote
-from rmctl.api.http.resources.references import EXPERIMENTS
+from rmctl.api.http.write_rules.references import EXPERIMENTS
 from rmctl.controllers.admission.node_service import NODE_SERVICES
 from rmctl.resources.records.effect import INVALID_SPEC, Deferred, Rejected
 from rmctl.store.db import meta

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from rmctl.api.agents.reports import SlotUpdate
-from rmctl.api.http.resources.deletion_checks import still_deleting
+from rmctl.api.http.write_rules.deletion_checks import still_deleting
 from rmctl.controllers.kinds.job.array import view as array_view
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads

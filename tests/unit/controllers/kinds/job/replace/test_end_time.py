@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from rmctl.api.http.problems import Problem
-from rmctl.api.http.resources.deadlines import check_restart
-from rmctl.api.http.resources.extensions import check_extension
 from rmctl.api.http.services import Caller
+from rmctl.api.http.write_rules.deadlines import check_restart
+from rmctl.api.http.write_rules.extensions import check_extension
 from rmctl.controllers.providers.agent_commands import StopJob
 from rmctl.resources.conditions import find
 from rmctl.resources.instants import rfc3339

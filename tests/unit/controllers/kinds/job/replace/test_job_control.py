@@ -6,8 +6,8 @@ import pytest
 
 from rmctl.api.http.operations import job_control
 from rmctl.api.http.problems import Problem
-from rmctl.api.http.resources.extensions import check_extension, record_adjustment
 from rmctl.api.http.services import Caller
+from rmctl.api.http.write_rules.extensions import check_extension, record_adjustment
 from rmctl.cli.slurm.allocation import PLAN_FILE
 from rmctl.controllers.providers.agent_commands import SetTimeLimit, SignalJob, StopJob
 from rmctl.controllers.workloads.expansion.bundle_jobs import expand

@@ -18,13 +18,13 @@ from starlette.routing import Route
 from rmctl.api.http import keepalive, messages, queries
 from rmctl.api.http.access import projects
 from rmctl.api.http.notices import unreachable_server_warnings
+from rmctl.api.http.operations import log_cursors
+from rmctl.api.http.operations.agent_log_reader import LogSource, NodeOutput, OutputReader, OutputUnavailable, gap
+from rmctl.api.http.operations.log_cursors import Cursor, Part
+from rmctl.api.http.operations.task_logs import TaskOutput, find_task_log
+from rmctl.api.http.operations.tasks import job_in_path
 from rmctl.api.http.problems import Problem, bad_request
-from rmctl.api.http.resources import log_cursors
-from rmctl.api.http.resources.agent_log_reader import LogSource, NodeOutput, OutputReader, OutputUnavailable, gap
 from rmctl.api.http.resources.endpoints import ROOT
-from rmctl.api.http.resources.log_cursors import Cursor, Part
-from rmctl.api.http.resources.task_logs import TaskOutput, find_task_log
-from rmctl.api.http.resources.tasks import job_in_path
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads, changed_within
 from rmctl.controllers.providers.agent_commands import ReadOutput

@@ -10,8 +10,8 @@ from rmctl.api.http.envelope import Submission, printable
 from rmctl.api.http.problems import Problem, RequestCause, bad_request, combine
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import writes
-from rmctl.api.http.resources.references import References
-from rmctl.api.http.resources.volumes import (
+from rmctl.api.http.write_rules.references import References
+from rmctl.api.http.write_rules.volumes import (
     RUNNING_PHASES,
     LostVolume,
     describe_volumes,

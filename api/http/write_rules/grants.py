@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 
-from rmctl.api.http.resources.extensions import record_adjustment
-from rmctl.api.http.resources.job_writes import VERBS_MANAGER
 from rmctl.api.http.services import Caller
+from rmctl.api.http.write_rules.extensions import record_adjustment
+from rmctl.api.http.write_rules.job_writes import VERBS_MANAGER
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.planning.bundle_change import BundleChange

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Literal, NoReturn
 
 from rmctl.api.http.problems import Problem, conflict, forbidden
-from rmctl.api.http.resources.field_ownership import manifest_path
+from rmctl.api.http.write_rules.field_ownership import manifest_path
 from rmctl.controllers.messages import despite_protection
 from rmctl.controllers.workloads.disruption.policy import is_running_to_completion
 from rmctl.resources import merge

@@ -14,10 +14,10 @@ from starlette.routing import Route
 
 from rmctl.api.http import keepalive
 from rmctl.api.http.envelope import DEFAULT_PROJECT
+from rmctl.api.http.operations.agent_log_reader import LogSource, NodeOutput, OutputReader, OutputUnavailable
+from rmctl.api.http.operations.job_logs import POLL_SECONDS, TEXT, LogOptions, read_query
 from rmctl.api.http.problems import bad_request
-from rmctl.api.http.resources.agent_log_reader import LogSource, NodeOutput, OutputReader, OutputUnavailable
 from rmctl.api.http.resources.endpoints import ROOT
-from rmctl.api.http.resources.job_logs import POLL_SECONDS, TEXT, LogOptions, read_query
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.controllers.providers.agent_commands import ReadOutput

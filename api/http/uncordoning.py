@@ -9,7 +9,7 @@ from rmctl.api.http.access import audit
 from rmctl.api.http.problems import conflict
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import patches, writes
-from rmctl.api.http.resources.references import References
+from rmctl.api.http.write_rules.references import References
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.workloads.move_phases import has_had_turn, is_irreversible
 from rmctl.resources.canonical_json import Document

@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 
 from rmctl.api.http.access.personal import denied
-from rmctl.api.http.resources.grants import granted_entries
 from rmctl.api.http.services import Caller
+from rmctl.api.http.write_rules.grants import granted_entries
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.defaults import DEFAULT_REQUIREMENTS

@@ -8,7 +8,7 @@ from itertools import count
 
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import validation
+from rmctl.api.http.write_rules import validation
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.labels import ID_LABEL
 from rmctl.store import resources

@@ -16,19 +16,20 @@ from rmctl.api.http import messages, queries
 from rmctl.api.http.access import projects, roles
 from rmctl.api.http.envelope import Submission, printable
 from rmctl.api.http.notices import pause_warnings
-from rmctl.api.http.problems import bad_request
-from rmctl.api.http.resources import batch, pruning, writes
-from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
-from rmctl.api.http.resources.outdated_instances import PLAN_HINT, list_replacing_pools
-from rmctl.api.http.resources.placement_preview import (
+from rmctl.api.http.operations import batch, pruning
+from rmctl.api.http.operations.placement_preview import (
     AdmissionPreview,
     preview_admission,
     preview_losses,
     preview_replacements,
 )
+from rmctl.api.http.problems import bad_request
+from rmctl.api.http.resources import writes
+from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
 from rmctl.api.http.sandboxes import copy_fleet, preview_improvement
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads
+from rmctl.api.http.write_rules.outdated_instances import PLAN_HINT, list_replacing_pools
 from rmctl.controllers.cloud.catalog_report import catalog_status
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.planning.feasibility import check_bundle

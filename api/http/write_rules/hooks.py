@@ -10,7 +10,8 @@ from rmctl.api.http.presenters import remedies
 from rmctl.api.http.presenters.node_data import warn_of_abandoned_data
 from rmctl.api.http.presenters.node_selectors import warn_of_unselected_jobs
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import (
+from rmctl.api.http.services import Caller, CrowdedFinder
+from rmctl.api.http.write_rules import (
     affected_jobs,
     deletion_checks,
     job_writes,
@@ -20,9 +21,8 @@ from rmctl.api.http.resources import (
     traffic,
     volumes,
 )
-from rmctl.api.http.resources.outdated_instances import warn_of_instances
-from rmctl.api.http.resources.unjudged_rollouts import warn_of_unjudged_rollout
-from rmctl.api.http.services import Caller, CrowdedFinder
+from rmctl.api.http.write_rules.outdated_instances import warn_of_instances
+from rmctl.api.http.write_rules.unjudged_rollouts import warn_of_unjudged_rollout
 from rmctl.controllers.admission.alert import validate_alert
 from rmctl.controllers.admission.bundle import validate_bundle
 from rmctl.controllers.admission.drain import validate_drain

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.problems import conflict, stale
 from rmctl.api.http.queries import Validation
-from rmctl.api.http.resources.hooks import hooks_of
+from rmctl.api.http.write_rules.hooks import hooks_of
 from rmctl.resources import merge
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.labels import SYSTEM

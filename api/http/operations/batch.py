@@ -16,6 +16,8 @@ from rmctl.api.http import envelope, messages, queries
 from rmctl.api.http.access import audit, personal, projects, roles
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.notices import pause_warnings
+from rmctl.api.http.operations import pruning
+from rmctl.api.http.operations.placement_preview import AdmissionPreview, preview_admission
 from rmctl.api.http.problems import (
     Denied,
     Problem,
@@ -27,14 +29,14 @@ from rmctl.api.http.problems import (
     translate,
 )
 from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.resources import attached_secrets, generated_names, pruning, request_size, writes
+from rmctl.api.http.resources import attached_secrets, writes
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
-from rmctl.api.http.resources.hooks import hooks_of
-from rmctl.api.http.resources.placement_preview import AdmissionPreview, preview_admission
-from rmctl.api.http.resources.references import References
 from rmctl.api.http.sandboxes import copy_fleet
 from rmctl.api.http.services import Caller
 from rmctl.api.http.undo_guarding import guard_batch, read_undo_timeout
+from rmctl.api.http.write_rules import generated_names, request_size
+from rmctl.api.http.write_rules.hooks import hooks_of
+from rmctl.api.http.write_rules.references import References
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Undefined, Unresolved
 from rmctl.resources.names import Ref

@@ -6,7 +6,8 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from rmctl.api.http.pending_starts import PendingFields, list_pending_jobs
-from rmctl.api.http.resources.volumes import (
+from rmctl.api.http.services import CrowdedFinder
+from rmctl.api.http.write_rules.volumes import (
     MAX_NAMED,
     RUNNING_PHASES,
     LostVolume,
@@ -16,7 +17,6 @@ from rmctl.api.http.resources.volumes import (
     scoped,
     volumes_of_job,
 )
-from rmctl.api.http.services import CrowdedFinder
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.fleet.volumes.image_volumes import describe_update

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from rmctl.api.http.problems import Problem
-from rmctl.api.http.resources.hooks import hooks_of
+from rmctl.api.http.write_rules.hooks import hooks_of
 from rmctl.resources import canonical_json
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job_entry import MAX_JOBS_PER_BUNDLE

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from rmctl.api.http.presenters.remedies import find_unfinished_migration
 from rmctl.api.http.problems import conflict, invalid
-from rmctl.api.http.resources.job_writes import running_job_problem
+from rmctl.api.http.write_rules.job_writes import running_job_problem
 from rmctl.controllers.fleet.volumes.image_volumes import describe_move
 from rmctl.controllers.fleet.volumes.lookup import list_neighbors
 from rmctl.controllers.runtime.reader import Reader

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
-from rmctl.api.http.resources.log_cursors import Cursor, Part
+from rmctl.api.http.operations.log_cursors import Cursor, Part
 from rmctl.api.http.services import Services
 from rmctl.controllers.providers.agent_commands import ReadOutput
 from rmctl.resources.canonical_json import Document

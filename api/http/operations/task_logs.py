@@ -7,10 +7,10 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
+from rmctl.api.http.operations.agent_log_reader import LogSource, NodeOutput, OutputReader, OutputUnavailable
+from rmctl.api.http.operations.log_cursors import Cursor, Part
+from rmctl.api.http.operations.tasks import get_array
 from rmctl.api.http.problems import Problem
-from rmctl.api.http.resources.agent_log_reader import LogSource, NodeOutput, OutputReader, OutputUnavailable
-from rmctl.api.http.resources.log_cursors import Cursor, Part
-from rmctl.api.http.resources.tasks import get_array
 from rmctl.api.http.threads import Hub, Threads, changed_within
 from rmctl.controllers.providers.agent_commands import ReadOutput
 from rmctl.resources.kinds.job import Job

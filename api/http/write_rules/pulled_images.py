@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rmctl.api.http.resources.scaled_counts import entries_of, entry_name
+from rmctl.api.http.write_rules.scaled_counts import entries_of, entry_name
 from rmctl.resources.canonical_json import Document
 
 
