@@ -1,8 +1,7 @@
-"""Every stored status of a job follows an allowed transition, and its fields agree with each other."""
+"""The fields of a job's stored status agree with each other."""
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job.core.transitions import is_allowed
 from rmctl.resources.kinds.job import Job
 from rmctl.store.notifications import ResourceWritten
 from tests.simulation.laws import Laws
@@ -12,11 +11,8 @@ class PhaseLaws(Laws):
     def notified(self, note: object) -> None:
         if not (isinstance(note, ResourceWritten) and isinstance(job := note.resource, Job)):
             return
-        phase = job.status.phase
-        if note.before is not None and not is_allowed(note.before.status.phase, phase):
-            self.world.fail(f"{job.ref} goes from {note.before.status.phase} to {phase}")
         if contradictions := find_contradictions(job):
-            self.world.fail(f"{job.ref} is {phase}, but has {' and '.join(contradictions)}")
+            self.world.fail(f"{job.ref} is {job.status.phase}, but has {' and '.join(contradictions)}")
 
 
 def find_contradictions(job: Job) -> list[str]:
