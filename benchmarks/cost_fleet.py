@@ -35,9 +35,9 @@ from rmctl.store import resources
 from rmctl.store.auth.node_credentials import issue_join
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
-from tests.simulation.cloud import CloudWorld, LaunchCall, Odds, SimulatedCloud
-from tests.simulation.environment import Simulated
-from tests.simulation.scheduler import Scheduler
+from tests.simulation.model.cloud import CloudWorld, LaunchCall, Odds, SimulatedCloud
+from tests.simulation.model.environment import Simulated
+from tests.simulation.model.scheduler import Scheduler
 from tests.support.agent_facts import UnbatchedFacts
 from tests.support.builders import POOL, a_bundle, a_job_entry, a_pool
 from tests.support.fake_agents import credential_of

@@ -13,7 +13,7 @@ from rmctl.store import resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.db.tables import metadata
 from rmctl.store.db.transfer import SERVER_STATE_TABLES
-from tests.simulation.agent import SimAgent
+from tests.simulation.model.agent import SimAgent
 from tests.simulation.profiles import PROFILES, Rates
 from tests.simulation.world import World
 from tests.support.builders import a_bundle

@@ -11,7 +11,7 @@ from pathlib import Path
 from rmctl.controllers.cloud.provider_requests import CloudInstance, MachineRequest
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG, CallFailed, Cloud, has_tags
 from rmctl.resources.canonical_json import Document, canonical
-from tests.simulation.scheduler import Scheduler
+from tests.simulation.model.scheduler import Scheduler
 
 REGION = "region-1"
 FULL, OPEN = "full", "open"

@@ -22,9 +22,9 @@ from tests.crash.cloud import DurableCloud
 from tests.crash.lines import LineCounter
 from tests.crash.node import Agent
 from tests.crash.outside import ExternalState
-from tests.simulation.environment import Simulated
-from tests.simulation.scheduler import Scheduler, SimTask
-from tests.simulation.server import SimFuture
+from tests.simulation.model.environment import Simulated
+from tests.simulation.model.scheduler import Scheduler, SimTask
+from tests.simulation.model.server import SimFuture
 from tests.support.agent_facts import UnbatchedFacts
 from tests.support.builders import a_pool
 

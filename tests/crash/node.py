@@ -14,7 +14,7 @@ from rmctl.resources.records.agent_report import Driver, Inventory
 from rmctl.store import effects
 from rmctl.store.store import Store
 from tests.crash.outside import ExternalState
-from tests.simulation.scheduler import Scheduler
+from tests.simulation.model.scheduler import Scheduler
 from tests.support.agent_facts import UnbatchedFacts, hurry
 
 HEARTBEAT_SECONDS = 5.0

@@ -20,7 +20,7 @@ from tests.crash.invariants import settled, violations
 from tests.crash.life import ServerRun
 from tests.crash.lines import LineCounter
 from tests.crash.stories import GONE, STORIES, Story
-from tests.simulation.scheduler import Stuck
+from tests.simulation.model.scheduler import Stuck
 
 START = 1_700_000_000.0
 PAUSE_SECONDS = 1.0

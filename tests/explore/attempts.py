@@ -8,9 +8,9 @@ from functools import partial
 
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.records.task_report import Task, TaskResult
-from tests.simulation.agent import SimAgent
 from tests.simulation.laws import Laws
-from tests.simulation.machine import Process
+from tests.simulation.model.agent import SimAgent
+from tests.simulation.model.machine import Process
 from tests.simulation.world import World
 
 

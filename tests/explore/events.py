@@ -23,9 +23,10 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.pauses import PAUSED
 from tests.explore.attempts import Attempt
 from tests.explore.scene import BUNDLE, Scene
-from tests.simulation import stories, undoing
-from tests.simulation.agent import SimAgent
-from tests.simulation.failover_laws import active_role
+from tests.simulation import stories
+from tests.simulation.model import undoing
+from tests.simulation.model.agent import SimAgent
+from tests.simulation.traffic.failover_laws import active_role
 
 DAY_SECONDS = 86_400
 FLAP_SECONDS = 2

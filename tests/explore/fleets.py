@@ -8,7 +8,7 @@ from typing import Any
 from rmctl.resources.canonical_json import Document
 from tests.explore import events, promises
 from tests.explore.scene import Fleet, Scene
-from tests.simulation.backup_features import POLICY
+from tests.simulation.storage.backup_features import POLICY
 
 DEFAULT_DISCONNECT_SECONDS = (15, 60)
 SERVICE_ALWAYS = (promises.protection_holds, promises.failed_version_does_not_spread)

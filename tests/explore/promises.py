@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from tests.explore.attempts import Attempt
 from tests.explore.scene import ELASTIC_POOL, Scene
-from tests.simulation.failover_laws import active_role
+from tests.simulation.traffic.failover_laws import active_role
 
 # After every event
 

@@ -21,12 +21,12 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceWritten
 from tests.explore.attempts import Attempts
 from tests.simulation import stories
-from tests.simulation.cloud import Odds
-from tests.simulation.lab_api import apply_document
-from tests.simulation.launch_laws import LaunchLaws
+from tests.simulation.clouds.launch_laws import LaunchLaws
+from tests.simulation.lab.lab_api import apply_document
 from tests.simulation.laws import Laws
+from tests.simulation.model.cloud import Odds
+from tests.simulation.model.undoing import CALLER
 from tests.simulation.profiles import TIER, Profile
-from tests.simulation.undoing import CALLER
 from tests.simulation.world import STEP_LIMIT, World
 
 SEED = 1

@@ -8,7 +8,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import Volume
 from tests.explore.attempts import Attempt
 from tests.explore.scene import Scene
-from tests.simulation.failover_laws import active_role
+from tests.simulation.traffic.failover_laws import active_role
 
 HISTORY_FIELDS = {
     "last_exit",

@@ -14,9 +14,9 @@ from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Applied, EffectRecord
 from rmctl.store import effects
-from tests.simulation.cloud import CloudWorld, Odds, SimulatedCloud
-from tests.simulation.environment import Simulated
-from tests.simulation.scheduler import Scheduler
+from tests.simulation.model.cloud import CloudWorld, Odds, SimulatedCloud
+from tests.simulation.model.environment import Simulated
+from tests.simulation.model.scheduler import Scheduler
 from tests.support.cloud_stage import cloud_stage
 from tests.support.sampling import share
 

@@ -13,10 +13,10 @@ from multiprocessing import get_context
 from typing import get_args
 
 from rmctl.resources.kinds.pool_improvement import Reason
-from tests.simulation import groups
-from tests.simulation.improvement_mix import FIRST_SPOT_SEED, REASONS
+from tests.simulation.planning.improvement_mix import FIRST_SPOT_SEED, REASONS
 from tests.simulation.profiles import PROFILES, ROTATION
 from tests.simulation.runs import Plan, Tally, play
+from tests.simulation.workloads import groups
 
 ACTION_ENDS = ("done", "failed", "cancelled")
 MIN_PLANNER_SEEDS = 60

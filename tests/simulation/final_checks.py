@@ -18,14 +18,14 @@ from rmctl.resources.resource import ManagedResource, Unchanged
 from rmctl.store import clock_jumps, effects, events, nodes, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
-from tests.simulation.disruption_laws import LASTING_DEFERRALS
-from tests.simulation.machine import always_exits, lacks_image_or_secret
+from tests.simulation.disruptions.disruption_laws import LASTING_DEFERRALS
+from tests.simulation.model.machine import always_exits, lacks_image_or_secret
 from tests.support.cached_rows import stale_rows
 from tests.support.decisions import blocks_of, machines_of
 from tests.support.ledger_totals import node_capacity, sum_claims
 
 if TYPE_CHECKING:
-    from tests.simulation.server import SimServer
+    from tests.simulation.model.server import SimServer
     from tests.simulation.world import World
 
 ENQUEUE_TIMEOUT_SECONDS = 7.0

@@ -14,8 +14,8 @@ from rmctl.resources.records.task_report import Task, TaskResult
 from rmctl.store.db.transaction import Tx
 
 if TYPE_CHECKING:
-    from tests.simulation.agent import SimAgent
-    from tests.simulation.machine import Process
+    from tests.simulation.model.agent import SimAgent
+    from tests.simulation.model.machine import Process
     from tests.simulation.world import World
 
 

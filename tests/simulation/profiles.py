@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, fields, replace
 from random import Random
 from typing import Any
 
-from tests.simulation.cloud import Odds
+from tests.simulation.model.cloud import Odds
 
 
 @dataclass(frozen=True)

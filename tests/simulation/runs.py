@@ -13,9 +13,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.simulation import groups
 from tests.simulation.profiles import ROTATION
 from tests.simulation.quiet import log_nothing
+from tests.simulation.workloads import groups
 from tests.simulation.world import World
 
 MAX_VIOLATIONS = 5

@@ -12,7 +12,7 @@ from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 
 if TYPE_CHECKING:
-    from tests.simulation.server import SimServer
+    from tests.simulation.model.server import SimServer
     from tests.simulation.world import World
 
 

@@ -24,8 +24,8 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.event import LIFECYCLE_EVENTS
 from rmctl.store import events, queue, resources
 from rmctl.store.store import Store
-from tests.simulation.environment import Simulated
-from tests.simulation.scheduler import Scheduler, SimTask
+from tests.simulation.model.environment import Simulated
+from tests.simulation.model.scheduler import Scheduler, SimTask
 from tests.support.builders import a_pool
 
 pytestmark = pytest.mark.slow

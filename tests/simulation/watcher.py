@@ -26,20 +26,20 @@ from rmctl.store import effects, queue
 from rmctl.store.db import tables
 from rmctl.store.db.statements import prepared
 from rmctl.store.notifications import EffectDue, EffectFinished, Released, Reserved, ResourceDeleted, ResourceWritten
-from tests.simulation.disconnect_laws import DisconnectPromises
-from tests.simulation.disruption_laws import ROUNDING_SECONDS, DisruptionLaws
-from tests.simulation.drain_laws import DrainLaws
-from tests.simulation.health_laws import HealthLaws
-from tests.simulation.list_laws import ListLaws
-from tests.simulation.machine import Process
-from tests.simulation.move_laws import MoveLaws
-from tests.simulation.peer_laws import PeerLaws
-from tests.simulation.rollout_laws import RolloutLaws
-from tests.simulation.service_laws import ServiceLaws
-from tests.simulation.spare_laws import SpareLaws
+from tests.simulation.capacity.service_laws import ServiceLaws
+from tests.simulation.clouds.spare_laws import SpareLaws
+from tests.simulation.disruptions.disruption_laws import ROUNDING_SECONDS, DisruptionLaws
+from tests.simulation.disruptions.drain_laws import DrainLaws
+from tests.simulation.disruptions.move_laws import MoveLaws
+from tests.simulation.health.health_laws import HealthLaws
+from tests.simulation.jobs.disconnect_laws import DisconnectPromises
+from tests.simulation.model.machine import Process
+from tests.simulation.rollouts.rollout_laws import RolloutLaws
+from tests.simulation.traffic.list_laws import ListLaws
+from tests.simulation.traffic.peer_laws import PeerLaws
 
 if TYPE_CHECKING:
-    from tests.simulation.agent import SimAgent
+    from tests.simulation.model.agent import SimAgent
     from tests.simulation.world import World
 
 CHECK_SECONDS = 2.0

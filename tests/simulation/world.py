@@ -18,54 +18,54 @@ from rmctl.store.auth import node_credentials
 from rmctl.store.cluster.servers import LEASE_SECONDS
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
-from tests.simulation import groups
-from tests.simulation.advice_mix import AdviceMix
-from tests.simulation.agent import SimAgent
-from tests.simulation.authority import MemorySecrets, SimAuthority
-from tests.simulation.batch_mix import LAWS, BatchMix
-from tests.simulation.charge_mix import ChargeLaws, ChargeMix
-from tests.simulation.cloud_mix import CloudMix
-from tests.simulation.cluster import Cluster
-from tests.simulation.compose_mix import COMPOSE_LAWS, ComposeMix
-from tests.simulation.data_laws import DataLaws
-from tests.simulation.disk import Disk
-from tests.simulation.drill_laws import DrillLaws
-from tests.simulation.end_time_laws import EndTimeLaws
-from tests.simulation.environment import Simulated
-from tests.simulation.everything_mix import mix_of
-from tests.simulation.failover_laws import FailoverLaws
-from tests.simulation.faults import Faults
+from tests.simulation.batch.batch_mix import LAWS, BatchMix
+from tests.simulation.clouds.cloud_mix import CloudMix
 from tests.simulation.final_checks import FinalChecks
-from tests.simulation.hardware import LARGE
-from tests.simulation.images import Registry
-from tests.simulation.improvement_laws import ImprovementLaws
-from tests.simulation.improvement_mix import ImprovementMix
-from tests.simulation.lab_mix import LAB_LAWS, LabMix
-from tests.simulation.loss_laws import LossLaws
-from tests.simulation.machine import Process
-from tests.simulation.machines import Machines
-from tests.simulation.mix import Mix
-from tests.simulation.phase_laws import PhaseLaws
-from tests.simulation.planner_mix import PlannerMix
-from tests.simulation.prediction_laws import PredictionLaws
+from tests.simulation.health.readiness_laws import ReadinessLaws
+from tests.simulation.jobs.end_time_laws import EndTimeLaws
+from tests.simulation.jobs.loss_laws import LossLaws
+from tests.simulation.jobs.phase_laws import PhaseLaws
+from tests.simulation.lab.charge_mix import ChargeLaws, ChargeMix
+from tests.simulation.lab.lab_mix import LAB_LAWS, LabMix
+from tests.simulation.model.agent import SimAgent
+from tests.simulation.model.authority import MemorySecrets, SimAuthority
+from tests.simulation.model.cluster import Cluster
+from tests.simulation.model.disk import Disk
+from tests.simulation.model.environment import Simulated
+from tests.simulation.model.hardware import LARGE
+from tests.simulation.model.images import Registry
+from tests.simulation.model.machine import Process
+from tests.simulation.model.machines import Machines
+from tests.simulation.model.rented import Rented
+from tests.simulation.model.scheduler import Scheduler
+from tests.simulation.model.server import SimServer
+from tests.simulation.model.vrrp import Lan
+from tests.simulation.planning.improvement_laws import ImprovementLaws
+from tests.simulation.planning.improvement_mix import ImprovementMix
+from tests.simulation.planning.planner_mix import PlannerMix
+from tests.simulation.planning.prediction_laws import PredictionLaws
 from tests.simulation.profiles import PROFILES, Profile
-from tests.simulation.readiness_laws import ReadinessLaws
-from tests.simulation.rented import Rented
-from tests.simulation.request_laws import RequestLaws
-from tests.simulation.restore_story import RestoreStory
-from tests.simulation.scheduler import Scheduler
-from tests.simulation.server import SimServer
-from tests.simulation.traffic_laws import TrafficLaws
-from tests.simulation.traffic_mix import TrafficMix
-from tests.simulation.volume_mix import VolumeMix
-from tests.simulation.vrrp import Lan
+from tests.simulation.rollouts.advice_mix import AdviceMix
+from tests.simulation.storage.compose_mix import COMPOSE_LAWS, ComposeMix
+from tests.simulation.storage.data_laws import DataLaws
+from tests.simulation.storage.drill_laws import DrillLaws
+from tests.simulation.storage.restore_story import RestoreStory
+from tests.simulation.storage.volume_mix import VolumeMix
+from tests.simulation.traffic.failover_laws import FailoverLaws
+from tests.simulation.traffic.request_laws import RequestLaws
+from tests.simulation.traffic.traffic_laws import TrafficLaws
+from tests.simulation.traffic.traffic_mix import TrafficMix
 from tests.simulation.watcher import Watcher
-from tests.simulation.workload import Client
+from tests.simulation.workloads import groups
+from tests.simulation.workloads.everything_mix import mix_of
+from tests.simulation.workloads.faults import Faults
+from tests.simulation.workloads.mix import Mix
+from tests.simulation.workloads.workload import Client
 from tests.support.builders import a_pool
 from tests.support.copies import Storage
 
 if TYPE_CHECKING:
-    from tests.simulation.postgres_disk import PostgresDisk
+    from tests.simulation.model.postgres_disk import PostgresDisk
 
 ZONES = ("zone-a", "zone-b", "zone-c", "zone-d", "zone-e")
 STEP_LIMIT = 200_000
@@ -144,7 +144,7 @@ class World:
     def _open_disk(self, *, postgres: bool) -> Disk | PostgresDisk:
         if not postgres:
             return Disk(self.scheduler, self.seed, self.fail, file=self.profile.file)
-        from tests.simulation.postgres_disk import PostgresDisk  # other runs do not need the driver
+        from tests.simulation.model.postgres_disk import PostgresDisk  # other runs do not need the driver
 
         return PostgresDisk(self.scheduler, self.fail)
 

@@ -17,7 +17,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Inventory
 from rmctl.resources.records.effect import Applied, ApplyResult
 from rmctl.store import resources
-from tests.simulation.cloud import SimInstance
+from tests.simulation.model.cloud import SimInstance
 from tests.support.builders import POOL, a_bundle, a_job_entry
 from tests.support.cloud_stage import REGIONS, Clouds, join_token
 from tests.support.elastic_fleet import Agent, ElasticFleet

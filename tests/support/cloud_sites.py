@@ -27,7 +27,7 @@ from xml.etree import ElementTree as ET
 from rmctl.controllers.cloud.provider_requests import MachineRequest, RejectionCode
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.store.environment import Environment
-from tests.simulation.cloud import CloudWorld, LaunchCall, Odds, SimInstance
+from tests.simulation.model.cloud import CloudWorld, LaunchCall, Odds, SimInstance
 from tests.support.cloud_models import (
     BadRequest,
     check_launch_instance,

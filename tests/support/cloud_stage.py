@@ -25,7 +25,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.store import effects, resources
 from rmctl.store.store import Store
-from tests.simulation.cloud import CloudWorld, SimulatedCloud
+from tests.simulation.model.cloud import CloudWorld, SimulatedCloud
 from tests.support.builders import POOL, a_pool
 from tests.support.cloud_sites import Ec2, OciSite, Site, served
 from tests.support.effect_workers import try_effect

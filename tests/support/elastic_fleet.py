@@ -46,7 +46,7 @@ from rmctl.store import effects, resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.specs import texts
 from rmctl.store.store import Store
-from tests.simulation.cloud import SimInstance
+from tests.simulation.model.cloud import SimInstance
 from tests.support import previews
 from tests.support.agent_facts import UnbatchedFacts, hurry
 from tests.support.cloud_sites import Ec2, OciSite

@@ -20,7 +20,7 @@ from rmctl.resources.records.effect import Rejected
 from rmctl.store import effects, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.nodes import restart_clocks
-from tests.simulation.cloud import Fault
+from tests.simulation.model.cloud import Fault
 from tests.support.builders import POOL, a_job_entry
 from tests.support.cloud_fleet import BUNDLE, JOB, CloudFleet, cloud_fleet
 from tests.support.cloud_sites import OCI_BUSY, OCI_NOT_AUTHORIZED, Reply, ec2_error

@@ -13,7 +13,7 @@ import signal
 import pytest
 
 from rmctl.controllers.runtime.environment import Threads
-from tests.simulation.cloud import Fault
+from tests.simulation.model.cloud import Fault
 from tests.support.cloud_servers import boot, launches, server_of
 from tests.support.cloud_sites import Ec2
 from tests.support.elastic_pool import FLEET, get

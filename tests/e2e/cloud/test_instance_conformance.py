@@ -17,7 +17,7 @@ import pytest
 from rmctl.agent.notices import ENDPOINT_VARIABLE
 from rmctl.controllers.providers.machines.cloud import NODE_TAG
 from rmctl.controllers.runtime.environment import Threads
-from tests.simulation.cloud import SimInstance
+from tests.simulation.model.cloud import SimInstance
 from tests.support import fake_engine
 from tests.support.catalog_sites import AMI, CatalogEc2, CatalogOci
 from tests.support.cloud_servers import server_of

@@ -13,7 +13,7 @@ from rmctl.controllers.providers.machines.driver import SETTLE_SECONDS
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.store import effects, resources
-from tests.simulation.cloud import Odds
+from tests.simulation.model.cloud import Odds
 from tests.support.builders import POOL, a_job_entry
 from tests.support.cloud_fleet import JOB, CloudAgent, CloudFleet, cloud_fleet
 from tests.support.cloud_sites import OCI_NOT_AUTHORIZED

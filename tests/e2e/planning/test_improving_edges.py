@@ -11,7 +11,7 @@ import pytest
 
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.resources.records.floating import Rank
-from tests.simulation.cloud import SimInstance
+from tests.simulation.model.cloud import SimInstance
 from tests.support.cloud_stage import Clouds
 from tests.support.elastic_fleet import FIXED, Agent
 from tests.support.improving import (

@@ -8,7 +8,7 @@ import pytest
 
 from rmctl.controllers.planning import sandbox
 from tests.fixtures.controller_fleets import empty_fleet  # noqa: F401
-from tests.simulation.prediction_laws import draw_bundle
+from tests.simulation.planning.prediction_laws import draw_bundle
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.elastic_fleet import FIXED, a_tier
 from tests.support.sampling import share

@@ -8,8 +8,8 @@ import pytest
 
 from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.store.errors import Full
-from tests.simulation.environment import Simulated
-from tests.simulation.scheduler import Scheduler
+from tests.simulation.model.environment import Simulated
+from tests.simulation.model.scheduler import Scheduler
 
 Step = Callable[[PeriodicTask], float | None]
 

@@ -16,7 +16,7 @@ from rmctl.resources.kinds.pool import LaunchTemplate, RootVolume
 from rmctl.resources.validation import parse
 from tests.architecture.tree import ROOT
 from tests.fixtures.providers import aws_stage, oci_stage  # noqa: F401
-from tests.simulation.cloud import Fault
+from tests.simulation.model.cloud import Fault
 from tests.support.cloud_models import ec2_model
 from tests.support.cloud_sites import Reply, Reservation, ec2_error, oci_error
 from tests.support.cloud_stage import FLEET, Clouds, CloudStage

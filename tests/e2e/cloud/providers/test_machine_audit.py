@@ -16,7 +16,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.resource import ManagedResource
 from rmctl.store import effects, resources
 from rmctl.store.capacity.capacity_audit import CapacityFinding
-from tests.simulation.cloud import Fault, Odds
+from tests.simulation.model.cloud import Fault, Odds
 from tests.support.cloud_sites import Reply
 from tests.support.cloud_stage import FLEET, Clouds, CloudStage, cloud_stage
 

@@ -15,7 +15,7 @@ from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.controllers.providers.machines.driver import SETTLE_SECONDS
 from rmctl.resources.records.effect import Effect
 from rmctl.store import effects, events
-from tests.simulation.cloud import Fault, Odds
+from tests.simulation.model.cloud import Fault, Odds
 from tests.support.cloud_stage import FLEET, Clouds, CloudStage, cloud_stage, join_token
 
 PROVIDERS = ("simulated", "aws", "oci")

@@ -1,0 +1,1 @@
+"""Arrays, gangs, dependencies, queues and time limits."""

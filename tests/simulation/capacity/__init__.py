@@ -1,0 +1,1 @@
+"""Preemption, reservations, node selectors and node services."""

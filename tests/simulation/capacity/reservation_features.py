@@ -1,0 +1,124 @@
+"""Reservations, their holders and the preemptible jobs around them, for the `reservations` group."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.names import Ref
+from tests.simulation import stories
+from tests.simulation.workloads.features import Feature, register
+from tests.support.builders import a_bundle, a_job_entry
+
+if TYPE_CHECKING:
+    from tests.simulation.workloads.mix import Mix
+
+ACTIONS: list[Feature] = []
+HOLDER, HELD = Ref("bundle", "held", "default"), Ref("reservation", "held", "default")
+"""Each member of the reservation is as large as one job, and a node has capacity for only one."""
+
+
+def reserve_and_submit(mix: Mix) -> None:
+    """The reservation, its holder and preemptible work arrive, and then something happens to them."""
+    steps = mix.pick(_any_order, _any_order, _any_order, _behind_fillers, _preempted_gang)(mix)
+    for step in steps:
+        step()
+        mix.world.scheduler.sleep(mix.pick(0.0, 1.0, 2.0))
+
+
+def _any_order(mix: Mix) -> list[Callable[[], None]]:
+    terms = mix.pick({}, {"preempts": True}, {"preemptible": True})
+    steps = _holder_steps(mix, mix.pick(1, 1, 2), mix.pick(0, 0, 12), mix.pick(15, None), terms)
+    if mix.pick(True, False):
+        steps.append(partial(_submit_fillers, mix))
+    mix.world.random.shuffle(steps)
+    return [*steps, partial(mix.use, *mix.draw_from(ACTIONS, 1))]
+
+
+def _behind_fillers(mix: Mix) -> list[Callable[[], None]]:
+    terms = {"preempts": mix.pick(True, False)}
+    return [partial(_submit_fillers, mix), *_holder_steps(mix, mix.pick(1, 2), 0, None, terms)]
+
+
+def _preempted_gang(mix: Mix) -> list[Callable[[], None]]:
+    size = mix.pick(2, mix.world.profile.nodes)
+    return [*_holder_steps(mix, size, 0, None, {"preemptible": True}), partial(urgent_reservation, mix)]
+
+
+def _holder_steps(mix: Mix, size: int, delay: int, seconds: int | None, terms: Document) -> list[Callable[[], None]]:
+    terms = {**terms, "holder": HOLDER.name, "gang": {"size": size} if size > 1 else None}
+    entry = _entry(mix, "held", count=size, migrationStrategy=mix.pick("overlap", "overlap", "stopThenStart"))
+    return [partial(_reserve, mix, HELD, delay, seconds, terms), partial(mix.apply_manifest, HOLDER, a_bundle(entry))]
+
+
+def _milli(mix: Mix) -> int:
+    return mix.world.profile.capacity_milli * 5 // 8
+
+
+def _entry(mix: Mix, name: str, **fields: object) -> Document:
+    requirements = {"requiredCapacity": _milli(mix) / 1000, "essential": False}
+    return a_job_entry(name, requirements=requirements, parameters={}, stopGraceSeconds=3, **fields)
+
+
+def _reserve(mix: Mix, ref: Ref, delay: int, seconds: int | None, terms: Document) -> None:
+    """The run does not settle before the window has begun and, if it has an end, ended."""
+    start = rfc3339(int(mix.world.scheduler.now) + delay) if delay else None
+    spec = {"pool": "local", "amounts": {"vcpuMilli": _milli(mix)}, "start": start, "durationSeconds": seconds}
+    stories.write(mix.world, partial(stories.put, ref, spec | terms))
+    mix.world.run_fault("window", partial(mix.world.scheduler.sleep, delay + (seconds or 0)))
+
+
+def _submit_fillers(mix: Mix) -> None:
+    entry = _entry(mix, "filler", count=mix.world.profile.nodes, preemptible=True)
+    mix.apply_manifest(Ref("bundle", "fillers", "default"), a_bundle(entry))
+
+
+@register(ACTIONS, 3)
+def update_holder(mix: Mix) -> None:
+    for bundle in [owner for owner in mix.world.watcher.owners.values() if owner.ref == HOLDER]:
+        (entry,) = bundle.document["jobs"]
+        changed = entry | {"parameters": {"version": mix.next_version()}}
+        update = {"readyTimeoutSeconds": mix.world.profile.settle_seconds / 2}  # the default may outlast the run
+        mix.apply_manifest(HOLDER, a_bundle(changed, update=update))
+
+
+@register(ACTIONS, 3)
+def drain_holder(mix: Mix) -> None:
+    if (running := mix.pick_process(entry=mix.pick("held", "held", "filler"))) is not None:
+        mix.movers.drain([running[0].name])
+        mix.later(lambda: mix.movers.uncordon(running[0].name), seconds=mix.pick(4.0, 15.0))
+
+
+@register(ACTIONS, 1)
+def lose_holder(mix: Mix) -> None:
+    if (running := mix.pick_process(entry="held")) is not None:
+        link = mix.world.node(running[0].name).link
+        link.cut()
+        mix.world.disturb()
+        mix.later(link.restore, seconds=mix.world.lost_seconds + 5)
+
+
+@register(ACTIONS, 3)
+def urgent_reservation(mix: Mix) -> None:
+    ref = Ref("reservation", f"urgent{mix.next_version()}", "default")
+    _reserve(mix, ref, 0, 6, {"preempts": True, "gang": mix.pick(None, {"size": 2}, {"size": 2})})
+
+
+@register(ACTIONS, 3)
+def book_ahead(mix: Mix) -> None:
+    """The preemptible jobs are there first, or borrow the capacity afterwards."""
+    ref = Ref("reservation", f"later{mix.next_version()}", "default")
+    steps = [partial(_submit_fillers, mix), partial(_reserve, mix, ref, 22, 8, {"preempts": True})]
+    for step in mix.pick(steps, steps[::-1]):
+        step()
+        mix.world.scheduler.sleep(1.0)
+    if mix.pick(True, False, False):
+        stories.write(mix.world, partial(stories.delete, ref))
+
+
+@register(ACTIONS, 1)
+def delete_reservation(mix: Mix) -> None:
+    stories.write(mix.world, partial(stories.delete, HELD))

@@ -1,0 +1,130 @@
+"""The invariants of reservations.
+
+1. A holder starts no later with its reservation than it would without.
+2. No capacity is claimed twice: neither for one job and its reservation, nor by two jobs.
+3. A booked window starts on time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.reservation import Reservation
+from rmctl.resources.records.allocation import Allocation
+from rmctl.store.db.transaction import Tx
+from rmctl.store.notifications import Reserved, ResourceDeleted, ResourceWritten
+from rmctl.store.pauses import PAUSED
+from tests.simulation.batch.queue_laws import nomination_of, vcpu_of
+from tests.simulation.capacity.reservation_features import HELD, HOLDER
+from tests.simulation.disruptions.stop_laws import is_protected
+from tests.simulation.laws import Grace, Laws
+
+if TYPE_CHECKING:
+    from tests.simulation.model.agent import SimAgent
+    from tests.simulation.world import World
+
+REACTION_SECONDS = 12.0
+NOTICE_SECONDS = 18.0
+"""A window that was booked this long ago, with no fault since, leaves every borrower enough time to stop."""
+
+
+class ReservationLaws(Laws):
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._grace = Grace(world, REACTION_SECONDS)
+        self._reservations: dict[str, Reservation] = {}
+        self._booked_at: dict[str, float] = {}
+        self._shielded: set[str] = set()
+        """The jobs that have been paused, or protected without the API, which refuses that for a borrower."""
+
+    def notified(self, note: object) -> None:
+        match note:
+            case ResourceWritten(resource=Reservation() as reservation):
+                self._reservations[reservation.uid] = reservation
+            case ResourceWritten(resource=Job() as job) if PAUSED in job.annotations or is_protected(self.world, job):
+                self._shielded.add(job.uid)
+            case ResourceDeleted(resource=resource):
+                self._reservations.pop(resource.uid, None)
+            case Reserved(allocation=claim) if claim.owner.kind == "reservation":
+                self._booked_at[claim.id] = self.world.scheduler.now
+                self.world.counts["bookings"] += 1
+            case Reserved(allocation=claim) if claim.tenure is not None:
+                self.world.counts[f"allocations {claim.tenure}"] += 1
+            case _:
+                pass
+
+    def committed(self, notes: Sequence[object]) -> None:
+        for node in sorted({note.allocation.node for note in notes if isinstance(note, Reserved)}):
+            used = sum(claim.capacity_milli for claim in self._claims_on(node) if claim.owner.kind == "job")
+            if used > self.world.capacity_of(node):
+                self.world.fail(f"jobs have claimed {used} of the {self.world.capacity_of(node)} on {node}")
+
+    def check(self) -> None:
+        self._grace.observe((*self._delayed_holders(), *self._double_claims()))
+        for problem in self._late_windows() if self.world.seconds_since_fault() > NOTICE_SECONDS else ():
+            self.world.fail(problem)
+
+    def leftovers(self, tx: Tx) -> Iterable[str]:
+        return (*self._delayed_holders(), *self._double_claims())
+
+    def _claims_on(self, node: str) -> list[Allocation]:
+        return [claim for claim in self.world.watcher.allocations.values() if claim.node == node]
+
+    def _open_nodes(self) -> list[SimAgent]:
+        watcher = self.world.watcher
+        heard = (node for node in self.world.nodes if node.link.open and watcher.is_responsive(node.name))
+        return [node for node in heard if node.has_driver("process") and not watcher.drains.is_blocked(node.name)]
+
+    def _has_other_claimants(self) -> bool:
+        """Whether a project limit or another entry of the queue may be what is in the way."""
+        assert self.world.mix is not None
+        jobs = (job for job in self.world.watcher.jobs.values() if job.spec.bundle != HOLDER.name)
+        return (
+            "projects" in self.world.mix.pool["queue"]
+            or any(nomination_of(job) and job.spec.priority >= 0 for job in jobs)
+            or any(other.status.queue and other.ref != HELD for other in self._reservations.values())
+        )
+
+    def _delayed_holders(self) -> Iterator[str]:
+        watcher = self.world.watcher
+        for job in () if self._has_other_claimants() else watcher.jobs.values():
+            if job.spec.bundle != HOLDER.name or job.status.phase != "pending" or PAUSED in job.annotations:
+                continue
+            for node in self._open_nodes():
+                staying = (c for c in self._claims_on(node.name) if c.owner != HELD and not self._gives_way(c))
+                if sum(claim.capacity_milli for claim in staying) + vcpu_of(job) <= node.inventory.capacity_milli:
+                    yield f"{job.ref} has been pending, but would start on {node.name} without its reservation"
+
+    def _gives_way(self, claim: Allocation) -> bool:
+        job = self.world.watcher.jobs.get(claim.uid)
+        return job is not None and job.spec.preemptible and not job.status.migration and job.uid not in self._shielded
+
+    def _double_claims(self) -> Iterator[str]:
+        """Once all of the holder's jobs are running, the reservation could be exactly where they are."""
+        held = next((each for each in self._reservations.values() if each.ref == HELD), None)
+        if held is None or held.status.phase == "expired":
+            return
+        alive = (process for node in self._open_nodes() for process in node.machine.alive())
+        running = sorted(process.facts.node for process in alive if process.command.spec.bundle == HOLDER.name)
+        booked = sorted(claim.node for claim in self.world.watcher.allocations.values() if claim.uid == held.uid)
+        nearby = (claim.owner for node in running for claim in self._claims_on(node))
+        if any(owner.kind == "reservation" and owner != HELD for owner in nearby):
+            return
+        if len(running) == held.spec.size and booked != running and (booked or not self._has_other_claimants()):
+            yield f"{HOLDER} has been running on {running}, but its reservation is on {booked}"
+
+    def _late_windows(self) -> Iterator[str]:
+        """Jobs that a reservation has supplied may use it until it ends, and only then begin to stop."""
+        now, claims = self.world.scheduler.now, self.world.watcher.allocations
+        for node in self._open_nodes():
+            for booking in (claim for claim in self._claims_on(node.name) if claim.id in self._booked_at):
+                start = booking.starts_at or 0.0
+                if not self._booked_at[booking.id] + NOTICE_SECONDS <= start <= now < (booking.ends_at or now + 1):
+                    continue
+                self.world.counts["checks of windows"] += 1
+                running = filter(None, (claims.get(process.facts.id) for process in node.machine.alive()))
+                others = [claim for claim in running if claim.inside is None and claim.uid not in self._shielded]
+                if sum(claim.capacity_milli for claim in (booking, *others)) > node.inventory.capacity_milli:
+                    yield f"{booking.owner} has begun, but {[str(claim.owner) for claim in others]} are on {node.name}"

@@ -1,0 +1,1 @@
+"""Elastic tiers, spares and their instances."""

@@ -1,0 +1,107 @@
+"""Invariants of the cloud instances that a server launches, checked during and after a run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING
+
+from sqlalchemy import select
+
+from rmctl.controllers.kinds.node.machine import is_managed
+from rmctl.controllers.providers.agent_commands import StartJob
+from rmctl.controllers.providers.machines.cloud import EFFECT_TAG
+from rmctl.resources.kinds.node import Node
+from rmctl.store import effects, resources
+from rmctl.store.db.tables import machines as slots
+from rmctl.store.db.transaction import Tx
+
+if TYPE_CHECKING:
+    from tests.simulation.model.agent import SimAgent
+    from tests.simulation.model.machines import Machines
+    from tests.simulation.world import World
+
+
+class MachineLaws:
+    """The cloud reports every launch and termination, and the watcher reports every node write."""
+
+    def __init__(self, world: World, machines: Machines) -> None:
+        self._world = world
+        self._machines = machines
+        self._launched: set[str] = set()
+
+    def launching(self, tags: Mapping[str, str]) -> None:
+        """Every launch has a recorded, unfinished effect, and each node gets at most one instance."""
+        self._world.counts["machines"] += 1
+        uid, _, key = tags[EFFECT_TAG].partition(":")
+        with self._world.committed() as tx:
+            record = effects.find(tx, uid, key)
+        if record is None or record.final:
+            state = "not recorded" if record is None else record.state
+            self._world.fail(f"an instance was launched for {tags[EFFECT_TAG]}, which is {state}")
+        if uid in self._owners():
+            self._world.fail(f"a second instance was launched for node {uid}")
+
+    def terminating(self, agent: SimAgent) -> None:
+        """An instance with jobs is never terminated, unless its node is lost or a forced drain has timed out.
+
+        Node services do not count as jobs here.
+        """
+        watcher = self._world.watcher
+        claims = [claim.id for claim in watcher.allocations.values() if claim.node == agent.name and not claim.service]
+        if claims and not watcher.is_lost(agent.name) and not watcher.drains.forced_drain_timed_out(agent.name):
+            self._world.fail(f"the instance of {agent.name} was terminated while holding {claims}")
+
+    def forking(self, command: StartJob) -> None:
+        """A job with `onDisconnect: stop` or `hold` does not start while it still runs on a terminating machine.
+
+        The exceptions are a move that overlaps by design, and a node that an operator has declared lost.
+        """
+        world = self._world
+        job = world.watcher.jobs.get(command.job_uid)
+        if job is None or "replace" in (job.spec.on_disconnect, command.spec.on_disconnect):
+            return
+        for node in (node for node in world.nodes if node.is_shutting_down and node.name not in world.client.abandoned):
+            for old in (process.facts for process in node.machine.alive() if process.facts.uid == job.uid):
+                if not world.watcher.moves.may_overlap(command.instance, old.id):
+                    world.fail(f"{command.instance} starts while {old.id} runs on {node.name}, which is shutting down")
+
+    def written(self, node: Node) -> None:
+        if is_managed(node):
+            self._launched.add(node.name)
+
+    def deleted(self, node: Node) -> None:
+        """A node is not removed while its instance may still exist."""
+        self._launched.discard(node.name)
+        if node.uid in self._owners():
+            self._world.fail(f"{node.ref} was deleted while its instance still exists")
+
+    def problems(self, tx: Tx) -> Iterator[str]:
+        """The occupied tier slots match the nodes that have launched an instance."""
+        cloud = self._machines.cloud
+        if cloud is None:
+            return
+        if cloud.mismatches:
+            yield "a launch was retried with a different request"
+        taken = set(tx.execute(select(slots.c.node)).scalars())
+        if taken != self._launched:
+            yield f"tier slots are held by {sorted(taken)}, but instances were launched for {sorted(self._launched)}"
+
+    def leftovers(self, tx: Tx) -> Iterator[str]:
+        """Live instances and cloud nodes match one to one."""
+        cloud = self._machines.cloud
+        if cloud is None:
+            return
+        known = {node.status.provider_id: node.name for node in resources.list_all(tx, "node") if is_managed(node)}
+        live = {f"{instance.region}/{instance.id}": instance.request.node for instance in cloud.live_instances}
+        if known != live:
+            yield f"the live instances are {live}, but the nodes have {known}"
+        yield from self.problems(tx)
+
+    def _owners(self) -> set[str]:
+        """Return the UIDs of the nodes that have a live instance."""
+        cloud = self._machines.cloud
+        return (
+            set()
+            if cloud is None
+            else {instance.tags[EFFECT_TAG].partition(":")[0] for instance in cloud.live_instances}
+        )

@@ -1,0 +1,1 @@
+"""Stops, moves, drains and protection."""

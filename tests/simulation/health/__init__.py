@@ -1,0 +1,1 @@
+"""Readiness, verdicts and advice."""

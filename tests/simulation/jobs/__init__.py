@@ -1,0 +1,1 @@
+"""A job's life: its phase, retries, lost instances and end time."""

@@ -1,0 +1,110 @@
+"""An instance on a lost node may be alive, or may have succeeded.
+
+1. It is not given up for a replacement that has nowhere to run.
+2. Work that would not run again is not called failed before its deadline.
+3. Once it has been given up, nothing is placed beside it during its grace period.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rmctl.controllers.kinds.job.core.instances import wanted
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.status.health import health_of
+from rmctl.store import resources
+from rmctl.store.notifications import Reserved, ResourceDeleted, ResourceWritten
+from tests.simulation.disruptions.disruption_laws import ROUNDING_SECONDS
+from tests.simulation.laws import Laws
+from tests.simulation.model.machine import Process
+
+if TYPE_CHECKING:
+    from tests.simulation.world import World
+
+
+class LostNodes(Laws):
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self.lost: dict[str, Node] = {}
+        """The nodes that are lost now."""
+
+    def notified(self, note: object) -> None:
+        if isinstance(note, ResourceWritten | ResourceDeleted) and isinstance(node := note.resource, Node):
+            self.lost.pop(node.name, None)
+            if node.status.phase == "lost":
+                self.lost[node.name] = node
+
+
+class LossLaws(LostNodes):
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._given_up: list[Process] = []
+        self._reserved: set[tuple[str, str]] = set()
+
+    def notified(self, note: object) -> None:
+        super().notified(note)
+        match note:
+            case ResourceWritten(resource=Job() as job, before=Job() as before) if self.lost and not job.spec.tasks:
+                instance = wanted(job.uid, before.status)
+                if instance != wanted(job.uid, job.status) and (process := self._find_awaited(instance)):
+                    self._judge(before, job, process)
+            case Reserved(allocation=allocation) if (allocation.id, allocation.node) not in self._reserved:
+                self._reserved.add((allocation.id, allocation.node))  # it is written again when its end moves
+                self._check_neighbors(allocation)
+            case _:
+                pass
+
+    def _find_awaited(self, instance: str) -> Process | None:
+        """Return the process if the server last knew it to be ready, and nothing says that its machine has ended it."""
+        for name, node in self.lost.items():
+            agent, status = self.world.find_node(name), node.status
+            process = None if agent is None else agent.machine.processes.get(instance)
+            if process is None or process.fenced or status.given_up or status.reclaimed or status.terminate:
+                continue
+            if process.acknowledged and process.acknowledged.state == "ready" and node.spec.provider == "agent":
+                return process
+        return None
+
+    def _judge(self, before: Job, job: Job, process: Process) -> None:
+        status, node = job.status, process.facts.node
+        has_succeeded = not process.alive and (process.facts.cause, process.facts.code) == ("exited", 0)
+        self._given_up.append(process)
+        if self.world.watcher.disruptions.waives_every_rule(before):
+            return
+        self.world.counts["lost instances given up"] += 1
+        has_no_place = status.phase == "backoff" or health_of(job).reason in ("NoFit", "WaitingForVolume")
+        if process.alive and has_no_place and job.spec.gang_size is None:
+            self.world.fail(f"{job.ref} gives up its instance on {node}, although nothing replaces it")
+        is_called_lost = status.verdict and status.last_exit and status.last_exit.cause == "nodeLost"
+        is_sound = process.alive or has_succeeded
+        if job.spec.runs_to_completion and is_called_lost and is_sound and not self._is_overdue(job, process):
+            self.world.fail(f"{job.ref} is called failed before its deadline, but has not failed on {node}")
+
+    def _is_overdue(self, job: Job, process: Process) -> bool:
+        with self.world.committed() as tx:
+            timeouts = resources.by_name(tx, Pool, job.spec.pool).spec.disconnect
+        now, lost_at = self.world.scheduler.now + ROUNDING_SECONDS, self.lost[process.facts.node].status.lost_at
+        if process.limit and now >= (process.facts.started_at or 0) + process.limit:
+            return True
+        return now >= lost_at + timeouts.give_up_after_seconds - timeouts.lost_seconds
+
+    def _check_neighbors(self, allocation: Allocation) -> None:
+        """A node service is placed even on a cordoned node."""
+        jobs, agent = self.world.watcher.jobs, self.world.find_node(allocation.node)
+        self._given_up = [process for process in self._given_up if process.alive and process.facts.uid in jobs]
+        if (
+            agent is None
+            or allocation.service
+            or allocation.uid not in jobs
+            or allocation.id in agent.machine.processes
+        ):
+            return
+        for process in self._given_up:
+            is_unclaimed = process.facts.node == agent.name and process.facts.id not in self.world.watcher.allocations
+            if is_unclaimed and agent.connected_for() < process.command.spec.stop_grace_seconds:
+                self.world.fail(
+                    f"{allocation.owner} gets capacity on {agent.name}, where {process.facts.id} is stopping"
+                )

@@ -1,0 +1,1 @@
+"""Machines that members share: personal jobs, job control and charges."""

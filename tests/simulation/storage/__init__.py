@@ -1,0 +1,1 @@
+"""Volumes, the replicas that share them, backups and restores."""

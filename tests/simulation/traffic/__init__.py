@@ -1,0 +1,1 @@
+"""Routes, addresses, ready lists and failover."""
