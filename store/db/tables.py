@@ -61,6 +61,22 @@ labels = Table(
     Column("kind", Text, nullable=False),
     Index("ix_labels_kind_key_value", "kind", "key", "value"),
 )
+subscriptions = Table(
+    "subscriptions",
+    metadata,
+    Column("kind", Text, primary_key=True),
+    Column("project", Text, primary_key=True),
+    Column("name", Text, primary_key=True),
+    Column("selector", Text, primary_key=True),
+    Column("uid", Text, ForeignKey("resources.uid", ondelete="CASCADE"), primary_key=True),
+    Index("ix_subscriptions_uid", "uid"),
+)
+declarations = Table(
+    "declarations",
+    metadata,
+    Column("uid", Text, ForeignKey("resources.uid", ondelete="CASCADE"), primary_key=True),
+    Column("document", Text, nullable=False),
+)
 applied = Table(
     "applied",
     metadata,

@@ -32,7 +32,7 @@ KIND_COLUMNS = (
     tables.effects.c.owner_kind,
     tables.workflow_runs.c.owner_kind,
 )
-"""Together with `queue` and `changes`, these are all the columns that hold a custom resource's kind."""
+"""Together with `queue`, `changes` and `subscriptions`, these are all the columns that hold a custom resource's kind."""
 
 
 def rename_shadowing_kinds(tx: Tx) -> None:
@@ -49,6 +49,8 @@ def rename_shadowing_kinds(tx: Tx) -> None:
             _check_no_collision(tx, name)
             count = sum(_rename(tx, uid, ref) for uid, ref in custom.items())
             _rename_changes(tx, name, custom)
+            reads = update(tables.subscriptions).where(tables.subscriptions.c.kind == name)
+            tx.write(reads.values(kind=registry.stored_name(name)))
             log.warning(
                 "a custom kind has the same name as a new built-in kind",
                 kind=name,

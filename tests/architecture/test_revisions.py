@@ -34,6 +34,7 @@ CHECKSUMS = {
     "0019_project_usage.py": "944201906547dd38",
     "0020_task_memory.py": "29610081660018df",
     "0021_document_fields.py": "e88dada5fcc2be14",
+    "0022_owners.py": "879cbdde306af292",
 }
 
 

@@ -97,5 +97,5 @@ def test_two_custom_kinds_are_never_merged(old: Store) -> None:
 def test_the_rename_covers_every_kind_column() -> None:
     columns = {f"{column.table.name}.{column.name}" for table in tables.metadata.tables.values() for column in table.c}
     other_meanings = {"effects.kind", "allocations.kind", "placement_log.kind"}
-    renamed = {"queue.kind", "changes.kind", *(f"{column.table.name}.{column.name}" for column in KIND_COLUMNS)}
+    renamed = {"queue.kind", "changes.kind", "subscriptions.kind", *map(str, KIND_COLUMNS)}
     assert {name for name in columns if name.endswith("kind")} - other_meanings == renamed
