@@ -47,6 +47,7 @@ class Defect:
     name: str
     profile: str
     seed: int
+    traits: tuple[str, ...]
     edits: tuple[Edit, ...]
 
 
@@ -54,7 +55,11 @@ def listed() -> list[Defect]:
     entries = tomllib.loads(LIST.read_text(encoding="utf-8"))["defect"]
     return [
         Defect(
-            e["name"], e["profile"], e.get("seed", 1), tuple(Edit(i["file"], i["from"], i["to"]) for i in e["edits"])
+            e["name"],
+            e["profile"],
+            e.get("seed", 1),
+            tuple(e.get("traits", "").split()),
+            tuple(Edit(i["file"], i["from"], i["to"]) for i in e["edits"]),
         )
         for e in entries
     ]
@@ -106,7 +111,7 @@ def play(defect: Defect, budget: int) -> int:
     log_nothing()
     for seed in range(defect.seed, defect.seed + budget):
         try:
-            World(seed, defect.profile).run()
+            World(seed, defect.profile, traits=defect.traits).run()
         except Exception as error:
             print(f"{defect.profile} {seed}: {type(error).__name__}: {error}"[:200].splitlines()[0])
             return 0
@@ -130,7 +135,7 @@ def verdict(defect: Defect, result: subprocess.CompletedProcess[str], budget: in
     output = result.stdout.strip()
     profile, seed = output.partition(":")[0].split()
     log_nothing()
-    if run_seed(int(seed), profile, verbose=False).violations:
+    if run_seed(int(seed), profile, traits=defect.traits, verbose=False).violations:
         return False, f"the seed also fails without the defect: {output}"
     return True, output
 

@@ -13,7 +13,6 @@ from multiprocessing import get_context
 from typing import get_args
 
 from rmctl.resources.kinds.pool_improvement import Reason
-from tests.simulation.planning.improvement_mix import FIRST_SPOT_SEED, REASONS
 from tests.simulation.profiles import PROFILES, ROTATION
 from tests.simulation.runs import Plan, Tally, play
 from tests.simulation.workloads import groups
@@ -50,8 +49,7 @@ def list_untaken_actions(plan: Plan, tally: Tally) -> list[str]:
     """With enough seeds of `planner`, a reason without actions means that the laws no longer check it."""
     if "planner" not in plan.profiles or tally.seeds < MIN_PLANNER_SEEDS * len(plan.profiles):
         return []
-    reasons = get_args(Reason) if plan.first >= FIRST_SPOT_SEED else REASONS
-    return [reason for reason in reasons if not tally.counts[f"{reason} actions done"]]
+    return [reason for reason in get_args(Reason) if not tally.counts[f"{reason} actions done"]]
 
 
 def read_plan() -> Plan:
@@ -64,6 +62,9 @@ def read_plan() -> Plan:
     parser.add_argument("--seeds", type=int, metavar="N", help="run N seeds of each profile, even if many fail")
     parser.add_argument("--processes", type=int, default=1, metavar="N", help="run in N processes [default: 1]")
     parser.add_argument("--postgres", action="store_true", help="store the state in a temporary PostgreSQL server")
+    parser.add_argument(
+        "--traits", nargs="*", metavar="NAME", help="use a pinned seed's traits instead of drawing them"
+    )
     args = parser.parse_args()
     unknown = [name for name in args.profiles if name not in PROFILES]
     if unknown or args.processes < 1:
@@ -76,7 +77,7 @@ def read_plan() -> Plan:
     if unsupported := [name for name in args.profiles if name not in supported]:
         parser.error(f"--postgres: profile {unsupported[0]} fills or restores the disk, which needs SQLite")
     profiles = args.profiles or [name for name in supported if name in ROTATION]
-    return Plan(args.first, profiles, args.seconds, args.seeds, args.processes, args.postgres)
+    return Plan(args.first, profiles, args.seconds, args.seeds, args.processes, args.postgres, args.traits)
 
 
 if __name__ == "__main__":

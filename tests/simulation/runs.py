@@ -54,6 +54,7 @@ class Plan:
     seeds: int | None = None
     processes: int = 1
     postgres: bool = False
+    traits: Sequence[str] | None = None
 
 
 def play(plan: Plan, share: int) -> Tally:
@@ -74,7 +75,7 @@ def play(plan: Plan, share: int) -> Tally:
             if time.perf_counter() - reported >= PROGRESS_SECONDS and seed > plan.first:
                 reported = time.perf_counter()
                 print(progress(plan, share, seed - 1, tally), flush=True)
-            tally.add(run_seed(seed, profile, verbose=not tally.violations, postgres=plan.postgres))
+            tally.add(run_seed(seed, profile, verbose=not tally.violations, traits=plan.traits, postgres=plan.postgres))
             if tally.seeds % RUNS_PER_COLLECTION == 0:
                 gc.collect()
     return tally
@@ -99,13 +100,15 @@ def progress(plan: Plan, share: int, last: int, tally: Tally) -> str:
     return f"{process}seeds {plan.first} to {last} of {profiles} done, {tally.violations} violations"
 
 
-def run_seed(seed: int, profile: str, *, verbose: bool, postgres: bool = False) -> Tally:
-    world, violations = World(seed, profile, postgres=postgres), 0
+def run_seed(
+    seed: int, profile: str, *, verbose: bool, traits: Sequence[str] | None = None, postgres: bool = False
+) -> Tally:
+    world, violations = World(seed, profile, traits=traits, postgres=postgres), 0
     try:
         world.run()
     except Exception as error:  # any exception is a finding, printed with its seed
         violations = 1
-        print(f"{profile} {seed}: {type(error).__name__}: {error}", flush=True)
+        print(f"{world.pin}: {type(error).__name__}: {error}", flush=True)
         if verbose:
             print_failure(world, error)
     tally = Tally(1, world.scheduler.steps, world.scheduler.monotonic / 3600, violations, world.counts.copy())

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
 from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.scheduling import backlog
 from tests.simulation.profiles import PROFILES
+from tests.simulation.workloads import episodes, features
 from tests.simulation.world import World
 from tests.support.sampling import share
 
@@ -30,33 +33,61 @@ print(world.scheduler.digest())
 """
 
 
-def seeds_in(file: str) -> Iterator[tuple[str, int]]:
-    for line in Path(__file__).with_name(file).read_text(encoding="utf-8").splitlines():
-        words = line.partition("#")[0].split()
-        if words:
-            yield words[0], int(words[1])
+class Pin(NamedTuple):
+    profile: str
+    seed: int
+    traits: tuple[str, ...] = ()
+
+
+def seeds_in(file: str) -> Iterator[Pin]:
+    text = Path(__file__).with_name(file).read_text(encoding="utf-8")
+    for profile, seed, traits in re.findall(r"^([\w-]+) +(\d+)(?: +\[(.*?)\])?", text, re.MULTILINE):
+        yield Pin(profile, int(seed), tuple(traits.split()))
 
 
 @pytest.mark.parametrize(
-    ("profile", "seed"),
+    "pin",
     [
         *(
-            pytest.param(name, 1 + n, marks=() if name in QUICK_PROFILES else pytest.mark.slow)
-            for name in PROFILES
+            pytest.param(Pin(name, 1 + n), marks=() if name in QUICK_PROFILES else pytest.mark.slow)
+            for name, profile in PROFILES.items()
+            if not (profile.groups or profile.combines_groups)  # these need traits, so the files have their samples
             for n in range(SEEDS_PER_PROFILE)
         ),
-        *(pytest.param(*regression, marks=pytest.mark.slow) for regression in seeds_in("seeds")),
-        *(pytest.param(*regression, marks=pytest.mark.night) for regression in seeds_in("night_seeds")),
+        *(pytest.param(pin, marks=pytest.mark.slow) for pin in seeds_in("seeds")),
+        *(pytest.param(pin, marks=pytest.mark.night) for pin in seeds_in("night_seeds")),
     ],
+    ids=lambda pin: f"{pin.profile}-{pin.seed}",
 )
-def test_invariants_hold(profile: str, seed: int) -> None:
-    World(seed, profile).run()
+def test_invariants_hold(pin: Pin) -> None:
+    world = World(pin.seed, pin.profile, traits=pin.traits)
+    world.run()
+    assert set(world.traits.selected) == set(pin.traits)
+
+
+@pytest.mark.parametrize("profile", ["mixed", "everything"])
+def test_a_new_trait_changes_no_pinned_seed(monkeypatch, profile: str) -> None:
+    def novelty(mix) -> None:
+        mix.web["count"] = mix.pick(7, 8)
+
+    def set_up(traits: list[str] | None = None) -> World:
+        world = World(5, profile, traits=traits)
+        world.disk.close()
+        return world
+
+    original = set_up()
+    monkeypatch.setattr(features, "TRAITS", [features.Feature(novelty, 1.0), *features.TRAITS])
+    monkeypatch.setattr(episodes, "EPISODES", [features.Feature(novelty, 1.0), *episodes.EPISODES])
+    replay = set_up(original.traits.selected)
+    assert "novelty" in set_up().pin
+    assert replay.mix.bundle == original.mix.bundle
+    assert replay.random.getstate() == original.random.getstate()
 
 
 @pytest.mark.night
 @pytest.mark.parametrize("seed", range(1, 9))
 def test_two_servers_take_no_action_of_the_planner_twice(seed: int) -> None:
-    World(seed, replace(PROFILES["improvements"], servers=2, hangs=1.5, checks_survival=True)).run()
+    World(seed, replace(PROFILES["improvements"], servers=2, hangs=1.5, checks_survival=True), traits=()).run()
 
 
 @pytest.mark.night
@@ -94,7 +125,7 @@ def test_the_workload_covers_every_kind_with_a_controller() -> None:
         *((seed, "traffic") for seed in range(12)),
     ):
         if uncovered:
-            world = World(seed, profile)
+            world = World(seed, profile, traits=())
             world.run()
             uncovered -= world.watcher.kinds
     assert uncovered == set()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
 
@@ -55,6 +55,7 @@ from tests.simulation.traffic.failover_laws import FailoverLaws
 from tests.simulation.traffic.request_laws import RequestLaws
 from tests.simulation.traffic.traffic_laws import TrafficLaws
 from tests.simulation.traffic.traffic_mix import TrafficMix
+from tests.simulation.traits import Traits
 from tests.simulation.watcher import Watcher
 from tests.simulation.workloads import groups
 from tests.simulation.workloads.everything_mix import mix_of
@@ -78,12 +79,23 @@ class Violation(AssertionError):
 class World:
     """`run` runs one seed to completion. It raises Violation, or propagates an exception from a task."""
 
-    def __init__(self, seed: int, profile: Profile | str = "all", *, postgres: bool = False) -> None:
+    def __init__(
+        self,
+        seed: int,
+        profile: Profile | str = "all",
+        *,
+        traits: Collection[str] | None = None,
+        postgres: bool = False,
+    ) -> None:
         self.seed = seed
         self.request_seconds = 0.0
         """How long the open requests of a routed instance last, once it is stopped."""
         self.profile = PROFILES[profile] if isinstance(profile, str) else profile
-        self.groups = groups.draw_for(self.profile, seed)
+        self.traits = Traits(seed, traits)
+        self.groups = groups.draw_for(self.profile, seed) if traits is None else groups.named(traits)
+        if self.profile.combines_groups and not self.groups:
+            raise ValueError(f"the traits {traits} of {self.profile.name} {seed} name no group")
+        self.traits.selected += [group.name for group in self.groups]
         self.profile = groups.adjust(self.profile, self.groups)
         self.scheduler = Scheduler(seed, drift=self.profile.drift)
         self.random = self.scheduler.random
@@ -140,6 +152,12 @@ class World:
         self.feature_laws += (PhaseLaws(self), LossLaws(self))
         self.watcher = Watcher(self)
         self.final_checks = FinalChecks(self)
+
+    @property
+    def pin(self) -> str:
+        """The run's line in a file of seeds."""
+        traits = f" [{' '.join(self.traits.selected)}]" if self.traits.selected else ""
+        return f"{self.profile.name} {self.seed}{traits}"
 
     def _open_disk(self, *, postgres: bool) -> Disk | PostgresDisk:
         if not postgres:

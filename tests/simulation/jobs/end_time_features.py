@@ -1,4 +1,4 @@
-"""An `endDateTime` that is moved, reached and undone, for the `end times` group."""
+"""An `endDateTime` that is moved, reached and undone, for the `end_times` group."""
 
 from __future__ import annotations
 

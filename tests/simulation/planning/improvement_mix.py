@@ -6,7 +6,6 @@ import sys
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
-from random import Random
 from typing import TYPE_CHECKING, get_args
 
 from rmctl.controllers.planning.improvement.sweep import ImprovementSweeper
@@ -31,8 +30,6 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 REASONS = tuple(reason for reason in get_args(Reason) if reason != "spot")
-FIRST_SPOT_SEED = 2_000_000
-"""`spot` has a random stream of its own and begins here, so that the pinned seeds keep their meaning."""
 OPENING_SECONDS = 10
 WEIGHTS = {"count": 0.3, "backup": 0.12}
 """These traits multiply the instances, and so the cost of a run."""
@@ -70,7 +67,7 @@ class ImprovementMix(CloudMix):
         """The fixed nodes that are cordoned before the first job is placed."""
         super().__init__(world)
         reasons = [reason for reason in REASONS if world.random.random() < 0.8]
-        if world.seed >= FIRST_SPOT_SEED and Random(f"spot {world.seed}").random() < 0.8:
+        if world.traits.select("spot", 0.8):
             reasons.append("spot")
         self.disruption = {"maxMoving": self.pick(1, 3), "improve": reasons, "quietSeconds": self.pick(0, 0, 5)}
         self.pool |= self.promise | self.pick({}, {"disruption": self.disruption}, {"disruption": self.disruption})

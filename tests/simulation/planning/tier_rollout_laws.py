@@ -12,7 +12,6 @@ from collections import defaultdict
 from collections.abc import Callable
 from copy import deepcopy
 from functools import partial
-from random import Random
 from typing import TYPE_CHECKING, NamedTuple
 
 from rmctl.controllers.cloud.provider_requests import MachineRequest
@@ -25,17 +24,12 @@ from rmctl.store import resources
 from tests.simulation.clouds.cloud_mix import TIMEOUTS
 from tests.simulation.model.hardware import LARGE, REGIONS, SMALL, InstanceType, zones_of
 from tests.simulation.model.machine import Machine, Process
-from tests.simulation.planning.improvement_mix import FIRST_SPOT_SEED
 from tests.simulation.workloads.features import Feature, register
 from tests.support.builders import POOL
 
 if TYPE_CHECKING:
     from tests.simulation.planning.improvement_mix import ImprovementMix
 
-FIRST_SEED = 10_000
-"""The traits have a random stream of their own and begin here, so that the pinned seeds keep their meaning."""
-FIRST_FREEZING_SEED = 20_000
-FIRST_SEEDS = dict.fromkeys(("bad_program", "smaller_type", "spot_restocked"), FIRST_SPOT_SEED)
 TRAITS: list[Feature] = []
 BAD = "ami-bad-"
 IDLE_SECONDS = 10.0
@@ -50,9 +44,8 @@ class CloudProcess(NamedTuple):
 
 
 def draw(mix: ImprovementMix) -> None:
-    seed = mix.world.seed
     for trait in TRAITS:
-        if seed >= FIRST_SEEDS.get(trait.name, FIRST_SEED) and Random(f"{trait.name} {seed}").random() < trait.weight:
+        if mix.world.traits.select(trait.name, trait.weight):
             mix.finales.append(partial(mix.use, trait))
 
 
@@ -60,7 +53,8 @@ def draw(mix: ImprovementMix) -> None:
 def bad_image(mix: ImprovementMix) -> None:
     """Some time into a job's run on the new image, it crashes or its machine freezes. Then the change is reverted."""
     world, good, lifetime = mix.world, _pool(mix).document["tiers"], mix.pick(8.0, 40.0, 40.0)
-    freezes, frozen = world.seed >= FIRST_FREEZING_SEED and mix.pick(True, False), []
+    freezes = world.traits.select("freezing_image", 1.0) and mix.pick(True, False)
+    frozen = []
     mix.laws.is_load_constant = False
     for _ in range(2):  # each needs an instance of its own, so free capacity cannot hide a second replacement
         mix.add_bundle(mix.late, 3, migrationStrategy="overlap")

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from random import Random
-
 from tests.simulation.capacity import node_selectors
 from tests.simulation.disruptions import disruption_episodes
 from tests.simulation.health import server_features
@@ -59,45 +57,3 @@ EPISODES = (
     Feature(storage_episodes.unmounted_backups, 0.5, requires=("backups",)),
 )
 """A run applies its episodes in this order."""
-FIRST_SEED = 10_000
-FIRST_SEEDS = {
-    "repeated_attempts": 12_000,
-    "gpu_charges": 13_000,
-    "missing_paths": 13_000,
-    "stuck_start": 13_000,
-    "shared_repository": 14_000,
-    "whole_secret": 8_000_000,
-    "short_pause": 14_000,
-    "full_disk": 32_000_000,
-    "wrong_clock": 32_000_000,
-    "drained_edge": 33_000_000,
-    "moved_address": 1_000_000,
-    "narrowed_protection": 1_000_000,
-    "restarted_halt": 1_000_000,
-    "undone_hold": 1_000_000,
-    "removed_active_backup": 1_000_000,
-    "cancelled_dependent": 15_000,
-    "restart_after_stop": 15_000,
-    "unmounted_backups": 15_000,
-    "moved_repository": 31_000_000,
-    "empty_backup": 31_000_000,
-    "failed_migration": 16_000,
-    "late_crash": 2_000_000,
-    "unhealthy_dependency": 35_000_000,
-    "changed_probe": 2_000_000,
-    "release_in_outage": 2_000_000,
-    "lost_instance": 16_000,
-    "superseded_update": 16_000,
-    "halted_update": 17_000,
-    "judged_release": 2_000_000,
-    "stale_edge": 34_000_000,
-    "crash_under_halt": 800_000,
-    "flap_under_protection": 800_000,
-    "protected_claim": 1_300_000,
-}
-"""For the traits that are newer than the seeds that have been pinned since."""
-
-
-def draw(seed: int) -> list[Feature]:
-    known = (trait for trait in EPISODES if seed >= FIRST_SEEDS.get(trait.name, FIRST_SEED))
-    return [trait for trait in known if Random(f"{trait.name} {seed}").random() < trait.weight]

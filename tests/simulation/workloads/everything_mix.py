@@ -42,8 +42,8 @@ class EverythingMix(Mix):
         self.openings: list[Callable[[], None]] = []
         """Run in turn once the bundle has started, after the groups' own."""
         super().__init__(world)
-        for trait in episodes.draw(world.seed) if world.profile.combines_groups else ():
-            if trait.fits(self.traits):
+        for trait in episodes.EPISODES if world.profile.combines_groups else ():
+            if trait.fits(self.traits) and self._selects(trait):
                 self.traits.add(trait.name)
                 self.use(trait)
         self.planned = super().draw_actions()

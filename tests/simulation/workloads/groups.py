@@ -6,7 +6,7 @@ A trait or an action joins its group by registering itself in the group's module
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import combinations
@@ -88,8 +88,6 @@ class Group:
     """The fields of the profile to change. A later group overrides an earlier one."""
     excluded: tuple[str, ...] = ()
     """Traits and actions that would keep the group from taking effect, or that its invariants do not model."""
-    first_seed: int = 0
-    """Set for a group that is newer than the pinned seeds, which must keep their meaning."""
 
 
 def _own(registered: Sequence[Feature], *modules: ModuleType) -> list[Feature]:
@@ -179,7 +177,6 @@ GROUPS = (
         laws=(LaunchLaws,),
         settings=_CLOUD,
         excluded=("spares",),
-        first_seed=9_000_000,
     ),
     Group(
         "failover",
@@ -202,9 +199,9 @@ GROUPS = (
         actions=protection_features.ACTIONS,
         opening=protection_features.protect_something,
     ),
-    Group("end times", ("ends",), end_time_features.TRAITS, end_time_features.ACTIONS, core=("end_time",)),
+    Group("end_times", ("ends",), end_time_features.TRAITS, end_time_features.ACTIONS, core=("end_time",)),
     Group(
-        "batch work",
+        "batch_work",
         ("finite starts",),
         _own(batch_features.TRAITS, *_BATCH_MODULES),
         _own(batch_features.ACTIONS, *_BATCH_MODULES),
@@ -249,7 +246,6 @@ GROUPS = (
         core=("backfill",),
         opening=reservation_features.reserve_and_submit,
         laws=(ReservationLaws, PreemptionLaws),
-        first_seed=20_000_000,
     ),
 )
 CONFLICTS = (
@@ -268,17 +264,20 @@ CONFLICTS = (
 def draw(seed: int) -> tuple[Group, ...]:
     """The groups come from a stream of their own, because they decide the profile by which the run is set up."""
     random = Random(f"groups {seed}")
-    known = [group for group in GROUPS if seed >= group.first_seed]
-    drawn = random.sample(range(len(known)), random.choice(SIZES))
-    return tuple(known[index] for index in sorted(drawn))
+    drawn = random.sample(range(len(GROUPS)), random.choice(SIZES))
+    return tuple(GROUPS[index] for index in sorted(drawn))
 
 
 def draw_for(profile: Profile, seed: int) -> tuple[Group, ...]:
     if profile.combines_groups:
         return draw(seed)
     random = Random(f"groups {seed}")
-    known = (group for group in GROUPS if not group.first_seed or group.name in profile.groups)
+    known = (group for group in GROUPS if group.name != "spares" or group.name in profile.groups)
     return tuple(group for group in known if random.random() < profile.groups.get(group.name, 0.0))
+
+
+def named(names: Collection[str]) -> tuple[Group, ...]:
+    return tuple(group for group in GROUPS if group.name in names)
 
 
 def adjust(profile: Profile, groups: Sequence[Group]) -> Profile:

@@ -20,6 +20,7 @@ from rmctl.store.db.transaction import Tx
 from tests.simulation.health.readiness_laws import ready_instance
 from tests.simulation.model.machine import Machine, Process, always_exits
 from tests.simulation.model.undoing import CALLER
+from tests.simulation.traits import BASE_TRAITS
 from tests.simulation.workloads import features
 from tests.simulation.workloads.features import Feature
 from tests.simulation.workloads.moving import Movers
@@ -65,9 +66,14 @@ class Mix:
     def draw_traits(self) -> None:
         for trait in self.features.TRAITS:
             fits = trait.fits(self.traits) and trait.name not in self.world.profile.excluded
-            if fits and self.world.random.random() < trait.weight:
+            if fits and self._selects(trait):
                 self.traits.add(trait.name)
                 self.use(trait)
+
+    def _selects(self, trait: Feature) -> bool:
+        if trait.name in BASE_TRAITS:
+            return self.world.random.random() < trait.weight
+        return self.world.traits.select(trait.name, trait.weight)
 
     def run(self) -> None:
         world = self.world

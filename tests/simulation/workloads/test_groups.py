@@ -10,8 +10,7 @@ from tests.simulation.workloads.groups import GROUPS, MIN_MEETINGS_PER_1000
 
 
 def test_a_thousand_seeds_draw_every_pair_of_groups_often() -> None:
-    first = max(group.first_seed for group in GROUPS)
-    drawn = [[group.name for group in groups.draw(seed)] for seed in range(first, first + 1000)]
+    drawn = [[group.name for group in groups.draw(seed)] for seed in range(20_000_000, 20_001_000)]
     pairs = Counter(pair for names in drawn for pair in combinations(names, 2))
     assert set(map(len, drawn)) == {3, 4, 5}
     assert pairs.keys() == set(combinations((group.name for group in GROUPS), 2))
