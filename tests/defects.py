@@ -110,8 +110,10 @@ def play(defect: Defect, budget: int) -> int:
 
     log_nothing()
     for seed in range(defect.seed, defect.seed + budget):
+        world = World(seed, defect.profile, traits=defect.traits)
+        world.fails_fast = True
         try:
-            World(seed, defect.profile, traits=defect.traits).run()
+            world.run()
         except Exception as error:
             print(f"{defect.profile} {seed}: {type(error).__name__}: {error}"[:200].splitlines()[0])
             return 0
@@ -135,7 +137,7 @@ def verdict(defect: Defect, result: subprocess.CompletedProcess[str], budget: in
     output = result.stdout.strip()
     profile, seed = output.partition(":")[0].split()
     log_nothing()
-    if run_seed(int(seed), profile, traits=defect.traits, verbose=False).violations:
+    if run_seed(int(seed), profile, traits=defect.traits, verbose=False).has_failed:
         return False, f"the seed also fails without the defect: {output}"
     return True, output
 

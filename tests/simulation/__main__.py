@@ -33,16 +33,17 @@ def main(plan: Plan) -> int:
     faults = ", ".join(f"{count} {name}" for name, count in sorted(tally.counts.items()))
     print(
         f"{tally.seeds} seeds from {plan.first} ({tally.seeds / minutes:.0f} per minute), {tally.hours:.1f} virtual "
-        f"hours, {tally.steps} steps, {faults}, {tally.violations} violations"
+        f"hours, {tally.steps} steps, {faults}"
     )
     for reason in get_args(Reason) if any(PROFILES[name].improvement for name in plan.profiles) else ():
         rates = (f"{100 * tally.counts[f'{reason} actions {end}'] / tally.seeds:.1f} {end}" for end in ACTION_ENDS)
         print(f"{reason} actions per 100 seeds: {', '.join(rates)}")
     if any(PROFILES[name].combines_groups for name in plan.profiles):
         print(groups.describe_pairs(tally.pairs))
+    print(tally.outcome)
     if untaken := list_untaken_actions(plan, tally):
         print(f"the planner never completed an action for: {', '.join(untaken)}")
-    return 1 if tally.violations or untaken else 0
+    return 1 if tally.has_failed or untaken else 0
 
 
 def list_untaken_actions(plan: Plan, tally: Tally) -> list[str]:

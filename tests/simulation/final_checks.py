@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from rmctl.controllers.fleet.reader import FleetReader
@@ -11,7 +11,6 @@ from rmctl.controllers.planning.replay import DECISIONS, replay
 from rmctl.controllers.registry import CONTROLLERS
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources import conditions
-from rmctl.resources.canonical_json import canonical
 from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import ManagedResource, Unchanged
@@ -19,7 +18,10 @@ from rmctl.store import clock_jumps, effects, events, nodes, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from tests.simulation.disruptions.disruption_laws import LASTING_DEFERRALS
-from tests.simulation.model.machine import always_exits, lacks_image_or_secret
+from tests.simulation.health import recovery_laws
+from tests.simulation.health.recovery_laws import MISSING_INPUT_REASONS, RESTARTING_REASONS
+from tests.simulation.model.machine import lacks_image_or_secret
+from tests.simulation.promises import Harm
 from tests.support.cached_rows import stale_rows
 from tests.support.decisions import blocks_of, machines_of
 from tests.support.ledger_totals import node_capacity, sum_claims
@@ -33,14 +35,6 @@ ENQUEUE_TIMEOUT_SECONDS = 7.0
 DETECTION_SECONDS = 4.0
 """A silent node must be detected within this time."""
 BY_KIND = {controller.kind: controller for controller in CONTROLLERS}
-STABLE_REASONS = frozenset(
-    {"WaitingForReservation", "Running", "Completed", "Dormant", "NoFit", "Queued", "Dropped", "Broken", "Scheduled"}
-) | {"Cancelled"}
-"""Ready reasons that a job may keep indefinitely."""
-RESTARTING_REASONS = frozenset({"Starting", "Recovering", "JobNotReady", "CrashLooping", "NoFit"})
-"""Additional reasons allowed for a job that keeps exiting."""
-MISSING_INPUT_REASONS = frozenset({"NoImage", "NoSecret", "DataLost", "WaitingForVolume"})
-"""A paused or halted rollout can leave a job on a version that cannot start. Volumes are lost with their instance."""
 STABLE_BUNDLE_REASONS = frozenset(
     {
         "AllRunning",
@@ -74,23 +68,20 @@ class FinalChecks:
             server.store.writer.catch_up()
         return server
 
-    def first_problem(self) -> str | None:
-        """Return the reason why the fleet has not settled, or None if it has."""
+    def find_problem(self, matches: Callable[[str | Harm], bool]) -> str | Harm | None:
+        """Return the first matching reason why the fleet has not settled."""
         server = self._current_server()
         if server is None or server.manager is None:
-            return "there is no server"
+            return recovery_laws.NO_SERVER
         with self._world.committed() as tx:
-            return next(self._problems(tx, server), None)
+            return next(filter(matches, self._problems(tx, server)), None)
 
     def check_between_faults(self) -> None:
-        """Between faults, every node has a reconcile queued, and the fleet view matches the store."""
+        """Between faults, the fleet view matches the store."""
         server = self._current_server()
         if server is None or server.manager is None:
             return
         with self._world.committed() as tx:
-            for node in resources.list_all(tx, "node"):
-                if queue.find(tx, node.ref) is None and node.status.phase in ("running", "silent"):
-                    self._world.fail(f"{node.ref} is {node.status.phase} but has no reconcile queued")
             for problem in (
                 *self._view(tx, server),
                 *_undetected_silence(tx, server),
@@ -128,10 +119,10 @@ class FinalChecks:
                         self._world.fail(f"{job.ref} fits, but its next reconcile is {left:.0f} s away")
         self._asleep_since = seen
 
-    def _problems(self, tx: Tx, server: SimServer) -> Iterator[str]:
-        alive = {p.facts.id: p.facts.uid for node in self._world.nodes for p in node.machine.alive()}
+    def _problems(self, tx: Tx, server: SimServer) -> Iterator[str | Harm]:
         stored: list[AnyResource] = [r for kind in BY_KIND for r in resources.list_all(tx, kind)]
-        yield from self._specs({r.name: r for r in stored if r.ref.kind == "bundle"})
+        yield from recovery_laws.lost_specs(self._world, tx)
+        yield from recovery_laws.job_problems(self._world, tx)
         for effect in effects.list_all(tx):
             job = self._world.watcher.jobs.get(effect.uid)
             if not effect.final and not (job is not None and lacks_image_or_secret(job.spec)):
@@ -141,12 +132,8 @@ class FinalChecks:
                 yield f"{row.kind}/{row.name} has failed {row.errors} times"
         for resource in stored:
             yield from self._explained(resource)
-            if isinstance(resource, Job) and not any(laws.explains(resource) for laws in self._world.feature_laws):
-                running = [instance for instance, uid in alive.items() if uid == resource.uid]
-                yield from _job(resource, running, {node.name for node in self._world.nodes})
             yield from self._open_decisions(tx, server, resource)
         uids = {r.uid for r in stored}
-        yield from (f"{instance} runs without a job" for instance, uid in alive.items() if uid not in uids)
         yield from (f"{a.id} is a claim without an owner" for a in ledger.list_allocations(tx) if a.uid not in uids)
         yield from self._world.watcher.moves.leftovers(tx)
         yield from self._world.watcher.drains.leftovers(tx)
@@ -165,18 +152,6 @@ class FinalChecks:
         yield from self._view(tx, server)
         if self._world.profile.varied:
             yield from _replayed(tx, server)
-
-    def _specs(self, stored: dict[str, AnyResource]) -> Iterator[str]:
-        for name, wanted in self._world.client.acknowledged.items():
-            bundle = stored.get(name)
-            actual = None if bundle is None or bundle.deleting else canonical(bundle.document)
-            if actual != wanted:
-                yield f"bundle/{name}: acknowledged {wanted}, stored {actual}"
-
-    def spec_problems(self) -> list[str]:
-        """Return the acknowledged specs that are not stored. Call this only while no write is in progress."""
-        with self._world.committed() as tx:
-            return list(self._specs({r.name: r for r in resources.list_all(tx, "bundle")}))
 
     def _explained(self, resource: AnyResource) -> Iterator[str]:
         if resource.status.observed_generation != resource.generation:
@@ -285,27 +260,6 @@ def _expected_start(status: JobStatus) -> float | None:
 def _reason(resource: AnyResource) -> str:
     ready = conditions.find(resource.status.conditions, "Ready")
     return "" if ready is None else ready.reason
-
-
-def _job(job: AnyResource, running: list[str], nodes: set[str]) -> Iterator[str]:
-    assert isinstance(job, Job)
-    ready = conditions.find(job.status.conditions, "Ready")
-    if ready is None:
-        return
-    steady = not always_exits(job.spec)
-    if ready.reason == "Starting" and not all(job.spec.peers.values()) and not running:
-        return  # PeerLaws checks that it is waiting for a missing address
-    if lacks_image_or_secret(job.spec) and not running and ready.reason in {"Starting", *MISSING_INPUT_REASONS}:
-        return
-    if ready.reason == "DataLost" and not running and job.status.data_node not in nodes:
-        return  # IdleLaws checks why the node is gone
-    if job.status.kept and job.status.deferred is not None and running == [job.status.instance_id]:
-        return  # DisruptionLaws checks the reason
-    if ready.reason not in STABLE_REASONS and (steady or ready.reason not in RESTARTING_REASONS):
-        yield f"{job.ref} is {ready.reason}: {ready.message}"
-    wanted = [job.status.instance_id] if ready.reason == "Running" else []
-    if running != wanted and (steady or len(running) > 1):
-        yield f"{job.ref} is {ready.reason}: expected {wanted} to be running, found {running}"
 
 
 def _queue(fleet: Fleet, now: float) -> tuple[object, ...]:

@@ -12,6 +12,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.task_report import Task, TaskResult
 from rmctl.store.db.transaction import Tx
+from tests.simulation.promises import Harm
 
 if TYPE_CHECKING:
     from tests.simulation.model.agent import SimAgent
@@ -59,21 +60,21 @@ class Laws:
         """Return True if the job may stay in its current state forever, although the final checks would object."""
         return False
 
-    def leftovers(self, tx: Tx) -> Iterable[str]:
+    def leftovers(self, tx: Tx) -> Iterable[str | Harm]:
         """Return the reasons why the fleet has not settled after the last fault."""
         return ()
 
 
 class Grace:
-    """Fails the run if a problem is seen in every periodic check for `seconds`, with no fault in that time."""
+    """Reports a problem that is seen in every periodic check for `seconds`, with no fault in that time."""
 
     def __init__(self, world: World, seconds: float) -> None:
         self._world, self._seconds = world, seconds
-        self._since: dict[str, float] = {}
+        self._since: dict[str | Harm, float] = {}
 
-    def observe(self, problems: Iterable[str]) -> None:
+    def observe(self, problems: Iterable[str | Harm]) -> None:
         now = self._world.scheduler.monotonic
         self._since = {problem: self._since.get(problem, now) for problem in problems}
         for problem, since in self._since.items():
             if min(now - since, self._world.seconds_since_fault()) > self._seconds:
-                self._world.fail(f"for {now - since:.0f} s, {problem}")
+                self._world.fail(problem)

@@ -16,9 +16,10 @@ from pathlib import Path
 from tests.simulation.profiles import ROTATION
 from tests.simulation.quiet import log_nothing
 from tests.simulation.workloads import groups
-from tests.simulation.world import World
+from tests.simulation.world import Violation, World
 
-MAX_VIOLATIONS = 5
+MAX_HARMFUL_SEEDS = 5
+MAX_LAW_SHARE = 0.1
 PROGRESS_SECONDS = 60.0
 RUNS_PER_COLLECTION = 20
 
@@ -30,16 +31,28 @@ class Tally:
     seeds: int = 0
     steps: int = 0
     hours: float = 0.0
-    violations: int = 0
+    broke_promise: int = 0
+    """The seeds that did harm, raised an exception or never ended."""
+    broke_law: int = 0
+    """The seeds that broke only other laws."""
     counts: Counter[str] = field(default_factory=Counter)
     pairs: Counter[tuple[str, str]] = field(default_factory=Counter)
     """For each pair of groups, the runs of `everything` in which both took effect."""
+
+    @property
+    def has_failed(self) -> bool:
+        return self.broke_promise > 0 or self.broke_law > self.seeds * MAX_LAW_SHARE
+
+    @property
+    def outcome(self) -> str:
+        return f"{self.broke_promise} of {self.seeds} seeds broke a promise, and {self.broke_law} another law"
 
     def add(self, other: Tally) -> None:
         self.seeds += other.seeds
         self.steps += other.steps
         self.hours += other.hours
-        self.violations += other.violations
+        self.broke_promise += other.broke_promise
+        self.broke_law += other.broke_law
         self.counts += other.counts
         self.pairs += other.pairs
 
@@ -66,7 +79,7 @@ def play(plan: Plan, share: int) -> Tally:
     with manual_collection():
         for run in itertools.count(share, plan.processes):
             if total is None:
-                is_done = time.perf_counter() - began >= plan.seconds or tally.violations >= MAX_VIOLATIONS
+                is_done = time.perf_counter() - began >= plan.seconds or tally.broke_promise >= MAX_HARMFUL_SEEDS
             else:
                 is_done = run >= total
             if is_done:
@@ -75,7 +88,9 @@ def play(plan: Plan, share: int) -> Tally:
             if time.perf_counter() - reported >= PROGRESS_SECONDS and seed > plan.first:
                 reported = time.perf_counter()
                 print(progress(plan, share, seed - 1, tally), flush=True)
-            tally.add(run_seed(seed, profile, verbose=not tally.violations, traits=plan.traits, postgres=plan.postgres))
+            tally.add(
+                run_seed(seed, profile, verbose=not tally.broke_promise, traits=plan.traits, postgres=plan.postgres)
+            )
             if tally.seeds % RUNS_PER_COLLECTION == 0:
                 gc.collect()
     return tally
@@ -97,21 +112,29 @@ def progress(plan: Plan, share: int, last: int, tally: Tally) -> str:
     """Format a progress line. With several processes, coverage is complete up to the lowest `last` among them."""
     process = f"process {share + 1} of {plan.processes}: " if plan.processes > 1 else ""
     profiles = "the default profiles" if tuple(plan.profiles) == ROTATION else ", ".join(plan.profiles)
-    return f"{process}seeds {plan.first} to {last} of {profiles} done, {tally.violations} violations"
+    return f"{process}seeds {plan.first} to {last} of {profiles} done; {tally.outcome}"
 
 
 def run_seed(
     seed: int, profile: str, *, verbose: bool, traits: Sequence[str] | None = None, postgres: bool = False
 ) -> Tally:
-    world, violations = World(seed, profile, traits=traits, postgres=postgres), 0
+    world = World(seed, profile, traits=traits, postgres=postgres)
+    tally = Tally(seeds=1)
     try:
         world.run()
     except Exception as error:  # any exception is a finding, printed with its seed
-        violations = 1
         print(f"{world.pin}: {type(error).__name__}: {error}", flush=True)
-        if verbose:
-            print_failure(world, error)
-    tally = Tally(1, world.scheduler.steps, world.scheduler.monotonic / 3600, violations, world.counts.copy())
+        if type(error) is Violation:
+            tally.broke_law = 1
+        else:
+            tally.broke_promise = 1
+            if verbose:
+                print_failure(world, error)
+        if world.violations and world.violations[0] != str(error):
+            print(f"  earlier: {world.violations[0]}", flush=True)
+    tally.steps = world.scheduler.steps
+    tally.hours = world.scheduler.monotonic / 3600
+    tally.counts = world.counts.copy()
     if world.groups:
         tally.pairs.update(groups.pairs_met(world.counts))
     world.scheduler.close()

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import select
 
-from rmctl.controllers.fleet.node_loss import is_reclaimed
 from rmctl.controllers.kinds.job.core.instances import wanted
 from rmctl.controllers.providers.agent_commands import Command, StartJob
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.interruption import INTERRUPTION_LABEL
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.node import Node
@@ -32,8 +32,9 @@ from tests.simulation.disruptions.disruption_laws import ROUNDING_SECONDS, Disru
 from tests.simulation.disruptions.drain_laws import DrainLaws
 from tests.simulation.disruptions.move_laws import MoveLaws
 from tests.simulation.health.health_laws import HealthLaws
-from tests.simulation.jobs.disconnect_laws import DisconnectPromises
+from tests.simulation.jobs.disconnect_laws import DisconnectPolicies
 from tests.simulation.model.machine import Process
+from tests.simulation.promises import FalseGreen, Harm, LimitPassed, RanTwice
 from tests.simulation.rollouts.rollout_laws import RolloutLaws
 from tests.simulation.traffic.list_laws import ListLaws
 from tests.simulation.traffic.peer_laws import PeerLaws
@@ -67,7 +68,7 @@ class Watcher:
         self.services = ServiceLaws(world)
         self.disruptions = DisruptionLaws(world)
         self.rollouts = RolloutLaws(world)
-        self.promises = DisconnectPromises(world)
+        self.disconnects = DisconnectPolicies(world)
         self.lists = ListLaws(world)
         self.health = HealthLaws(world)
         self.clouds = world.machines.cloud_laws
@@ -91,12 +92,11 @@ class Watcher:
         """The nodes that have been lost, declared lost by an operator or deleted at any time."""
         self._announced: set[str] = set()
         """Nodes that are about to be reclaimed, and are therefore expected to go silent."""
-        self._since: dict[tuple[str, str], float] = {}
+        self._since: dict[Harm, float] = {}
 
     # Store notifications
 
     def follow(self, notifications: Sequence[object]) -> None:
-        moving = self._moving()
         self._follow(notifications)
         self._follow_commands(notifications)
         self.health.follow(notifications)
@@ -110,10 +110,6 @@ class Watcher:
         ):
             with self._world.committed() as tx:
                 for problem in self._world.machines.laws.problems(tx):
-                    self._world.fail(problem)
-        if moving != self._moving():
-            with self._world.committed() as tx:
-                for problem in self.moves.slot_problems(tx):
                     self._world.fail(problem)
 
     def _follow_commands(self, notes: Sequence[object]) -> None:
@@ -140,12 +136,8 @@ class Watcher:
                     uid, _, key = process.command.effect.partition(":")
                     record = effects.find(tx, uid, key)
                     if record is not None and (record.kind, record.state, record.code) == CANCELLED_START:
-                        self._world.fail(f"{record.id} is recorded as cancelled, but {node.name} has applied it")
-
-    def _moving(self) -> list[tuple[str, str, int]]:
-        """Return each moving job's UID, migration name and step count."""
-        moves = ((uid, job.status.move) for uid, job in self.jobs.items())
-        return [(uid, move.migration, len(move.steps)) for uid, move in moves if move is not None]
+                        text = f"{record.id} is recorded as cancelled, but {node.name} has applied it"
+                        self._world.fail(RanTwice(text))
 
     def _follow(self, notes: Sequence[object]) -> None:
         for note in notes:
@@ -194,7 +186,7 @@ class Watcher:
         match resource:
             case Bundle() | NodeService():
                 self.rollouts.owner_written(self.owners.get(resource.uid), resource)
-                self.promises.owner_written(self.owners.get(resource.uid), resource)
+                self.disconnects.owner_written(self.owners.get(resource.uid), resource)
                 self.owners[resource.uid] = resource
             case Job():
                 before, self.jobs[resource.uid] = self.jobs.get(resource.uid), resource
@@ -214,7 +206,10 @@ class Watcher:
             case Node():
                 phase, before = resource.status.phase, self._phases.get(resource.name)
                 (self._declared_lost.add if resource.status.given_up else self._declared_lost.discard)(resource.name)
-                (self._announced.add if is_reclaimed(resource) else self._announced.discard)(resource.name)
+                is_reclaimed = (
+                    resource.status.reclaimed or resource.labels.get(INTERRUPTION_LABEL) == "spot-interruption"
+                )
+                (self._announced.add if is_reclaimed else self._announced.discard)(resource.name)
                 is_terminating = any(entry.reason == "terminating" for entry in resource.status.no_schedule)
                 (self.terminating.add if is_terminating else self.terminating.discard)(resource.name)
                 if resource.status.given_up:
@@ -251,7 +246,7 @@ class Watcher:
         reported = None if last is None else (last.cause, last.code)
         real = self._exits.get(wanted(job.uid, job.status))
         if not reported == real == ("exited", 0):
-            self._world.fail(f"{job.ref} is completed, but reports the exit {reported} and had {real}")
+            self._world.fail(FalseGreen(f"{job.ref} is completed, but reports the exit {reported} and had {real}"))
 
     def _check_observed_spec(self, job: Job) -> None:
         """A status that reports the current generation must describe that spec, or explain why it is deferred."""
@@ -319,7 +314,7 @@ class Watcher:
         self._declared_lost_at[allocation.instance] = frozenset(self._declared_lost)
         ports = [p for a in self.allocations.values() if a.node == allocation.node for p in a.ports]
         if len(set(ports)) < len(ports):
-            self._world.fail(f"a port of {allocation.node} is claimed twice")
+            self._world.fail(LimitPassed(f"a port of {allocation.node} is claimed twice"))
 
     def _released(self, allocation: Allocation) -> None:
         """Capacity is released only once the instance has ended or its node is lost."""
@@ -328,11 +323,12 @@ class Watcher:
         process = None if node is None else node.machine.processes.get(allocation.instance)
         if node is None or process is None or not process.alive or self._phases.get(node.name) == "lost":
             return
+        self.disconnects.given_up(process)
         if (
             node.connected_for() > RECONNECT_GRACE_SECONDS
             and self._world.seconds_since_fault() > RECONNECT_GRACE_SECONDS
         ):
-            self._world.fail(f"{allocation.id} is running on {node.name}, but its capacity was released")
+            self._world.fail(LimitPassed(f"{allocation.id} is running on {node.name}, but its capacity was released"))
 
     # Agent callbacks
 
@@ -343,7 +339,7 @@ class Watcher:
         with self._world.committed() as tx:
             record = effects.find(tx, uid, key)
         if record is None or record.fingerprint != command.fingerprint:
-            self._world.fail(f"{command.effect} was sent before it was recorded")
+            self._world.fail(RanTwice(f"{command.effect} was sent before it was recorded"))
 
     def forking(self, agent: SimAgent, command: StartJob) -> None:
         """Another instance of the job may run only on a node that was disconnected when this one was placed."""
@@ -359,26 +355,29 @@ class Watcher:
 
     def _check_second_instance(self, agent: SimAgent, command: StartJob, node: SimAgent, other: Process) -> None:
         if other.facts.id == command.instance:
-            self._world.fail(f"{command.instance} is running on {node.name} and starts on {agent.name}")
+            self._world.fail(RanTwice(f"{command.instance} is running on {node.name} and starts on {agent.name}"))
         if self.moves.may_overlap(command.instance, other.facts.id):
             return
         job, rule = self.jobs.get(command.job_uid), command.spec.on_disconnect
         if job is not None and job.spec.on_disconnect == "replace":
-            rule = self.promises.rule_of(other)
+            rule = self.disconnects.rule_of(other)
+        if other.facts.id in self.disconnects.replaceable:
+            rule = "replace"
         where = f"{other.facts.id} is running on {node.name}, and {command.instance} starts on {agent.name}"
         if node.name in self._declared_lost_at.get(command.instance, ()):
             return
         if agent.name in self._declared_lost_at.get(other.facts.id, ()) and not self.is_responsive(agent.name):
             return  # a start was under way on the machine that the operator wrongly declared to be down
         if rule != "replace" or other.fenced:
-            self._world.fail(f"a job with onDisconnect {'stop' if rule == 'replace' else rule} runs twice: {where}")
+            text = f"a job with onDisconnect {'stop' if rule == 'replace' else rule} runs twice: {where}"
+            self._world.fail(RanTwice(text))
         decided = self._reserved_at.get(command.instance, 0.0)
         if (
             node.connected_at is not None
             and node.connected_at < decided - 1
             and self._world.seconds_since_fault() > RECONNECT_GRACE_SECONDS
         ):
-            self._world.fail(f"no node was disconnected: {where}")
+            self._world.fail(RanTwice(f"no node was disconnected: {where}"))
 
     def ended(self, process: Process) -> None:
         self._exits[process.facts.id] = (process.facts.cause, process.facts.code)
@@ -415,7 +414,7 @@ class Watcher:
     def _check_instances(self) -> None:
         """Duplicate and unclaimed instances may run only while their node is disconnected."""
         now = self._world.scheduler.monotonic
-        suspects: dict[tuple[str, str], float] = {}
+        suspects: dict[Harm, float] = {}
         by_job: dict[str, list[SimAgent]] = {}
         for node in self._world.nodes:
             used = 0
@@ -424,20 +423,21 @@ class Watcher:
                 if process.slot is None:
                     by_job.setdefault(process.facts.uid, []).append(node)
                 if process.facts.id not in self.allocations and node.connected_at is not None:
-                    suspects["unclaimed instance", process.facts.id] = now
+                    suspects[LimitPassed(f"{process.facts.id} keeps running without a claim")] = now
             if used > node.inventory.capacity_milli:
-                self._world.fail(f"{node.name} is overcommitted: {used} of {node.inventory.capacity_milli}")
+                text = f"{node.name} is overcommitted: {used} of {node.inventory.capacity_milli}"
+                self._world.fail(LimitPassed(text))
         for uid, nodes in by_job.items():
             moves = uid in self.jobs and self.jobs[uid].status.move is not None
             if len(nodes) > 1 and not moves and all(node.connected_at is not None for node in nodes):
-                suspects["two instances of", uid] = now
+                suspects[RanTwice(f"{uid} keeps two instances, although their nodes are connected")] = now
         self._since = {key: self._since.get(key, now) for key in suspects}
-        for (problem, subject), since in self._since.items():
+        for harm, since in self._since.items():
             if (
                 now - since > RECONNECT_GRACE_SECONDS + CHECK_SECONDS
                 and self._world.seconds_since_fault() > RECONNECT_GRACE_SECONDS + CHECK_SECONDS
             ):
-                self._world.fail(f"{problem} {subject} ran for {now - since:.0f} s though all nodes are connected")
+                self._world.fail(harm)
 
     def _check_overdue(self) -> None:
         with self._world.committed() as tx:

@@ -22,6 +22,7 @@ from tests.simulation.batch.batch_mix import LAWS, BatchMix
 from tests.simulation.clouds.cloud_mix import CloudMix
 from tests.simulation.final_checks import FinalChecks
 from tests.simulation.health.readiness_laws import ReadinessLaws
+from tests.simulation.health.recovery_laws import lost_specs
 from tests.simulation.jobs.end_time_laws import EndTimeLaws
 from tests.simulation.jobs.loss_laws import LossLaws
 from tests.simulation.jobs.phase_laws import PhaseLaws
@@ -45,6 +46,7 @@ from tests.simulation.planning.improvement_mix import ImprovementMix
 from tests.simulation.planning.planner_mix import PlannerMix
 from tests.simulation.planning.prediction_laws import PredictionLaws
 from tests.simulation.profiles import PROFILES, Profile
+from tests.simulation.promises import Harm, LimitPassed
 from tests.simulation.rollouts.advice_mix import AdviceMix
 from tests.simulation.storage.compose_mix import COMPOSE_LAWS, ComposeMix
 from tests.simulation.storage.data_laws import DataLaws
@@ -70,10 +72,16 @@ if TYPE_CHECKING:
 
 ZONES = ("zone-a", "zone-b", "zone-c", "zone-d", "zone-e")
 STEP_LIMIT = 200_000
+SETTLE_CHECK_SECONDS = 8.0
+HARM_CHECKS = 8
 
 
 class Violation(AssertionError):
-    """An invariant was violated."""
+    """A law or a promise was violated."""
+
+
+class BrokenPromise(Violation):
+    """The run did harm, or could not finish."""
 
 
 class World:
@@ -102,6 +110,10 @@ class World:
         self.rates = self.profile.drawn(self.random)
         self.counts: Counter[str] = Counter()
         self.violations: list[str] = []
+        self.harm: Harm | None = None
+        self.fails_fast = False
+        """Whether any violation ends the run, as a broken promise does."""
+        self._lasting_problems: set[str | Harm] = set()
         self.server: SimServer | None = None
         self.cluster = Cluster(self) if self.profile.servers > 1 or postgres else None
         self.healing = False
@@ -160,11 +172,14 @@ class World:
         return f"{self.profile.name} {self.seed}{traits}"
 
     def _open_disk(self, *, postgres: bool) -> Disk | PostgresDisk:
+        def violated(constraint: str) -> None:
+            self.fail(LimitPassed(constraint))
+
         if not postgres:
-            return Disk(self.scheduler, self.seed, self.fail, file=self.profile.file)
+            return Disk(self.scheduler, self.seed, violated, file=self.profile.file)
         from tests.simulation.model.postgres_disk import PostgresDisk  # other runs do not need the driver
 
-        return PostgresDisk(self.scheduler, self.fail)
+        return PostgresDisk(self.scheduler, violated)
 
     def run(self) -> None:
         if self.profile.restores:
@@ -179,13 +194,10 @@ class World:
             self.machines.begin()
             self.outside.spawn("healer", self._heal)
             self.outside.spawn("watcher", self.watcher.run)
-            self.scheduler.run(lambda: self._over or bool(self.violations), limit=STEP_LIMIT)
+            self.scheduler.run(lambda: self._over or self._has_failed, limit=STEP_LIMIT)
         finally:
             self.disk.close()
-        if self.violations:
-            raise Violation(self.violations[0])
-        if not self._over:
-            raise Violation("deadlock: no task is runnable")
+        self._raise_violation(is_finished=self._over)
 
     def play(self, story: Callable[[], None], *, limit: int = STEP_LIMIT) -> None:
         """Run a scripted scenario against a server, without the client, random faults or final checks."""
@@ -196,13 +208,22 @@ class World:
             self.run_fault("story", story)
             if self.machines.cloud is not None:
                 self.outside.spawn("machines", self.machines.boot_agents)
-            self.scheduler.run(lambda: not self._open_faults or bool(self.violations), limit=limit)
+            self.scheduler.run(lambda: not self._open_faults or self._has_failed, limit=limit)
         finally:
             self.disk.close()
+        self._raise_violation(is_finished=not self._open_faults)
+
+    @property
+    def _has_failed(self) -> bool:
+        return self.harm is not None or (self.fails_fast and bool(self.violations))
+
+    def _raise_violation(self, *, is_finished: bool) -> None:
+        if self.harm is not None:
+            raise BrokenPromise(self.harm)
+        if not (is_finished or self._has_failed):
+            raise BrokenPromise("deadlock: no task is runnable")
         if self.violations:
             raise Violation(self.violations[0])
-        if self._open_faults:
-            raise Violation("deadlock: no task is runnable")
 
     def _prepare(self) -> None:
         self.silent_seconds, self.lost_seconds = self.random.choice(self.profile.limits)
@@ -230,9 +251,11 @@ class World:
         """Read the committed state from outside the server."""
         return self.disk.committed()
 
-    def fail(self, text: str) -> None:
-        """Record a violation; the run ends after this step."""
-        self.violations.append(text)
+    def fail(self, problem: str | Harm) -> None:
+        """Record a violation. Harm ends the run after this step. After any other, it goes on to look for harm."""
+        self.violations.append(str(problem))
+        if isinstance(problem, Harm) and self.harm is None:
+            self.harm = problem
 
     # Faults
 
@@ -259,7 +282,7 @@ class World:
 
     def boot(self) -> None:
         """Start a server process."""
-        if self.violations:
+        if self._has_failed:
             return
         SimServer(self, next(self._incarnations))
 
@@ -283,8 +306,9 @@ class World:
                 node.session.close_server_end()
         for reply in server.callers:
             reply.set()
-        for problem in self.final_checks.spec_problems():
-            self.fail(problem)
+        with self.committed() as tx:
+            for harm in lost_specs(self, tx):
+                self.fail(harm)
 
     def _heal(self) -> None:
         while self._open_faults:
@@ -308,12 +332,24 @@ class World:
         deadline = self.scheduler.monotonic + self.profile.settle_seconds
         clean_checks = 0
         while clean_checks < 2:
-            self.scheduler.sleep(8.0)
-            problem = self.final_checks.first_problem()
+            self.scheduler.sleep(SETTLE_CHECK_SECONDS)
+            problem = self.final_checks.find_problem(lambda each: each not in self._lasting_problems)
             clean_checks = 0 if problem else clean_checks + 1
             if problem and self.scheduler.monotonic > deadline:
                 self.fail(f"not settled after {self.profile.settle_seconds:g} s: {problem}")
-                self.scheduler.pause()  # the run ends here
+                if not isinstance(problem, Harm):
+                    self._lasting_problems.add(problem)
+                self._check_lasting_harm()
+                return
+
+    def _check_lasting_harm(self) -> None:
+        """Another law's problem may be listed before harm. A single check may catch a job in a routine restart."""
+        for _ in range(HARM_CHECKS):
+            self.scheduler.sleep(SETTLE_CHECK_SECONDS)
+            harm = self.final_checks.find_problem(lambda each: isinstance(each, Harm))
+            if harm is None:
+                return
+        self.fail(harm)
 
     # Callbacks for agents and the watcher
 

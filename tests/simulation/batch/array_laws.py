@@ -17,6 +17,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import Reserved
 from tests.simulation.laws import Laws
 from tests.simulation.model.machine import Process
+from tests.simulation.promises import RanTwice
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -83,9 +84,9 @@ class ArrayLaws(Laws):
         self.world.counts["tasks"] += 1
         run = self._assigned.get((slot.facts.uid, slot.facts.attempt, task.index, task.attempt))
         if run is None:
-            self.world.fail(f"{name} starts before its row is committed")
+            self.world.fail(RanTwice(f"{name} starts before its row is committed"))
         elif (run, task.index, task.attempt) in self._started:
-            self.world.fail(f"{name} starts twice")
+            self.world.fail(RanTwice(f"{name} starts twice"))
         else:
             self._started.add((run, task.index, task.attempt))
 

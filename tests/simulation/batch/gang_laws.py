@@ -14,6 +14,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import Reserved
 from tests.simulation.disruptions.disruption_laws import same_group
 from tests.simulation.laws import Laws
+from tests.simulation.promises import RanTwice
 
 if TYPE_CHECKING:
     from tests.simulation.model.agent import SimAgent
@@ -56,7 +57,8 @@ class GangLaws(Laws):
                 is_member = (spec.bundle, spec.entry) == (command.spec.bundle, command.spec.entry)
                 is_excused = self._abandoned & {other.facts.id, command.instance}
                 if is_member and other.facts.attempt != command.attempt and not is_excused:
-                    self.world.fail(f"{command.instance} starts while {other.facts.id} is running on {node.name}")
+                    text = f"{command.instance} starts while {other.facts.id} is running on {node.name}"
+                    self.world.fail(RanTwice(text))
 
     def explains(self, job: Job) -> bool:
         """A member may wait for another one that is stopped, unschedulable or queued."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from rmctl.controllers.kinds.job.core.restart_policy import RESTART_BACKOFF_SECONDS
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool_queue import Nomination, QueuePolicy
@@ -15,12 +14,14 @@ from rmctl.resources.records.allocation import Allocation
 from rmctl.store.notifications import Released, Reserved, ResourceWritten
 from tests.simulation.batch.queue_features import PROJECTS
 from tests.simulation.laws import Laws
+from tests.simulation.promises import LimitPassed
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
 SERVICE_MILLI = 500
 """What a node may set aside for the node service."""
+FIRST_RETRY_SECONDS = 5.0
 CLOCK_SLACK_SECONDS = 0.002
 EXEMPT_PRIORITY = -100
 """The highest priority at which a preemptible job is exempt from its project's limits."""
@@ -94,7 +95,7 @@ class QueueLaws(Laws):
     def _problems(self, job: Job, claim: Allocation, others: list[Allocation], policy: QueuePolicy) -> Iterator[str]:
         counted = [other for other in others if other.id not in self._exempt]
         if claim.id not in self._exempt and not is_within_limit(job, counted, policy):
-            yield f"which takes project {job.project} over its limit"
+            self.world.fail(LimitPassed(f"{job.ref} takes project {job.project} over its limit"))
         if job.spec.co_locate_with:
             return
         is_first = claim.uid == job.uid
@@ -137,7 +138,7 @@ class QueueLaws(Laws):
             return False
         if any(node in nodes for nodes in self._awaited.values()):
             return False
-        retry_at = (status.planned_at or 0.0) + RESTART_BACKOFF_SECONDS[0] + CLOCK_SLACK_SECONDS
+        retry_at = (status.planned_at or 0.0) + FIRST_RETRY_SECONDS + CLOCK_SLACK_SECONDS
         if self._rejected_by.get(rival.uid) == node and self.world.scheduler.now <= retry_at:
             return False  # its last placement avoided this node, and the next one is not due yet
         for other in self.world.watcher.jobs.values():

@@ -10,6 +10,7 @@ from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.store.notifications import Reserved, ResourceWritten
 from tests.simulation.laws import Laws
 from tests.simulation.model.machine import Process
+from tests.simulation.promises import LimitPassed, RanTwice, WrongStop
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -34,7 +35,7 @@ class TimeLimitLaws(Laws):
         gang = (other for other in self.world.watcher.jobs.values() if job.spec.gang_size and other.owner == job.owner)
         is_stopped = any(other.spec.entry == job.spec.entry and not other.spec.active for other in gang)
         if was_wanted and is_same_run and status.verdict is None and not (is_requeued or is_stopped):
-            self.world.fail(f"{job.ref} is restarted after its time limit")
+            self.world.fail(RanTwice(f"{job.ref} is restarted after its time limit"))
 
     def timing_out(self, process: Process, seconds: float) -> None:
         """An instance that the server has given up on is no longer the subject of the job's status."""
@@ -48,7 +49,8 @@ class TimeLimitLaws(Laws):
         if shown is None and job.status.phase == "starting":
             return  # no server has run since the start was recorded
         if shown is None or seconds < shown:
-            self.world.fail(f"{job.ref} times out after {seconds:g} s, but its status shows a limit of {shown}")
+            text = f"{job.ref} times out after {seconds:g} s, but its status shows a limit of {shown}"
+            self.world.fail(WrongStop(text))
 
     def committed(self, notes: Sequence[object]) -> None:
         """Jobs never overcommit a node, even after an allocation's estimated end."""
@@ -58,4 +60,4 @@ class TimeLimitLaws(Laws):
                 claim.capacity_milli for claim in allocations if claim.node == node and claim.reservation is None
             )
             if used > self.world.capacity_of(node):
-                self.world.fail(f"{node} has {used} of {self.world.capacity_of(node)} allocated")
+                self.world.fail(LimitPassed(f"{node} has {used} of {self.world.capacity_of(node)} allocated"))

@@ -21,6 +21,7 @@ from tests.simulation.batch.queue_laws import EXEMPT_PRIORITY, nomination_of
 from tests.simulation.disruptions.stop_laws import is_protected
 from tests.simulation.lab.lab_api import OWNERS
 from tests.simulation.laws import Grace, Laws
+from tests.simulation.promises import WrongStop
 
 if TYPE_CHECKING:
     from tests.simulation.model.agent import SimAgent
@@ -97,9 +98,10 @@ class PreemptionLaws(Laws):
             jobs[uid].spec.priority for uid, chosen in self._victims.items() if instance in chosen and uid in jobs
         ]
         if not job.spec.preemptible:
-            self.world.fail(f"{job.ref} is preempted, but is not preemptible")
+            self.world.fail(WrongStop(f"{job.ref} is preempted, but is not preemptible"))
         elif not any(rival > priority for rival in rivals):
-            self.world.fail(f"{job.ref} has priority {priority}, and is preempted for jobs of priority {rivals}")
+            text = f"{job.ref} has priority {priority}, and is preempted for jobs of priority {rivals}"
+            self.world.fail(WrongStop(text))
 
     def _misfits(self, job: Job, nomination: Nomination, victims: set[str]) -> Iterator[str]:
         """An update may use the capacity of the instance that it replaces, and of its outdated siblings."""

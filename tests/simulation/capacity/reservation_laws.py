@@ -20,6 +20,7 @@ from tests.simulation.batch.queue_laws import nomination_of, vcpu_of
 from tests.simulation.capacity.reservation_features import HELD, HOLDER
 from tests.simulation.disruptions.stop_laws import is_protected
 from tests.simulation.laws import Grace, Laws
+from tests.simulation.promises import LimitPassed
 
 if TYPE_CHECKING:
     from tests.simulation.model.agent import SimAgent
@@ -59,7 +60,8 @@ class ReservationLaws(Laws):
         for node in sorted({note.allocation.node for note in notes if isinstance(note, Reserved)}):
             used = sum(claim.capacity_milli for claim in self._claims_on(node) if claim.owner.kind == "job")
             if used > self.world.capacity_of(node):
-                self.world.fail(f"jobs have claimed {used} of the {self.world.capacity_of(node)} on {node}")
+                text = f"jobs have claimed {used} of the {self.world.capacity_of(node)} on {node}"
+                self.world.fail(LimitPassed(text))
 
     def check(self) -> None:
         self._grace.observe((*self._delayed_holders(), *self._double_claims()))

@@ -13,6 +13,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.resource import ManagedResource
 from tests.simulation.model.cloud import CloudWorld, SimInstance
+from tests.simulation.promises import DataLost
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -67,7 +68,7 @@ class IdleLaws:
     def terminating(self, node: str) -> None:
         """An instance with the only copy of a volume is never terminated as idle."""
         if node not in self._condemned and (jobs := self._jobs_with_data_on(node)):
-            self._world.fail(f"the idle instance of {node} is terminated with the volumes of {jobs}")
+            self._world.fail(DataLost(f"the idle instance of {node} is terminated with the volumes of {jobs}"))
 
     def check(self) -> None:
         now = self._world.scheduler.monotonic

@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from rmctl.controllers.cloud.provider_requests import MachineRequest
-from rmctl.controllers.fleet.tier_rollouts.view import rollouts_of
-from rmctl.controllers.kinds.node.machine import is_managed
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.placement import CONTAINER, capability_labels, driver_label
 from rmctl.resources import conditions
@@ -18,6 +16,7 @@ from rmctl.resources.model import updated
 from rmctl.resources.resource import ManagedResource
 from tests.simulation.model.cloud import CloudWorld, SimInstance
 from tests.simulation.model.hardware import GPU_MODEL, TYPES, offered_types
+from tests.simulation.promises import LimitPassed
 
 if TYPE_CHECKING:
     from tests.simulation.model.agent import SimAgent
@@ -40,7 +39,7 @@ class InstanceLaws:
             case Pool():
                 self._pool = resource
                 self._tiers += [tier for tier in resource.spec.tiers if tier not in self._tiers]
-            case Node() if is_managed(resource):
+            case Node() if resource.spec.provider != "agent":
                 planned, pool = self._planned.setdefault(resource.uid, (resource, self._pool))
                 known = resource.status.phase == "running" and resource.status.provider_id is not None
                 if known and resource.uid not in self._compared:
@@ -58,7 +57,8 @@ class InstanceLaws:
         tier = pool.spec.tier(node.spec.tier or "")
         assert tier is not None
         self._world.counts["booted as planned"] += 1
-        if any(rollout.tier == tier.name and rollout.halt for rollout in rollouts_of(pool)):
+        rollouts = () if pool.status.improvement is None else pool.status.improvement.rollouts
+        if any(rollout.tier == tier.name and rollout.halt for rollout in rollouts):
             hardware = TYPES[planned.spec.instance_type or ""]
             earlier = [each for each in self._tiers if each.name == tier.name]
             earlier += [updated(tier, machine=each.machine) for each in earlier]
@@ -97,10 +97,10 @@ class InstanceLaws:
         tier, ceiling = self._pool.spec.tier(request.tier), self._pool.spec.limits.spend_per_hour
         count = sum(other.tier == request.tier for other in requests)
         if tier is not None and tier.max_nodes is not None and count > tier.max_nodes:
-            self._world.fail(f"tier {tier.name} has {count} instances, with maxNodes {tier.max_nodes}")
+            self._world.fail(LimitPassed(f"tier {tier.name} has {count} instances, with maxNodes {tier.max_nodes}"))
         spend = sum(TYPES[other.instance_type].price for other in requests)
         if ceiling is not None and spend > ceiling:
-            self._world.fail(f"the instances cost {spend:g} per hour, with spendPerHour {ceiling:g}")
+            self._world.fail(LimitPassed(f"the instances cost {spend:g} per hour, with spendPerHour {ceiling:g}"))
 
     def forking(self, agent: SimAgent, command: StartJob) -> None:
         """A job starts only on a node that really has the container engine, capabilities and GPUs that it needs."""

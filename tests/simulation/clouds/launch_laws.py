@@ -14,6 +14,7 @@ from rmctl.resources.kinds.pool import Pool, PoolSpec
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store.notifications import Released, Reserved, ResourceDeleted, ResourceWritten
 from tests.simulation.laws import Grace, Laws
+from tests.simulation.promises import LimitPassed
 from tests.simulation.watcher import MASS_FAILURE
 
 if TYPE_CHECKING:
@@ -80,7 +81,7 @@ class LaunchLaws(Laws):
             return
         self.world.counts["spares taken"] += 1
         if len(wasted) >= self._pool.limits.machines_per_job_per_hour:
-            self.world.fail(f"{job.ref} takes the spare {node.name}, although it has wasted {wasted}")
+            self.world.fail(LimitPassed(f"{job.ref} takes the spare {node.name}, although it has wasted {wasted}"))
         if sum(each.uid == job.uid for each in watcher.allocations.values()) == 1:  # a failed update is not repeated
             self._takers[allocation.id] = (job.uid, job.generation)
 

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 
 from sqlalchemy import select
 
-from rmctl.controllers.kinds.node.machine import is_managed
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG
 from rmctl.resources.kinds.node import Node
 from rmctl.store import effects, resources
 from rmctl.store.db.tables import machines as slots
 from rmctl.store.db.transaction import Tx
+from tests.simulation.promises import RanTwice, WrongStop
 
 if TYPE_CHECKING:
     from tests.simulation.model.agent import SimAgent
@@ -37,9 +37,9 @@ class MachineLaws:
             record = effects.find(tx, uid, key)
         if record is None or record.final:
             state = "not recorded" if record is None else record.state
-            self._world.fail(f"an instance was launched for {tags[EFFECT_TAG]}, which is {state}")
+            self._world.fail(RanTwice(f"an instance was launched for {tags[EFFECT_TAG]}, which is {state}"))
         if uid in self._owners():
-            self._world.fail(f"a second instance was launched for node {uid}")
+            self._world.fail(RanTwice(f"a second instance was launched for node {uid}"))
 
     def terminating(self, agent: SimAgent) -> None:
         """An instance with jobs is never terminated, unless its node is lost or a forced drain has timed out.
@@ -49,7 +49,7 @@ class MachineLaws:
         watcher = self._world.watcher
         claims = [claim.id for claim in watcher.allocations.values() if claim.node == agent.name and not claim.service]
         if claims and not watcher.is_lost(agent.name) and not watcher.drains.forced_drain_timed_out(agent.name):
-            self._world.fail(f"the instance of {agent.name} was terminated while holding {claims}")
+            self._world.fail(WrongStop(f"the instance of {agent.name} was terminated while holding {claims}"))
 
     def forking(self, command: StartJob) -> None:
         """A job with `onDisconnect: stop` or `hold` does not start while it still runs on a terminating machine.
@@ -62,11 +62,14 @@ class MachineLaws:
             return
         for node in (node for node in world.nodes if node.is_shutting_down and node.name not in world.client.abandoned):
             for old in (process.facts for process in node.machine.alive() if process.facts.uid == job.uid):
+                if old.id in world.watcher.disconnects.replaceable:
+                    continue
                 if not world.watcher.moves.may_overlap(command.instance, old.id):
-                    world.fail(f"{command.instance} starts while {old.id} runs on {node.name}, which is shutting down")
+                    text = f"{command.instance} starts while {old.id} runs on {node.name}, which is shutting down"
+                    world.fail(RanTwice(text))
 
     def written(self, node: Node) -> None:
-        if is_managed(node):
+        if node.spec.provider != "agent":
             self._launched.add(node.name)
 
     def deleted(self, node: Node) -> None:
@@ -91,7 +94,8 @@ class MachineLaws:
         cloud = self._machines.cloud
         if cloud is None:
             return
-        known = {node.status.provider_id: node.name for node in resources.list_all(tx, "node") if is_managed(node)}
+        launched = (node for node in resources.list_all(tx, "node") if node.spec.provider != "agent")
+        known = {node.status.provider_id: node.name for node in launched}
         live = {f"{instance.region}/{instance.id}": instance.request.node for instance in cloud.live_instances}
         if known != live:
             yield f"the live instances are {live}, but the nodes have {known}"

@@ -16,6 +16,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.pauses import PAUSED
 from tests.simulation import stories
 from tests.simulation.model.machine import Machine, Process
+from tests.simulation.promises import WrongStop
 from tests.simulation.rollouts.rollout_features import swap_claims
 from tests.simulation.workloads import features
 from tests.simulation.workloads.mix import BUNDLE
@@ -114,7 +115,7 @@ def restart_after_stop(mix: EverythingMix) -> None:
                 after = Terminal(world).outcome(tx, command("restart", job.ref, "--no-wait"), job.ref)
             world.counts["restarts after a stop"] += 1
             if after is not None and after.spec.restarted_at != job.spec.restarted_at:
-                world.fail(f"a restart of {job.ref} only ends the process that `rmctl stop` left running")
+                world.fail(WrongStop(f"a restart of {job.ref} only ends the process that `rmctl stop` left running"))
         mix.patch_job(lambda _now: {"active": True}, where=lambda job: job.uid == uid)
 
     mix.openings.append(opening)

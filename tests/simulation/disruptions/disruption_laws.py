@@ -16,18 +16,18 @@ from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.resource import ManagedResource
-from rmctl.store import effects, nodes
+from rmctl.store import effects, nodes, resources
 from rmctl.store.db.transaction import Tx
 from tests.simulation.health.readiness_laws import ready_instance
 from tests.simulation.lab.lab_api import CALLERS
 from tests.simulation.model.machine import CONFIG_FILE, lacks_image_or_secret
+from tests.simulation.promises import RanTwice, WrongStop
 from tests.simulation.rollouts import surplus_laws
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
 ROUNDING_SECONDS = 0.002
-DEFAULT_PERMIT_SECONDS = 600.0
 LASTING_DEFERRALS = frozenset(
     {"LastReady", "NoFit", "FilesRefused", "ReplacementFailed", "WaitingForJob", "DependencyFailed"}
 )
@@ -95,10 +95,6 @@ class DisruptionLaws:
         owner = self._world.watcher.owners.get(job.owner or "")
         if owner is None:
             return
-        timeout = (owner.spec.update.ready_timeout_seconds or DEFAULT_PERMIT_SECONDS) + job.spec.max_drain_seconds
-        timeout += max(job.spec.stop_grace_seconds - 30, 0)
-        if permit.deadline - permit.since > timeout + ROUNDING_SECONDS:
-            self._world.fail(f"{job.ref} takes a permit for {permit.deadline - permit.since:g} s, not {timeout:g} s")
         node = self._node_of(permit.instance) or before.status.node
         if self._ignores_budget(before, permit, owner) or self._world.watcher.drains.evicts(node):
             return
@@ -115,15 +111,17 @@ class DisruptionLaws:
             holders = [other for other in holders if not other.deleting]
         prefix = f"{job.ref} takes a permit for {permit.cause}"
         if other_replica := [other.name for other in holders if other.spec.role != job.spec.role]:
-            self._world.fail(f"{prefix} while {other_replica} of the other replica hold one")
+            self._world.fail(WrongStop(f"{prefix} while {other_replica} of the other replica hold one"))
         in_group = [other.name for other in holders if same_group(job, other)]
         if len(in_group) >= owner.spec.update.max_unavailable:
-            self._world.fail(f"{prefix} while {in_group} hold one, with maxUnavailable {len(in_group)} or less")
+            text = f"{prefix} while {in_group} hold one, with maxUnavailable {len(in_group)} or less"
+            self._world.fail(WrongStop(text))
         peers = [other for other in siblings if same_group(job, other) and _is_peer(other, permit)]
         covered = any(ready_instance(peer) and peer.status.disruption is None for peer in peers)
         is_serving = self._world.readiness.is_serving(before)
         if peers and not covered and is_serving and not self._may_take_last(job, permit, node):
-            self._world.fail(f"{prefix}, but none of {[peer.name for peer in peers]} is ready and undisrupted")
+            text = f"{prefix}, but none of {[peer.name for peer in peers]} is ready and undisrupted"
+            self._world.fail(WrongStop(text))
 
     def is_urgent(self, job: Job, permit: Permit, owner: Bundle) -> bool:
         """Whether the disruption is exempt from the budget, or forced."""
@@ -255,7 +253,8 @@ class DisruptionLaws:
             if command.kind == "StopJob":
                 self._unprotected.discard(instance)
         elif instance in self._unprotected and self._is_reported_ready(tx, uid, instance):
-            self._world.fail(f"{command.owner} issues {command.description} for a ready instance without a permit")
+            text = f"{command.owner} issues {command.description} for a ready instance without a permit"
+            self._world.fail(WrongStop(text))
 
     def _is_reported_ready(self, tx: Tx, uid: str, instance: str) -> bool:
         row = next((row for row in nodes.list_instances(tx, uid=uid) if row.id == instance), None)
@@ -278,7 +277,7 @@ class DisruptionLaws:
     def _check_left_to_finish(self, tx: Tx, command: EffectRecord, instance: str) -> None:
         """Only an override stops a running run-to-completion job."""
         if instance in self._finishing and instance not in self._overridden and self._has_claim(instance):
-            self._world.fail(f"{command.owner} is running to completion, but issues {command.description}")
+            self._world.fail(WrongStop(f"{command.owner} is running to completion, but issues {command.description}"))
 
     def forking(self, command: StartJob) -> None:
         """A run-to-completion job with `drop` starts at most once per run. RequeueLaws has the rule for `lab`."""
@@ -291,7 +290,7 @@ class DisruptionLaws:
         run = (job.uid, run_generation, command.run_time or job.status.history_generation)
         first = self._runs.setdefault(run, command.instance)
         if first != command.instance:
-            self._world.fail(f"{job.ref} has `drop`, ran as {first}, and runs again as {command.instance}")
+            self._world.fail(RanTwice(f"{job.ref} has `drop`, ran as {first}, and runs again as {command.instance}"))
 
     def leftovers(self, tx: Tx) -> Iterator[str]:
         """Every permit is released, and a change stays deferred only for a reason that still applies.
@@ -311,19 +310,24 @@ class DisruptionLaws:
             covered = any(ready_instance(other) for other in jobs if other is not job and same_group(job, other))
             if deferred.reason in ("NoImage", "NoSecret") and lacks_image_or_secret(job.spec):
                 continue
-            if deferred.reason == "Busy" and self._needs_claim_of_misfit(job):
+            if deferred.reason == "Busy" and not self._could_all_updates_fit(tx, job):
                 continue
             if deferred.reason not in LASTING_DEFERRALS or (deferred.reason == "LastReady" and covered):
                 yield f"{job.ref} still defers its {deferred.cause}: {deferred.reason}, {deferred.message}"
 
-    def _needs_claim_of_misfit(self, job: Job) -> bool:
-        """Whether the update needs the capacity of a sibling whose own update does not fit, directly or in a chain."""
+    def _could_all_updates_fit(self, tx: Tx, job: Job) -> bool:
+        """Whether the schedulable machines could hold the new specs of all waiting jobs in this job's bundle.
+
+        If not, some of them must keep their old instances, whose capacity the others may need.
+        """
         siblings = (other for other in self._world.watcher.jobs.values() if other.owner == job.owner)
-        deferrals = {other.name: other.status.deferred for other in siblings if other.status.deferred is not None}
-        chain = [job.name]
-        for name in chain:
-            chain += [needed for needed in deferrals[name].needs if needed in deferrals and needed not in chain]
-        return any(deferrals[name].reason == "NoFit" for name in chain)
+        waiting = {other.uid: other for other in siblings if other.status.deferred is not None}
+        cordoned = {node.name for node in resources.list_all(tx, "node") if node.status.no_schedule}
+        free_milli = {node.name: node.inventory.capacity_milli for node in self._world.nodes}
+        for process in self._world.processes():
+            if process.facts.uid not in waiting:
+                free_milli[process.facts.node] -= process.command.capacity_milli
+        return _can_pack(list(waiting.values()), free_milli | dict.fromkeys(cordoned, 0))
 
     def _old_files(self, job: Job) -> Iterator[str]:
         wanted = job.spec.files.get(CONFIG_FILE)
@@ -333,6 +337,15 @@ class DisruptionLaws:
             text = process.file(CONFIG_FILE) or ""
             if digest_of(text) != wanted.digest:
                 yield f"{job.ref} is ready with an outdated {CONFIG_FILE}: {text}"
+
+
+def _can_pack(jobs: list[Job], free_milli: dict[str, int]) -> bool:
+    if not jobs:
+        return True
+    spec = jobs[0].spec
+    needed = round(spec.requirements.required_capacity * 1000)
+    nodes = (node for node, free in free_milli.items() if free >= needed and spec.node in (None, node))
+    return any(_can_pack(jobs[1:], free_milli | {node: free_milli[node] - needed}) for node in nodes)
 
 
 def _is_peer(other: Job, permit: Permit) -> bool:

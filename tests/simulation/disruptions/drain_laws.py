@@ -16,6 +16,7 @@ from rmctl.resources.resource import ManagedResource
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
+from tests.simulation.promises import WrongStop
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -127,7 +128,8 @@ class DrainLaws:
         on_node = (claim for claim in self._world.watcher.allocations.values() if claim.node == node.name)
         claims = [claim.id for claim in on_node if not claim.service]
         if claims and not (drain is not None and drain.should_stop_jobs(self._world.scheduler.now)):
-            self._world.fail(f"{node.ref} is terminated while holding {claims}: {node.status.terminate.reason}")
+            text = f"{node.ref} is terminated while holding {claims}: {node.status.terminate.reason}"
+            self._world.fail(WrongStop(text))
 
     def reserved(self, allocation: Allocation) -> None:
         """Between a drain's acknowledgement and the uncordon, only node services and resuming jobs get the node."""

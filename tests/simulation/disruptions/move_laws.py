@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
-from sqlalchemy import select
-
-from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import Migration
 from rmctl.store.capacity import ledger
-from rmctl.store.db.tables import move_slots
 from rmctl.store.db.transaction import Tx
+from tests.simulation.health.readiness_laws import ready_instance
+from tests.simulation.promises import FalseGreen, Harm, NotServing, RanTwice
 
 if TYPE_CHECKING:
     from tests.simulation.model.machine import Process
@@ -20,7 +18,6 @@ if TYPE_CHECKING:
 
 
 ENDED = "the new instance ended"
-BEFORE_TURN = frozenset({"pending", "placing", "preparing", "aborted"})
 
 
 class Pair(NamedTuple):
@@ -65,8 +62,8 @@ class MoveLaws:
         job = self._world.watcher.jobs.get(process.facts.uid)
         if job is None or job.status.instance_id != process.facts.id or not process.running:
             return
-        if process.output.is_held and is_serving(job):
-            self._world.fail(f"{job.ref} is ready, but the output of {process.facts.id} is paused")
+        if process.output.is_held and ready_instance(job):
+            self._world.fail(FalseGreen(f"{job.ref} is ready, but the output of {process.facts.id} is paused"))
 
     def _check_co_location(self, job: Job) -> None:
         """A job never leaves a node without its co-located jobs."""
@@ -103,7 +100,7 @@ class MoveLaws:
                 if pair is not None and pair.strategy == "handover":
                     where = f"{other.facts.id} on {agent.name}, and now {process.facts.id} on {node}"
                     if process.command.spec.on_disconnect != "replace" or agent.connected_at is not None:
-                        self._world.fail(f"two instances are producing output: {where}")
+                        self._world.fail(RanTwice(f"two instances are producing output: {where}"))
 
     def may_overlap(self, first: str, second: str) -> bool:
         """Whether the two instances are the source and target of a move that lets them run concurrently."""
@@ -117,20 +114,7 @@ class MoveLaws:
             (pair for pair in known if pair is not None and {first, second} == {pair.source, pair.target}), None
         )
 
-    def slot_problems(self, tx: Tx) -> Iterator[str]:
-        """A job has a slot if and only if its migration is past `preparing`."""
-        slots = {row.uid: row for row in tx.execute(select(move_slots).where(move_slots.c.pool == "local"))}
-        for job in self._world.watcher.jobs.values():
-            move, slot = job.status.move, slots.pop(job.uid, None)
-            migrates = move is not None and not move.is_replacement
-            begun = migrates and any(step.name not in BEFORE_TURN for step in move.steps)
-            if begun != (slot is not None and slot.taken) or (not migrates and slot is not None):
-                phase = "is not moving" if move is None else f"is in phase {move.phase}"
-                has = "no slot" if slot is None else "a slot" if slot.taken else "a queued slot"
-                yield f"{job.ref} {phase} but has {has}"
-        yield from (f"the deleted job {uid} has a slot" for uid in slots)
-
-    def leftovers(self, tx: Tx) -> Iterator[str]:
+    def leftovers(self, tx: Tx) -> Iterator[str | Harm]:
         """Report anything that moves have left behind after the fleet has settled."""
         for job in self._world.watcher.jobs.values():
             move = job.status.move
@@ -142,7 +126,7 @@ class MoveLaws:
                 if process.facts.state == "prepared":
                     yield f"{process.facts.id} is still prepared on {agent.name}"
                 elif process.running and not process.output.flows:
-                    yield f"{process.facts.id} is running on {agent.name} without producing output"
+                    yield NotServing(f"{process.facts.id} is running on {agent.name} without producing output")
         for claim in ledger.list_allocations(tx):
             job_ = self._world.watcher.jobs.get(claim.uid)
             if job_ is not None and job_.status.phase == "running" and job_.status.instance_id != claim.instance:

@@ -24,6 +24,7 @@ from tests.simulation.disruptions.disruption_laws import ROUNDING_SECONDS
 from tests.simulation.health.readiness_laws import ready_instance
 from tests.simulation.jobs.loss_laws import LostNodes
 from tests.simulation.model.machine import Process, lacks_image_or_secret
+from tests.simulation.promises import WrongStop
 
 if TYPE_CHECKING:
     from tests.simulation.model.agent import SimAgent
@@ -82,7 +83,7 @@ class StopLaws(LostNodes):
             self.world.counts["voluntary stops"] += 1
             self._note_move(before, job, instance)
             for problem in self._problems(before, job, process):
-                self.world.fail(f"{job.ref} gives up its ready instance on {process.facts.node}{problem}")
+                self.world.fail(WrongStop(f"{job.ref} gives up its ready instance on {process.facts.node}{problem}"))
 
     def _problems(self, before: Job, job: Job, process: Process) -> Iterator[str]:
         permits = (job.status.disruption, before.status.disruption)

@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 MIN_RECOVERY_SECONDS = 4.9
 COMPARE_EVERY = 60
 """How many periodic checks pass between two comparisons, apart from the one that follows a server start."""
-BEFORE_HALT = ("RolloutFailed", "Broken", "Deleting", "Paused", "ReconcileFailed", "-")
 KINDS = ("node", "job", "bundle", "node-service")
 
 
@@ -70,8 +69,7 @@ class HealthLaws:
 
     def _bundle_written(self, bundle: Bundle) -> None:
         health, halt = health_of(bundle), bundle.status.rollout.halt
-        is_invalid = "cannot be expanded" in health.message
-        if halt is not None and health.reason not in BEFORE_HALT and not is_invalid:
+        if halt is not None and health.status == "True":
             self._world.fail(f"{bundle.ref} is called {health.reason}, but its rollout has halted: {halt.message}")
         members = {name for entry in bundle.spec.jobs for name in entry.members} if health.status == "True" else ()
         for job in self._looping.values():

@@ -19,6 +19,7 @@ from rmctl.resources.records.agent_report import Instance
 from rmctl.store.notifications import ResourceWritten
 from tests.simulation.laws import Grace, Laws
 from tests.simulation.model.machine import Process
+from tests.simulation.promises import FalseGreen, Harm
 
 if TYPE_CHECKING:
     from tests.simulation.model.agent import SimAgent
@@ -61,15 +62,16 @@ class ReadinessLaws(Laws):
             return
         process = self._started.get(instance)
         if process is None or process.facts.ready_at is None:
-            self.world.fail(f"{job.ref} is called ready, but {instance} has never been ready")
+            self.world.fail(FalseGreen(f"{job.ref} is called ready, but {instance} has never been ready"))
         else:
             self._learned[instance] = process.facts
 
     def check(self) -> None:
         self._stale.observe(self._disagreements())
 
-    def _disagreements(self) -> Iterator[str]:
+    def _disagreements(self) -> Iterator[str | Harm]:
         for job in self.world.watcher.jobs.values():
             process = self._started.get(ready_instance(job) or "")
             if process is not None and process.acknowledged is process.facts and not process.is_ready:
-                yield f"{job.ref} is called ready, but its machine has reported {process.facts.id} as not ready"
+                text = f"{job.ref} is called ready, but its machine has reported {process.facts.id} as not ready"
+                yield FalseGreen(text)

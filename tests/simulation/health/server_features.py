@@ -16,6 +16,7 @@ from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from tests.simulation import stories
 from tests.simulation.model.terminal import Terminal
+from tests.simulation.promises import NotServing, RanTwice, WrongStop
 from tests.support.builders import a_bundle, a_job_entry
 
 if TYPE_CHECKING:
@@ -117,17 +118,17 @@ def _check_recovery(world: World, before: dict[str, str]) -> None:
     world.scheduler.sleep(75.0)
     after = _running(world)
     if after.get("live") != before["live"]:
-        world.fail("a jump of the clock has ended a protection early")
+        world.fail(WrongStop("a jump of the clock has ended a protection early"))
     if "event" not in after:
-        world.fail("a service that a jump has ended stays down after the clock was corrected")
+        world.fail(NotServing("a service that a jump has ended stays down after the clock was corrected"))
     if "export" in after:
-        world.fail("a finite job that a jump has ended runs again")
+        world.fail(RanTwice("a finite job that a jump has ended runs again"))
     if not _runs(world).keys() - earlier_runs.keys():
-        world.fail("a cron job stays idle after the clock was corrected")
+        world.fail(NotServing("a cron job stays idle after the clock was corrected"))
     world.scheduler.sleep(JUMP_SECONDS - 65.0)
     for time, count in Counter({**earlier_runs, **_runs(world)}.values()).items():
         if count > 1:
-            world.fail(f"the cron job has run {count} times for {time}")
+            world.fail(RanTwice(f"the cron job has run {count} times for {time}"))
 
 
 def _jump(world: World, seconds: float) -> None:

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
 from rmctl.controllers.fleet.status_index import StatusIndex, StatusSnapshot
-from rmctl.controllers.kinds.node.phases import BRAKED_POLL_SECONDS
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.edge import Edge
@@ -20,6 +19,7 @@ from rmctl.store.notifications import ResourceDeleted, ResourceWritten
 from tests.simulation.health.machine_view import AnyResource, MachineView
 from tests.simulation.laws import Laws
 from tests.simulation.model.agent import HEARTBEAT_SECONDS
+from tests.simulation.promises import FalseGreen
 from tests.simulation.watcher import MASS_FAILURE
 
 if TYPE_CHECKING:
@@ -30,6 +30,7 @@ REACTION_SECONDS = 1.0
 """Covers the link's latency, which is at most 0.3 s, and the reconciles from a node to the last of its dependents."""
 
 CHECK_SECONDS = 2.0
+BRAKE_RELEASE_SECONDS = 5.0
 
 
 class Lie(NamedTuple):
@@ -87,9 +88,8 @@ class TruthLaws(Laws):
             excused_until = self._excused_until(resource)
             if (seconds := now - max(self._since[key], self._blind_until, excused_until)) > detection_seconds:
                 entry = verdicts.by_uid[resource.uid]
-                world.fail(
-                    f"for {seconds:.0f} s, {resource.ref} {claim} ({entry.reason}: {entry.message}), but {truth}"
-                )
+                text = f"for {seconds:.0f} s, {resource.ref} {claim} ({entry.reason}: {entry.message}), but {truth}"
+                world.fail(FalseGreen(text) if entry.health.status == "True" else text)
 
     def _excused_until(self, resource: AnyResource) -> float:
         if isinstance(resource, Volume):
@@ -123,7 +123,7 @@ class TruthLaws(Laws):
             for began, ends in world.cluster.hangs:
                 self._blind_until = max(self._blind_until, min(ends, began + LEASE_SECONDS))
         is_mass_failure = sum(node.connected_at is None or not node.link.open for node in world.nodes) >= MASS_FAILURE
-        held_until = now + BRAKED_POLL_SECONDS if is_mass_failure else world.server.booted_at
+        held_until = now + BRAKE_RELEASE_SECONDS if is_mass_failure else world.server.booted_at
         self._losses_held_until = max(self._losses_held_until, held_until)
 
     def _detection_seconds(self, resource: AnyResource) -> float:

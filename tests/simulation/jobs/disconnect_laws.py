@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 
-class DisconnectPromises:
+class DisconnectPolicies:
     """An instance keeps the `onDisconnect` that it started with, until a user knowingly gives that up.
 
     That takes an apply with `replace`, or an undo to it while the instance's node is responding.
@@ -23,6 +23,15 @@ class DisconnectPromises:
         self._world = world
         self._waived: dict[tuple[str, str], frozenset[str]] = {}
         """By owner and entry, the instances that a waiver does not cover."""
+        self.replaceable: set[str] = set()
+        """The instances on terminating machines that were given up under `replace`, whatever the policy is now."""
+
+    def given_up(self, process: Process) -> None:
+        """Called when a running instance loses its claim, unless its node is lost and so may keep it running."""
+        job = self._world.watcher.jobs.get(process.facts.uid)
+        is_terminating = process.facts.node in self._world.watcher.terminating
+        if is_terminating and job is not None and job.spec.on_disconnect == self.rule_of(process) == "replace":
+            self.replaceable.add(process.facts.id)
 
     def owner_written(self, before: Bundle | NodeService | None, owner: Bundle | NodeService) -> None:
         if not isinstance(owner, Bundle) or (before is not None and before.generation == owner.generation):

@@ -9,6 +9,7 @@ from rmctl.resources.names import Ref
 from rmctl.store.auth import secrets
 from tests.simulation import stories
 from tests.simulation.batch.dependency_laws import is_waiting_for_job
+from tests.simulation.promises import NotServing
 from tests.simulation.workloads.mix import BUNDLE
 from tests.support.builders import a_bundle, a_job_entry
 
@@ -115,7 +116,7 @@ def unhealthy_dependency(mix: EverythingMix) -> None:
                     break
                 world.scheduler.sleep(1.0)
             else:
-                world.fail(f"{jobs['editor'].ref} is kept down by a dependency that has started")
+                world.fail(NotServing(f"{jobs['editor'].ref} is kept down by a dependency that has started"))
         stories.write(world, partial(stories.delete, wiki))
 
     mix.openings.append(opening)

@@ -20,6 +20,7 @@ from rmctl.store.notifications import Reserved, ResourceDeleted, ResourceWritten
 from tests.simulation.disruptions.disruption_laws import ROUNDING_SECONDS
 from tests.simulation.laws import Laws
 from tests.simulation.model.machine import Process
+from tests.simulation.promises import LimitPassed, WrongStop
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -77,11 +78,11 @@ class LossLaws(LostNodes):
         self.world.counts["lost instances given up"] += 1
         has_no_place = status.phase == "backoff" or health_of(job).reason in ("NoFit", "WaitingForVolume")
         if process.alive and has_no_place and job.spec.gang_size is None:
-            self.world.fail(f"{job.ref} gives up its instance on {node}, although nothing replaces it")
+            self.world.fail(WrongStop(f"{job.ref} gives up its instance on {node}, although nothing replaces it"))
         is_called_lost = status.verdict and status.last_exit and status.last_exit.cause == "nodeLost"
         is_sound = process.alive or has_succeeded
         if job.spec.runs_to_completion and is_called_lost and is_sound and not self._is_overdue(job, process):
-            self.world.fail(f"{job.ref} is called failed before its deadline, but has not failed on {node}")
+            self.world.fail(WrongStop(f"{job.ref} is called failed before its deadline, but has not failed on {node}"))
 
     def _is_overdue(self, job: Job, process: Process) -> bool:
         with self.world.committed() as tx:
@@ -105,6 +106,5 @@ class LossLaws(LostNodes):
         for process in self._given_up:
             is_unclaimed = process.facts.node == agent.name and process.facts.id not in self.world.watcher.allocations
             if is_unclaimed and agent.connected_for() < process.command.spec.stop_grace_seconds:
-                self.world.fail(
-                    f"{allocation.owner} gets capacity on {agent.name}, where {process.facts.id} is stopping"
-                )
+                text = f"{allocation.owner} gets capacity on {agent.name}, where {process.facts.id} is stopping"
+                self.world.fail(LimitPassed(text))

@@ -10,6 +10,7 @@ from rmctl.store.db.transaction import Tx
 from tests.simulation.jobs.job_episodes import RETRY_SECONDS
 from tests.simulation.laws import Grace, Laws
 from tests.simulation.model.machine import Process, always_exits
+from tests.simulation.promises import Harm, NotServing
 
 if TYPE_CHECKING:
     from rmctl.controllers.providers.agent_commands import StartJob
@@ -56,7 +57,7 @@ class RetryLaws(Laws):
     def _sets_no_limit(self, job: Job) -> bool:
         return job.spec.entry == "web" and "dependency_outage" in self.world.mix.traits
 
-    def _list_unrecovered(self) -> Iterator[str]:
+    def _list_unrecovered(self) -> Iterator[str | Harm]:
         for job in self.world.watcher.jobs.values():
             status = job.status
             is_at_limit = status.verdict is not None and status.verdict.reason == "RestartCeiling"
@@ -67,7 +68,7 @@ class RetryLaws(Laws):
             if is_proven and has_process:
                 yield f"{job.ref} runs, but is still marked as failed"
             elif is_proven and status.phase == "dropped":
-                yield f"{job.ref} has not been tried again after attempt {status.attempt - 1}"
+                yield NotServing(f"{job.ref} has not been tried again after attempt {status.attempt - 1}")
 
-    def leftovers(self, tx: Tx) -> Iterator[str]:
+    def leftovers(self, tx: Tx) -> Iterator[str | Harm]:
         return self._list_unrecovered()

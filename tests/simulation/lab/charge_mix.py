@@ -15,6 +15,7 @@ from rmctl.store.notifications import Released, Reserved
 from tests.simulation.lab.lab_api import OWNERS
 from tests.simulation.lab.lab_mix import LabMix
 from tests.simulation.laws import Laws
+from tests.simulation.promises import LimitPassed
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -91,7 +92,7 @@ class ChargeLaws(Laws):
             kept = self._kept(project, self._exempt | moving)
             self.world.counts["members at their GPU limit"] += before[project] < kept == limit
             if kept > max(limit, before[project]):
-                self.world.fail(f"{project} keeps {kept} GPUs from others, although its limit is {limit}")
+                self.world.fail(LimitPassed(f"{project} keeps {kept} GPUs from others, although its limit is {limit}"))
 
     def leftovers(self, tx: Tx) -> Iterator[str]:
         if TRAIT not in self.world.mix.traits:

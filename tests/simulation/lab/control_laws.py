@@ -21,6 +21,7 @@ from rmctl.store.notifications import ResourceDeleted, ResourceWritten
 from tests.simulation.lab.lab_api import CALLERS
 from tests.simulation.laws import Laws
 from tests.simulation.model.machine import Process
+from tests.simulation.promises import RanTwice
 
 if TYPE_CHECKING:
     from tests.simulation.model.agent import SimAgent
@@ -100,7 +101,7 @@ class CancelLaws(Laws):
 
     def _check(self, work: Work, start: object) -> None:
         if work in self._in_flight and start not in self._in_flight[work]:
-            self.world.fail(f"{work} was cancelled, but starts as {start}")
+            self.world.fail(RanTwice(f"{work} was cancelled, but starts as {start}"))
 
     def leftovers(self, tx: Tx) -> Iterator[str]:
         for work in self._in_flight:
@@ -216,7 +217,7 @@ class RequeueLaws(Laws):
             return
         for other in others:
             if other.facts.id not in self._abandoned:
-                self.world.fail(f"attempt {attempt} of {work} starts while {other.facts.id} is running")
+                self.world.fail(RanTwice(f"attempt {attempt} of {work} starts while {other.facts.id} is running"))
         before, words = self._started.get(work, (attempt, ()))
         self._started[work] = (attempt, command.spec.command)
         is_edited = is_retried or words != command.spec.command
@@ -229,7 +230,8 @@ class RequeueLaws(Laws):
         self.world.counts["further attempts"] += 1
         if (self._requeued[work] | self._disrupted[work]).isdisjoint(range(before, attempt)):
             requeued = sorted(self._requeued[work])
-            self.world.fail(f"{work} ran as attempt {before} and runs again as {attempt}; requeued: {requeued}")
+            text = f"{work} ran as attempt {before} and runs again as {attempt}; requeued: {requeued}"
+            self.world.fail(RanTwice(text))
 
     def leftovers(self, tx: Tx) -> Iterator[str]:
         """The next attempt has run or is still waiting, unless the work was cancelled or its dependency failed."""

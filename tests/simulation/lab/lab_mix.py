@@ -27,8 +27,9 @@ from tests.simulation.batch.time_limit_laws import TimeLimitLaws
 from tests.simulation.capacity.preemption_laws import PreemptionLaws
 from tests.simulation.lab.attempt_laws import AttemptLaws
 from tests.simulation.lab.control_laws import CancelLaws, RequeueLaws
+from tests.simulation.lab.id_laws import IdLaws
 from tests.simulation.lab.lab_api import CALLERS, OPERATOR, OWNERS, SHARED, LabApi
-from tests.simulation.lab.owner_laws import IdLaws, OwnerLaws
+from tests.simulation.lab.owner_laws import OwnerLaws
 from tests.simulation.laws import Laws
 from tests.simulation.model.machine import Process
 from tests.simulation.workloads import features

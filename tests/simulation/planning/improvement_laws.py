@@ -10,8 +10,6 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.planning.survival import SurvivalCheck
 from rmctl.resources.durations import HOUR
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain
 from rmctl.resources.kinds.job import Job
@@ -27,6 +25,7 @@ from rmctl.store.notifications import ResourceDeleted, ResourceWritten
 from tests.simulation.laws import Laws
 from tests.simulation.model.hardware import zones_of
 from tests.simulation.model.machine import always_exits
+from tests.simulation.promises import WrongStop
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -100,7 +99,7 @@ class ImprovementLaws(Laws):
             spec.movable is None and (may_restart or spec.migration_strategy != "stopThenStart")
         )
         if not is_movable or spec.runs_to_completion or spec.volumes:
-            self.world.fail(f"the planner moves {job.ref}, which is not movable")
+            self.world.fail(WrongStop(f"the planner moves {job.ref}, which is not movable"))
         if job.status.protection is not None:
             self.world.fail(f"the planner moves {job.ref}, which is protected")
 
@@ -111,7 +110,7 @@ class ImprovementLaws(Laws):
         if not is_new or move is None or move.migration not in self.migrations:
             return
         if job.status.protection is not None and self.world.watcher.drains.forced_share_elapsed(move.source_node) < 0:
-            self.world.fail(f"the planner disrupts {job.ref}, which is protected")
+            self.world.fail(WrongStop(f"the planner disrupts {job.ref}, which is protected"))
 
     def committed(self, notes: Sequence[object]) -> None:
         """The commit that ends a drain also uncordons its node, so that no crash can come between the two."""
@@ -130,7 +129,7 @@ class ImprovementLaws(Laws):
         is_steady = not any(always_exits(job.spec) and job.status.phase != "completed" for job in self._jobs())
         self.is_load_constant = is_steady
         for _ in range(MAX_HOURS):
-            started, survived = self._state.started, self._survives()
+            started, survived = self._state.started, world.mix.survives(self._pool)
             world.scheduler.offset += HOUR + 1
             world.disturb(IDLE_SECONDS)
             self._await_idleness()
@@ -140,7 +139,7 @@ class ImprovementLaws(Laws):
                 return
             if survived and all(past.phase == "done" for past in actions):
                 world.counts["promises kept"] += 1
-                if not self._survives():
+                if not world.mix.survives(self._pool):
                     world.fail(f"the pool no longer survives a loss after: {self._state.history[0].summary}")
         world.fail(f"the planner is still acting after {MAX_HOURS} hours: {self._state.history[0].summary}")
 
@@ -194,20 +193,6 @@ class ImprovementLaws(Laws):
             yield job.spec.forbid.same_node == "forbid" and own in nodes
             yield job.spec.forbid.same_az == "forbid" and own.status.zone in {node.status.zone for node in nodes}
         yield from (len(nodes) > 1 and len(set(nodes)) == 1 for nodes in entries.values())
-
-    def _survives(self) -> bool:
-        """False for a pool without a promise."""
-        server, pool = self.world.server, self._pool
-        assert server is not None
-        assert pool is not None
-
-        def test_every_case() -> bool:
-            fleet = server.manager.fleet.copy()
-            with server.store.read() as tx:
-                check = SurvivalCheck(FleetReader(tx, fleet, 0.0), fleet, pool)
-                return not any(check.test(case).down for case in check.cases())
-
-        return pool.spec.survive is not None and server.call(test_every_case, 60.0) is True
 
     def _jobs(self) -> list[Job]:
         return list(self.world.watcher.jobs.values())

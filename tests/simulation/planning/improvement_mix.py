@@ -8,10 +8,13 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, get_args
 
+from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.planning.improvement.sweep import ImprovementSweeper
+from rmctl.controllers.planning.survival import SurvivalCheck
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
+from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.pool_improvement import Action, Reason
 from rmctl.resources.names import Ref, job_ref
 from rmctl.store import resources
@@ -94,6 +97,19 @@ class ImprovementMix(CloudMix):
             stories.until(self.world, timeout, lambda: all(node.connected_at is not None for node in self.world.nodes))
             self.cordon(cordoned=True)
         super().run()
+
+    def survives(self, pool: Pool) -> bool:
+        """False for a pool without a promise."""
+        server = self.world.server
+        assert server is not None
+
+        def test_every_case() -> bool:
+            fleet = server.manager.fleet.copy()
+            with server.store.read() as tx:
+                check = SurvivalCheck(FleetReader(tx, fleet, 0.0), fleet, pool)
+                return not any(check.test(case).down for case in check.cases())
+
+        return pool.spec.survive is not None and server.call(test_every_case, 60.0) is True
 
     def cordon(self, *, cordoned: bool) -> None:
         def write(tx: Tx) -> None:

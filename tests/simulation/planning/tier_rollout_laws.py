@@ -24,6 +24,7 @@ from rmctl.store import resources
 from tests.simulation.clouds.cloud_mix import TIMEOUTS
 from tests.simulation.model.hardware import LARGE, REGIONS, SMALL, InstanceType, zones_of
 from tests.simulation.model.machine import Machine, Process
+from tests.simulation.promises import NotServing, WrongStop
 from tests.simulation.workloads.features import Feature, register
 from tests.support.builders import POOL
 
@@ -115,13 +116,13 @@ def bad_program(mix: ImprovementMix) -> None:
                 machine.end(process, "exited", code=1)
                 crashes.append(process.command.job)
         if len(crashes) > 1:
-            world.fail(f"a bad image crashes more than one job, or one job twice: {crashes}")
+            world.fail(WrongStop(f"a bad image crashes more than one job, or one job twice: {crashes}"))
         return bool(doomed) and len(crashes) < 2
 
     _let_the_planner_finish(mix, crash_victims)
     world.counts["bad programs halted"] += len(crashes)
     if len(_processes(mix, victims)) != len(victims):
-        world.fail(f"a bad image has left one of {victims} down")
+        world.fail(NotServing(f"a bad image has left one of {victims} down"))
     if len(bad := [each.id for each in mix.cloud.live_instances if each.request.image == f"{BAD}programs"]) > 1:
         world.fail(f"several instances are left with a bad image: {bad}")
     _put_tiers(mix, "outdated", tier)

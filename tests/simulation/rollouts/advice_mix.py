@@ -33,6 +33,7 @@ from rmctl.store.db.transaction import Tx
 from tests.simulation import stories
 from tests.simulation.model.machine import BROKEN, Process
 from tests.simulation.model.undoing import CALLER
+from tests.simulation.promises import WrongStop
 from tests.simulation.workloads.mix import BUNDLE, SERVICE, Mix
 
 if TYPE_CHECKING:
@@ -146,7 +147,7 @@ class AdviceMix(Mix):
         message = self._condition("Stalled").message
         suggested = SUGGESTED_UNDO.search(message)
         if suggested is None:
-            self._fail(f"{self.owner} suggests no undo: {message}")
+            self.world.fail(f"{self.owner} suggests no undo: {message}")
             return
         commands = [suggested[1], *self.pick([], [], [f"rmctl undo {self.owner}"])]
         before = self._generations()
@@ -174,14 +175,14 @@ class AdviceMix(Mix):
     def _is_restored(self, protected: list[Process]) -> bool:
         for process in protected:
             if process.stop_requested:
-                self._fail(f"the suggested command has stopped {process.facts.job}, which ran the last good version")
+                self.world.fail(WrongStop(f"the suggested command has stopped {process.facts.job} in its good version"))
         return self._is_ready()
 
     def _check_outcome(self, good: set[Any]) -> None:
         if self._versions() != good:
-            self._fail(f"the suggested command has left {self.owner} on {self._versions()} instead of {good}")
+            self.world.fail(f"the suggested command has left {self.owner} on {self._versions()} instead of {good}")
         if self._live().document != self.spec:
-            self._fail(f"the suggested command has left the spec {self._live().document} instead of {self.spec}")
+            self.world.fail(f"the suggested command has left the spec {self._live().document} instead of {self.spec}")
 
     def _processes(self) -> list[Process]:
         jobs = {uid for uid, job in self.world.watcher.jobs.items() if job.owner == self._live().uid}
@@ -219,12 +220,9 @@ class AdviceMix(Mix):
         deadline = self.world.scheduler.monotonic + WAIT_SECONDS
         while not reached():
             if self.world.scheduler.monotonic > deadline:
-                self._fail(f"{self.owner} does not {goal}: {self._live().status.conditions}")
+                self.world.fail(f"{self.owner} does not {goal}: {self._live().status.conditions}")
+                return
             self.world.scheduler.sleep(1.0)
-
-    def _fail(self, text: str) -> None:
-        self.world.fail(text)
-        self.world.scheduler.pause()  # the run ends here
 
 
 def run_undo_command(line: str, tx: Tx) -> None:

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
-from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec
@@ -23,8 +22,8 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import generations, undo_guards
 from tests.simulation.batch.dependency_laws import is_waiting_for_job
 from tests.simulation.disruptions.disruption_laws import same_group
-from tests.simulation.rollouts.surplus_laws import can_expand
-from tests.simulation.rollouts.versions import has_version
+from tests.simulation.promises import WrongStop
+from tests.simulation.rollouts.versions import can_expand, has_version
 from tests.simulation.traffic.failover_laws import active_role
 
 if TYPE_CHECKING:
@@ -124,7 +123,7 @@ class RolloutLaws:
         is_held = job_display_name(job.name) in _held(owner) and _is_service(job) and job.spec.gang_size is None
         is_voluntary = job.spec.restarted_at == before.status.restarted_at and not job.spec.placing_stopped
         if begins_run and is_held and is_voluntary and before.status.move is None:
-            self._world.fail(f"{job.ref} is stopped for a version that {owner.ref} has replaced")
+            self._world.fail(WrongStop(f"{job.ref} is stopped for a version that {owner.ref} has replaced"))
         if begins_run and is_voluntary and before.status.move is None:
             self._stopped_now.append(job)
 
@@ -140,7 +139,7 @@ class RolloutLaws:
             return
         peers = (other for other in self._world.watcher.jobs.values() if same_group(job, other))
         if any(other.name == halt.job and other.uid != job.uid for other in peers):
-            self._world.fail(f"{job.ref} is stopped for a version that has failed on {halt.job}")
+            self._world.fail(WrongStop(f"{job.ref} is stopped for a version that has failed on {halt.job}"))
 
     def _is_gang_resized(self, before: Job, job: Job) -> bool:
         """A change of `count` ignores a halt. A gang that it has resized, or given a new job, is updated as a whole."""
@@ -234,7 +233,8 @@ class RolloutLaws:
 
     def _is_stopped(self, owner: Owner, job: Job) -> bool:
         has_ended = job.spec.is_over(self._world.scheduler.now + ROUNDING_SECONDS)
-        return is_service(job.spec) and not job.spec.active and _is_wanted(owner, job) and not has_ended
+        is_finite = job.spec.runs_to_completion or job.spec.schedule is not None
+        return not (is_finite or job.spec.active) and _is_wanted(owner, job) and not has_ended
 
     # Image digests
 

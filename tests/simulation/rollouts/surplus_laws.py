@@ -5,16 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from rmctl.controllers.workloads.expansion.bundle_jobs import expand, run_fingerprint
+from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import job_display_name
-from rmctl.resources.owners import account_of
-from rmctl.resources.validation import Invalid
-from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from tests.simulation.health.readiness_laws import ready_instance
+from tests.simulation.promises import WrongStop
+from tests.simulation.rollouts.versions import can_expand
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -43,7 +42,8 @@ def check_deletion(world: World, job: Job) -> None:
     is_making_room = any(map(_needs_capacity, siblings))
     world.counts["deletions to make room" if is_making_room else "deletions of ready jobs"] += 1
     if len(ready) < len(remaining) - (bundle.spec.update.max_unavailable if is_making_room else 0):
-        world.fail(f"{job.ref} is deleted, which leaves {ready} ready for {[other.name for other in remaining]}")
+        text = f"{job.ref} is deleted, which leaves {ready} ready for {[other.name for other in remaining]}"
+        world.fail(WrongStop(text))
     reconciled = [other for other in remaining if other.status.run_fingerprint]  # a new job has no old version
     outdated = [other.name for other in reconciled if other.status.run_fingerprint != run_fingerprint(other.spec)]
     if outdated and not (is_making_room or bundle.status.rollout.promoted) and _is_updating(bundle, job):
@@ -90,17 +90,6 @@ def _can_replace(world: World, other: Job, deleted: Job) -> bool:
     if ready_instance(other):
         return True
     return not ready_instance(deleted) and world.readiness.is_serving(other)
-
-
-def can_expand(tx: Tx, bundle: Bundle) -> bool:
-    """The status cannot tell, because `Stalled` reports a broken bundle first."""
-    templates = resources.list_all(tx, "template", bundle.project)
-    specs = {template.name: template.spec for template in templates if not template.deleting}
-    try:
-        expand(bundle.name, bundle.spec, specs, account_of(bundle))
-    except Invalid:
-        return False
-    return True
 
 
 def _is_updating(bundle: Bundle, job: Job) -> bool:

@@ -19,7 +19,7 @@ from tests.simulation.disruptions.stop_laws import is_protected
 from tests.simulation.health.readiness_laws import ready_instance
 from tests.simulation.laws import Laws
 from tests.simulation.rollouts.rollout_laws import version_of
-from tests.simulation.rollouts.surplus_laws import can_expand
+from tests.simulation.rollouts.versions import can_expand
 
 if TYPE_CHECKING:
     from tests.simulation.world import World

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
-from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.store.notifications import ResourceWritten
@@ -18,6 +17,7 @@ from tests.simulation.disruptions.disruption_laws import same_group
 from tests.simulation.disruptions.stop_laws import is_protected
 from tests.simulation.laws import Laws
 from tests.simulation.model.machine import Process
+from tests.simulation.promises import WrongStop
 from tests.simulation.rollouts.rollout_laws import version_of
 
 if TYPE_CHECKING:
@@ -59,7 +59,8 @@ class WaitingChangeLaws(Laws):
     def _changed(self, before: Job, job: Job) -> None:
         self._waiting.pop(job.uid, None)
         is_first = before.status.phase == "running" and before.status.run_fingerprint == run_fingerprint(before.spec)
-        if not is_first or not is_service(job.spec) or version_of(before.spec) == version_of(job.spec):
+        is_finite = job.spec.runs_to_completion or job.spec.schedule is not None
+        if not is_first or is_finite or version_of(before.spec) == version_of(job.spec):
             return
         for process in self.world.processes():
             if process.facts.id == before.status.instance_id and process.is_known_ready and before.status.ready_at:
@@ -76,7 +77,7 @@ class WaitingChangeLaws(Laws):
         is_heard = self.world.watcher.is_responsive(facts.node) and before.status.instance_id == facts.id
         is_forced = self.world.watcher.disruptions.is_forced(before)
         if is_flapping and is_heard and change.was_protected and is_protected(self.world, job) and not is_forced:
-            self.world.fail(f"{job.ref} is protected, and is updated because its probe has failed briefly")
+            self.world.fail(WrongStop(f"{job.ref} is protected, and is updated because its probe has failed briefly"))
 
     def _has_failed_on_peer(self, job: Job) -> bool:
         owner = self.world.watcher.owners.get(job.owner or "")

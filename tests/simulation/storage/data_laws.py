@@ -18,7 +18,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from rmctl.controllers.fleet.volumes.requests import REPLACING
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
@@ -29,12 +28,15 @@ from rmctl.resources.records.image_volumes import find_job
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceWritten
+from tests.simulation.promises import DataLost
 from tests.simulation.storage.replica_laws import LossAware
 from tests.support.copies import FakeCopy
 
 if TYPE_CHECKING:
     from tests.simulation.model.agent import SimAgent
     from tests.simulation.world import World
+
+REPLACING = ("restore", "import", "reset", "adopt")
 
 
 class DataLaws(LossAware):
@@ -109,18 +111,19 @@ class DataLaws(LossAware):
             has_moved = last is None or copy is None or copy.since > last.at  # the directory may be the old node's
             is_stray = (done.backup.repository, done.backup.id) in self.world.storage.strays
             if done.automatic and is_in_use and is_stray and not has_moved:
-                self.world.fail(f"a scheduled backup of {volume.ref} has gone to the node's own disk")
+                self.world.fail(DataLost(f"a scheduled backup of {volume.ref} has gone to the node's own disk"))
         if done is not None and done.action == "restore" and done.group and self.rewound.isdisjoint(done.group):
             has_switched = done.switched_at is not None
             if self._group_outcomes.setdefault(done.id, has_switched) != has_switched:
-                self.world.fail(f"only some of {', '.join(done.group)} have switched to their restored copies")
+                text = f"only some of {', '.join(done.group)} have switched to their restored copies"
+                self.world.fail(DataLost(text))
 
     def _check_last_backup(self, volume: Volume) -> None:
         last, shown = volume.status.last_backup, volume.status.repository
         if last is None or shown is None or not shown.url:
             return
         if all(snapshot.id != last.id for snapshot, _ in self.world.storage.snapshots.get(shown.url, ())):
-            self.world.fail(f"{volume.ref} reports a last backup that {shown.url} does not hold")
+            self.world.fail(DataLost(f"{volume.ref} reports a last backup that {shown.url} does not hold"))
 
     def _check_origin(self, before: Volume, operation: Operation) -> None:
         storage, last = self.world.storage, before.status.last_backup
@@ -129,7 +132,7 @@ class DataLaws(LossAware):
         snapshots = storage.snapshots.get(operation.backup.repository or "", ())
         foreign = {snapshot.id for snapshot, _ in snapshots if snapshot.host == storage.other_fleet}
         if operation.backup.id in foreign and last.id not in foreign:
-            self.world.fail(f"the {operation.action} of {before.ref} uses the backup of another fleet")
+            self.world.fail(DataLost(f"the {operation.action} of {before.ref} uses the backup of another fleet"))
 
     def _note_group_switch(self, before: Volume, operation: Operation) -> None:
         self.world.counts["switches in a bundle's restore"] += 1
@@ -140,18 +143,20 @@ class DataLaws(LossAware):
                 node = self.world.find_node(old.node)
                 users = () if node is None else node.machine.volumes.list_users(old.name)
                 if any(user.running and user.facts.id not in self.written_off for user in users):
-                    self.world.fail(f"{before.name} has been restored while a job is running on the old data of {name}")
+                    text = f"{before.name} has been restored while a job is running on the old data of {name}"
+                    self.world.fail(DataLost(text))
 
     def _check_automatic_restore(self, volume: Volume) -> None:
         self.world.counts["automatic restores"] += 1
         jobs = [job for job in self.world.watcher.jobs.values() if volume.name in job.spec.volumes.values()]
         if not any(job.spec.active for job in jobs):
-            self.world.fail(f"{volume.ref} is restored automatically, although its jobs are stopped")
+            self.world.fail(DataLost(f"{volume.ref} is restored automatically, although its jobs are stopped"))
         for process in self.world.processes():
             is_user = any(mount.copy.volume == volume.name for mount in process.command.mounts.values())
             is_declared_lost = process.facts.node in self.world.client.abandoned
             if is_user and not process.command.spec.drill and not process.fenced and not is_declared_lost:
-                self.world.fail(f"{volume.ref} is restored automatically, but {process.facts.job} keeps writing to it")
+                text = f"{volume.ref} is restored automatically, but {process.facts.job} keeps writing to it"
+                self.world.fail(DataLost(text))
 
     def _check_backup(self, volume: Volume, backup: Backup, copy_id: str | None) -> None:
         self.world.counts["backups"] += 1
@@ -161,7 +166,8 @@ class DataLaws(LossAware):
             number for number, (copy, at) in enumerate(self._writes) if copy.ref.id == copy_id and at < backup.at
         }
         if earlier - saved and not self.world.counts["jumps"]:
-            self.world.fail(f"the backup of {volume.ref} lacks writes from before the time that it is reported with")
+            text = f"the backup of {volume.ref} lacks writes from before the time that it is reported with"
+            self.world.fail(DataLost(text))
 
     def removed(self, copy: FakeCopy) -> None:
         self.world.counts["copies removed"] += 1
@@ -169,7 +175,7 @@ class DataLaws(LossAware):
         has_expired = copy.ref.id in self._expired and copy.ref.volume not in self.persistent
         is_excused = has_expired or copy.ref.id in self.deleted or not copy.opened
         if not is_excused and (lost := copy.writes.difference(*others)):
-            self.world.fail(f"{len(lost)} writes to {copy.ref.volume} were removed with their last copy")
+            self.world.fail(DataLost(f"{len(lost)} writes to {copy.ref.volume} were removed with their last copy"))
 
     def forking(self, agent: SimAgent, command: StartJob) -> None:
         for mount in () if command.instance in self.written_off or command.spec.drill else command.mounts.values():
@@ -179,11 +185,11 @@ class DataLaws(LossAware):
                 continue
             listed = self.volumes[name].status.find_copy(copy.ref.id)
             if listed is not None and listed.state == "retired" and name not in self.rewound:
-                self.world.fail(f"{command.job} starts on a retired copy of {name}")
+                self.world.fail(DataLost(f"{command.job} starts on a retired copy of {name}"))
             if name in self.persistent:
                 is_unaware = mount.create and name in self.rewound
                 if (missing := self._latest.get(name, copy).writes - copy.writes) and not is_unaware:
-                    self.world.fail(f"{command.job} starts without {len(missing)} writes to {name}")
+                    self.world.fail(DataLost(f"{command.job} starts without {len(missing)} writes to {name}"))
                 self._latest[name] = copy
                 self._check_single_copy(command, copy)
 
@@ -195,7 +201,8 @@ class DataLaws(LossAware):
         is_excused = instance in self.written_off or node in self.world.client.abandoned
         is_there = node == agent.name and last.ref.name in agent.machine.volumes.by_name
         if is_there and not is_excused and (missing := last.writes - copy.writes):
-            self.world.fail(f"{command.job} starts again on {node} without {len(missing)} writes to {copy.ref.volume}")
+            text = f"{command.job} starts again on {node} without {len(missing)} writes to {copy.ref.volume}"
+            self.world.fail(DataLost(text))
 
     def _check_single_copy(self, command: StartJob, copy: FakeCopy) -> None:
         for node in self.world.nodes:
@@ -207,7 +214,8 @@ class DataLaws(LossAware):
                     and other.ref.volume == copy.ref.volume not in self.rewound
                 )
                 if is_rival and any(user.facts.id not in self.written_off for user in users):
-                    self.world.fail(f"{command.job} opens {copy.ref.volume} while another copy is open on {node.name}")
+                    text = f"{command.job} opens {copy.ref.volume} while another copy is open on {node.name}"
+                    self.world.fail(DataLost(text))
 
     def _volumes_of(self, job: Job) -> list[Volume]:
         """Return the volumes of the job, and of the jobs that share its node."""

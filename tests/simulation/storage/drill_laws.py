@@ -18,6 +18,7 @@ from rmctl.resources.kinds.volume import Volume
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceWritten
 from tests.simulation.laws import Laws
+from tests.simulation.promises import DataLost, FalseGreen, LimitPassed
 
 if TYPE_CHECKING:
     from tests.simulation.model.agent import SimAgent
@@ -33,13 +34,14 @@ class DrillLaws(Laws):
         spec, temporary = command.spec, [mount.copy.is_temporary for mount in command.mounts.values()]
         if spec.drill is None:
             if any(temporary):
-                self.world.fail(f"{command.job} starts on the copy of a drill")
+                self.world.fail(DataLost(f"{command.job} starts on the copy of a drill"))
             return
         self.world.counts["drill starts"] += 1
         if temporary != [True]:
-            self.world.fail(f"{command.job} is a drill, but mounts {[m.copy.name for m in command.mounts.values()]}")
+            text = f"{command.job} is a drill, but mounts {[m.copy.name for m in command.mounts.values()]}"
+            self.world.fail(DataLost(text))
         if spec.requirements.host_ports or command.devices or spec.host_names or spec.floating_ip:
-            self.world.fail(f"{command.job} is a drill, but is not isolated")
+            self.world.fail(LimitPassed(f"{command.job} is a drill, but is not isolated"))
 
     def notified(self, note: object) -> None:
         if not (isinstance(note, ResourceWritten) and isinstance(volume := note.resource, Volume)):
@@ -60,9 +62,10 @@ class DrillLaws(Laws):
             saved = next(writes for snapshot, writes in snapshots if snapshot.id == drill.backup.id)
             checked = self.world.storage.checked.get(drill.copy_id)
             if checked is None or saved - checked:
-                self.world.fail(f"a backup of {volume.ref} counts as proven, but no command has succeeded on its data")
+                text = f"a backup of {volume.ref} counts as proven, but no command has succeeded on its data"
+                self.world.fail(FalseGreen(text))
             if not saved and self._had_files.get(drill.id) and "not known" not in drill.warning:
-                self.world.fail(f"a backup without files counts as proven, although {volume.ref} has files")
+                self.world.fail(FalseGreen(f"a backup without files counts as proven, although {volume.ref} has files"))
 
     def leftovers(self, tx: Tx) -> Iterator[str]:
         yield from (f"{job.ref} is left from a drill" for job in self.world.watcher.jobs.values() if job.spec.drill)

@@ -15,6 +15,7 @@ from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from tests.simulation.model import undoing
+from tests.simulation.promises import DataLost
 from tests.simulation.rollouts.advice_mix import TEMPLATE
 from tests.simulation.workloads.common_features import await_deletion
 from tests.simulation.workloads.features import Feature, register
@@ -85,7 +86,7 @@ def _prune_and_check(mix: EverythingMix, kept: dict[Ref, Document], tx: Tx) -> N
     is_main_pruned = _is_gone(tx, BUNDLE)
     needed = [*others, *kept, *([TEMPLATE] if mix.template is not None and not is_main_pruned else [])]
     for ref in (ref for ref in needed if _is_gone(tx, ref)):
-        world.fail(f"{ref} is pruned, although it is applied, unlabelled or in use")
+        world.fail(DataLost(f"{ref} is pruned, although it is applied, unlabelled or in use"))
     if not _is_gone(tx, EXTRA):
         world.fail(f"{EXTRA} is not pruned, although nothing uses it")
     for process in world.processes() if is_main_pruned and not mix.bundle.get("persistentVolumes") else ():
@@ -93,7 +94,8 @@ def _prune_and_check(mix: EverythingMix, kept: dict[Ref, Document], tx: Tx) -> N
         volumes = {mount.copy.volume for mount in process.command.mounts.values()}
         scoped = [name for name in volumes if not world.data_laws.volumes[name].is_persistent]
         if scoped and job is not None and not job.deleting:
-            world.fail(f"{BUNDLE} is pruned without --delete-volumes, but {process.facts.job} is writing to {scoped}")
+            text = f"{BUNDLE} is pruned without --delete-volumes, but {process.facts.job} is writing to {scoped}"
+            world.fail(DataLost(text))
 
 
 def _is_gone(tx: Tx, ref: Ref) -> bool:

@@ -11,6 +11,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.store.notifications import ResourceWritten
 from tests.simulation.health.readiness_laws import ready_instance
 from tests.simulation.laws import Laws
+from tests.simulation.promises import DataLost, LimitPassed, RanTwice
 
 if TYPE_CHECKING:
     from tests.simulation.model.agent import SimAgent
@@ -45,7 +46,8 @@ class PrivateNetworkLaws(LossAware):
             shares = (spec.network and other.network) or (spec.bundle_volumes and other.bundle_volumes)
             if shares and other.role == spec.role and process.facts.id not in self.written_off:
                 where = f"{process.command.job} is running on {process.facts.node}"
-                self.world.fail(f"a replica runs on two nodes: {command.job} starts on {agent.name}, but {where}")
+                text = f"a replica runs on two nodes: {command.job} starts on {agent.name}, but {where}"
+                self.world.fail(RanTwice(text))
 
 
 class _Boot(NamedTuple):
@@ -145,7 +147,7 @@ class VolumeLaws(LossAware):
         for volume_id in () if command.instance in self.written_off else (*spec.volume_ids.values(), *own):
             data = self._data.get(volume_id)
             if data is not None and data.node != agent.name and not self._may_be_lost(volume_id, data):
-                self.world.fail(f"{command.job} starts on {agent.name}, but its data is on {data.node}")
+                self.world.fail(DataLost(f"{command.job} starts on {agent.name}, but its data is on {data.node}"))
             if data is None or data.node != agent.name:
                 data = self._data[volume_id] = _Data(agent.name, agent.machine.boot)
                 self._abandoned.discard((volume_id, agent.name))
@@ -162,4 +164,4 @@ class PermissionLaws(Laws):
     def forking(self, agent: SimAgent, command: StartJob) -> None:
         container = command.spec.container
         if container is not None and (missing := set(container.permissions) - set(agent.inventory.allowed)):
-            self.world.fail(f"{command.job} starts on {agent.name}, which does not allow {min(missing)}")
+            self.world.fail(LimitPassed(f"{command.job} starts on {agent.name}, which does not allow {min(missing)}"))

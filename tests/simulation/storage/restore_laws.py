@@ -9,14 +9,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from rmctl.controllers.providers.agent_commands import Command, StartJob
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.names import job_display_name
+from rmctl.resources.status.health import health_of
 from rmctl.store.notifications import ResourceWritten
 from tests.simulation.laws import Laws
+from tests.simulation.promises import DataLost, NotServing, RanTwice, WrongStop
 from tests.simulation.watcher import Watcher
 from tests.support.copies import FakeCopy
 
@@ -58,12 +61,13 @@ class RestoreLaws(Laws):
 
     def committed(self, notes: Sequence[object]) -> None:
         if self._survivor is not None and self._survivor.state == "retired":
-            self.world.fail(f"the copy of {self._survivor.ref.volume} that was in use has been retired")
+            self.world.fail(DataLost(f"the copy of {self._survivor.ref.volume} that was in use has been retired"))
         for note in notes:
             if isinstance(note, ResourceWritten) and isinstance(volume := note.resource, Volume):
                 message = volume.status.conditions[0].message
                 if self.is_data_chosen and volume.status.unclaimed:
-                    self.world.fail(f"{volume.ref} stops its jobs for a late copy, although its data was chosen")
+                    text = f"{volume.ref} stops its jobs for a late copy, although its data was chosen"
+                    self.world.fail(WrongStop(text))
                 if "volume reset" in message and "volume restore" not in message:
                     self.world.fail(f"{volume.ref} has a backup policy, but is offered only a reset")
 
@@ -72,8 +76,12 @@ class RestoreLaws(Laws):
             writes = agent.machine.volumes.by_name[mount.copy.name].writes
             if not any(expected <= writes for expected in self._acceptable):
                 source = "the latest backup" if self._survivor is None else "the copy that was in use"
-                self.world.fail(f"{command.job} starts without writes that are in {source}")
+                self.world.fail(DataLost(f"{command.job} starts without writes that are in {source}"))
         if any(process.facts.uid == command.job_uid for process in self.world.processes()):
             self.world.counts["announced second instances"] += 1
             if command.mounts or job_display_name(command.job) not in self.announced:
-                self.world.fail(f"{command.job} runs twice, on a volume or unannounced")
+                self.world.fail(RanTwice(f"{command.job} runs twice, on a volume or unannounced"))
+
+
+def not_recovered(resources: Iterable[Volume | Job]) -> NotServing:
+    return NotServing("; ".join(f"{resource.ref}: {health_of(resource).message}" for resource in resources))

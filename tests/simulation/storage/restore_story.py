@@ -18,7 +18,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.status.health import health_of
 from rmctl.store import nodes, pauses, resources
 from rmctl.store.db.transaction import Tx
-from tests.simulation.storage.restore_laws import ForgetfulWatcher, RestoreLaws
+from tests.simulation.storage.restore_laws import ForgetfulWatcher, RestoreLaws, not_recovered
 from tests.simulation.storage.volume_mix import BACKUP_SECRET
 from tests.simulation.stories import put, write
 from tests.simulation.workloads.faults import Faults
@@ -171,8 +171,7 @@ class RestoreStory:
         self._sleep(1.0)
         while not condition():
             if self._world.scheduler.monotonic > deadline:
-                states = (f"{ref} {health_of(self._get(ref)).message}" for ref in (VOLUME, DB, WORKER))
-                self._world.fail(f"not settled: {'; '.join(states)}")
+                self._world.fail(not_recovered(map(self._get, (VOLUME, DB, WORKER))))
             self._sleep(2.0)
 
     def _get(self, ref: Ref) -> Any:

@@ -18,6 +18,7 @@ from tests.simulation.disruptions.stop_laws import is_protected
 from tests.simulation.health.readiness_laws import ready_instance
 from tests.simulation.laws import Laws
 from tests.simulation.model.machine import STATE_FILE, Process
+from tests.simulation.promises import Harm, NotServing, RanTwice, WrongStop
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -72,7 +73,7 @@ class FailoverLaws(Laws):
                 self.world.fail(f"{job.ref} is told {replica}, but {active.role} is active in term {active.term}")
         for job in self._deleted:
             if self._disables_active_replica(job, self.world.watcher.jobs.get(job.uid, job)):
-                self.world.fail(f"{job.ref} is deleted while its replica is active and the standby is fit")
+                self.world.fail(WrongStop(f"{job.ref} is deleted while its replica is active and the standby is fit"))
         self._deleted.clear()
 
     # Terms
@@ -85,7 +86,7 @@ class FailoverLaws(Laws):
                 self.world.fail(f"{bundle.ref} has no active replica")
             return
         if self._roles.setdefault((bundle.uid, new.term), new.role) != new.role:
-            self.world.fail(f"term {new.term} of {bundle.ref} names both replicas")
+            self.world.fail(RanTwice(f"term {new.term} of {bundle.ref} names both replicas"))
         if old is not None and new.term < old.term:
             self.world.fail(f"the term of {bundle.ref} fell from {old.term} to {new.term}")
         if old is not None and new.role != old.role:
@@ -106,7 +107,7 @@ class FailoverLaws(Laws):
             self.world.fail(f'{job.ref} reads "{text}" after term {self._terms_read.get(process.facts.id)}')
         self._terms_read[process.facts.id] = term
 
-    def leftovers(self, tx: Tx) -> Iterator[str]:
+    def leftovers(self, tx: Tx) -> Iterator[str | Harm]:
         for job in self.world.watcher.jobs.values():
             bundle, process = self._bundle_of(job), self.world.find_process(job.status.node, ready_instance(job))
             if bundle is None or process is None or (text := process.file(STATE_FILE)) is None:
@@ -119,7 +120,8 @@ class FailoverLaws(Laws):
                 entries = self._vital(bundle)
                 is_down = any(self._is_down(bundle, active.role, entry) for entry in entries)
                 if is_down and self._is_fit(bundle, other_role(active.role)):
-                    yield f"the {active.role} replica of {bundle.ref} stays active, but only the standby is fit"
+                    text = f"the {active.role} replica of {bundle.ref} stays active, but only the standby is fit"
+                    yield NotServing(text)
 
     # Switches
 
@@ -193,7 +195,7 @@ class FailoverLaws(Laws):
         ready = {process.facts.uid for process in self.world.processes() if process.is_known_ready}
         for job in demoted:
             if job.uid in ready and is_protected(self.world, job):
-                self.world.fail(f"{prefix}, although {job.ref} is protected")
+                self.world.fail(WrongStop(f"{prefix}, although {job.ref} is protected"))
 
     def _is_down(self, bundle: Bundle, role: str, entry: str) -> bool:
         """With failover, a node's silence counts only if its heartbeats really did not arrive."""

@@ -12,6 +12,7 @@ from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.proxies import CONFIG
 from tests.simulation.health.readiness_laws import ready_instance
 from tests.simulation.model.machine import READY_LIST, Process
+from tests.simulation.promises import Harm, NotServing
 from tests.simulation.traffic.failover_laws import active_role
 
 if TYPE_CHECKING:
@@ -81,12 +82,12 @@ class ListLaws:
         if has_successor and node.ranks.held and process.facts.id in node.ranks.granted.instances and not is_excused:
             self._world.fail(f"{process.facts.id} of {job.ref} is stopped while {node.name} still holds its address")
 
-    def leftovers(self) -> Iterator[str]:
+    def leftovers(self) -> Iterator[str | Harm]:
         """Ready lists match readiness."""
         for user, listed in self._lists():
             ready = self._ready_addresses(user)
             if not listed or (ready and sorted(ready) != sorted(listed)):
-                yield f"{user.ref} lists {listed}, but {ready} are ready"
+                yield NotServing(f"{user.ref} lists {listed}, but {ready} are ready")
 
     def _lists(self) -> Iterator[tuple[Job, list[str]]]:
         """Yield each ready job that has a list, with the addresses in its instance's file."""

@@ -27,6 +27,7 @@ from rmctl.store.notifications import EventRecorded, ResourceDeleted, ResourceWr
 from tests.simulation.health.readiness_laws import ready_instance
 from tests.simulation.laws import Laws
 from tests.simulation.model.machine import Process
+from tests.simulation.promises import FalseGreen, Harm, LimitPassed, NotServing
 from tests.simulation.traffic.failover_laws import active_role
 from tests.simulation.traffic.list_laws import ENDPOINT
 
@@ -63,7 +64,7 @@ class TrafficLaws(Laws):
             case ResourceWritten(resource=Route() as route):
                 before, self._routes[route.uid] = self._routes.get(route.uid, route), route
                 if (before.owner, before.spec.bundle) != (route.owner, route.spec.bundle):
-                    self.world.fail(f"{route.ref} passes from {before.spec.bundle} to {route.spec.bundle}")
+                    self.world.fail(LimitPassed(f"{route.ref} passes from {before.spec.bundle} to {route.spec.bundle}"))
                 self._note_table()
                 for place in route.spec.backends:
                     self._routed[str(place)].add((route.project, route.spec.bundle))
@@ -105,7 +106,8 @@ class TrafficLaws(Laws):
             self.world.counts["reused ports"] += 1
             for proxy in self._proxies():
                 if endpoint in ENDPOINT.findall(proxy.file(CONFIG) or "") and proxy.facts.id not in self._written_off:
-                    self.world.fail(f"{job.ref} starts at {endpoint}, a backend of the proxy on {proxy.facts.node}")
+                    text = f"{job.ref} starts at {endpoint}, a backend of the proxy on {proxy.facts.node}"
+                    self.world.fail(LimitPassed(text))
 
     def _proxies(self) -> list[Process]:
         return [process for process in self.world.processes() if process.running and process.command.spec.proxy]
@@ -181,7 +183,7 @@ class TrafficLaws(Laws):
     def _was_active(self, bundle: str | None, role: str) -> bool:
         return role == active_role(self.world.watcher.owners.get(bundle or "")) or (bundle, role) in self._former_roles
 
-    def leftovers(self, tx: Tx) -> Iterator[str]:
+    def leftovers(self, tx: Tx) -> Iterator[str | Harm]:
         for bundle in resources.list_all(tx, "bundle"):
             claimed = sorted(name for _, (kind, name) in bundle.spec.claims() if kind == "route")
             routes = sorted(route.spec.claim for route in self._routes.values() if route.owner == bundle.uid)
@@ -193,7 +195,7 @@ class TrafficLaws(Laws):
         for address in resources.list_all(tx, "address"):
             yield from self._address_problems(address, tx)
 
-    def _route_problems(self, route: Route, edge: Edge) -> Iterator[str]:
+    def _route_problems(self, route: Route, edge: Edge) -> Iterator[str | Harm]:
         """Every proxy has the ready jobs of the active replica, and the latest certificate."""
         backends = sorted(
             f"{self.world.node(process.facts.node).inventory.address}:{process.facts.ports[0].partition('/')[0]}"
@@ -206,21 +208,21 @@ class TrafficLaws(Laws):
         is_reachable = any(edge.spec.address is None or process.facts.node in holders for _, process in proxies)
         issued = self.world.authority.latest.get(route.spec.entrance)
         if not any(job.spec.proxy == route.spec.proxy for job in self.world.watcher.jobs.values()):
-            yield f"{route.ref} has no proxy"
+            yield NotServing(f"{route.ref} has no proxy")
         for job, process in proxies:
             listed = sorted(ENDPOINT.findall(_section_of(route, process.file(CONFIG) or "")))
             if backends and listed != backends:
-                yield f"{job.ref} lists {listed}, but {backends} are ready"
+                yield NotServing(f"{job.ref} lists {listed}, but {backends} are ready")
             has_latest = issued is not None and any(issued.chain in file.text for file in process.command.files)
             if has_acme and is_reachable and route.spec.host and not has_latest:
                 yield f"{job.ref} lacks the latest certificate of {route.name}"
         ready = conditions.find(route.status.conditions, "Ready")
         if not is_reachable and ready is not None and ready.reason == "Serving":
-            yield f"{route.ref} is unreachable, but reports {ready}"
+            yield FalseGreen(f"{route.ref} is unreachable, but reports {ready}")
         if backends and is_reachable and (has_acme or route.spec.listen) and (ready is None or ready.status != "True"):
             yield f"{route.ref} is served, but reports {ready}"
 
-    def _address_problems(self, address: Address, tx: Tx) -> Iterator[str]:
+    def _address_problems(self, address: Address, tx: Tx) -> Iterator[str | Harm]:
         """One listed node holds the address, and outranks every other node that has been set up for it."""
         is_edges = any(edge.spec.address == address.name for edge in resources.list_all(tx, "edge"))
         nodes = resources.list_all(tx, "node")
@@ -237,7 +239,7 @@ class TrafficLaws(Laws):
         if address.status.holders != names:
             yield f"{address.ref} reports {address.status.holders}, but is held by {names}"
         if listed and (len(names) != 1 or names[0] not in listed):
-            yield f"{address.ref} is held by {names}, but belongs on one of {sorted(listed)}"
+            yield NotServing(f"{address.ref} is held by {names}, but belongs on one of {sorted(listed)}")
         for node in self.world.nodes if listed else ():
             if bool(node.ranks.granted.rank) != (node.name in listed) or node.ranks.value != node.ranks.granted.rank:
                 yield f"{node.name} has {node.ranks.granted} and writes {node.ranks.value}; listed: {sorted(listed)}"

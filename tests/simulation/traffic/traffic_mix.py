@@ -340,7 +340,7 @@ def drop_address(mix: Mix) -> None:
 @register(ACTIONS, 1.5, requires=("edge",))
 def recreate_edge(mix: Mix) -> None:
     stories.write(mix.world, partial(stories.delete, EDGE))
-    while any(service.spec.proxy for service in mix.world.watcher.services.current) and not mix.world.violations:
+    while any(service.spec.proxy for service in mix.world.watcher.services.current):
         mix.world.scheduler.sleep(1.0)
     mix.apply_manifest(EDGE, _others(mix)[EDGE])
 
