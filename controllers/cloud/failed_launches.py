@@ -29,8 +29,7 @@ def last_failure(
     for entry in backoffs:
         is_new = entry.tier == tier.name and whole_milliseconds(entry.until) not in known
         if is_new and entry.code not in (SKIPPED, "RECLAIMED"):
-            at = whole_milliseconds(now)
-            last = FailedLaunch(at=at, reason=entry.reason, code=entry.code, settings=_settings_of(tier))
+            last = FailedLaunch(at=now, reason=entry.reason, code=entry.code, settings=_settings_of(tier))
     if last is None or any(_disproves(node, last, tier) for node in nodes):
         return None
     return last

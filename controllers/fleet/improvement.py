@@ -21,7 +21,6 @@ from rmctl.controllers.workloads.disruption.policy import Request, find_own_wait
 from rmctl.controllers.workloads.disruption.stop_time import longest_stop
 from rmctl.placement import NodeView, Provision
 from rmctl.resources.durations import HOUR
-from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.drain import DRAIN_TIMEOUT_MS, Drain
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER, Migration
@@ -128,7 +127,8 @@ def observe(pool: Pool, reader: FleetReader) -> ImprovementView:
 
 def decide(pool: Pool, view: ImprovementView, facts: Facts) -> ImprovementOutcome:
     """The rollouts go first, so that a halt stops the action in the same commit."""
-    now, before = whole_milliseconds(facts.now), pool.status.improvement or ImprovementStatus()
+    now = facts.now
+    before = pool.status.improvement or ImprovementStatus()
     rollouts = progress.advance(pool, view.rollouts, now)
     step = _advance(pool, view, rollouts, facts)
     state, events = _record(pool, view, step.action, now)

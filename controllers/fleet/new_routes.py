@@ -24,7 +24,7 @@ SETUP_FIELDS = ("backends", "unready", "certificate")
 
 
 def is_new(route: Route, now: float) -> bool:
-    return 0 <= now - route.created_at < NEW_ROUTE_SECONDS
+    return abs(now - route.created_at) < NEW_ROUTE_SECONDS
 
 
 def debounce_seconds(tx: Tx, _key: Ref) -> float:

@@ -274,7 +274,7 @@ class FleetReader(Reader):
 
     def launch_backoffs(self, pool: str) -> Sequence[LaunchBackoff]:
         """Return the locations that currently have insufficient capacity for an instance type."""
-        return machines.list_unavailable(self._tx, pool)
+        return tuple(entry for entry in machines.list_unavailable(self._tx, pool) if entry.until > self.now)
 
     def images_of(self, templates: Collection[str]) -> frozenset[str]:
         """Return the images used by the named templates, across all projects."""

@@ -15,7 +15,6 @@ from rmctl.controllers.runtime.decision import Decision, Facts, Label
 from rmctl.controllers.runtime.watches import Hooks, Watches
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.drain import DRAIN_ENDS, Drain
 from rmctl.resources.kinds.interruption import (
     INTERRUPTION_FINALIZER,
@@ -111,7 +110,7 @@ class InterruptionController:
         )
 
     def decide(self, resource: Interruption, view: InterruptionView, facts: Facts) -> Decision:
-        now = whole_milliseconds(facts.now)
+        now = facts.now
         if not resource.is_active:
             return _end(resource, view, resource.status, resource.status.outcome or "withdrawn")
         rule: Rule = "drain" if resource.spec.kind == "spot-interruption" else view.rule

@@ -57,7 +57,7 @@ from rmctl.placement import FleetView
 from rmctl.resources import conditions, deletion
 from rmctl.resources.canonical_json import Document, fingerprint, without
 from rmctl.resources.conditions import Cause, Condition, condition
-from rmctl.resources.instants import earliest, latest, whole_milliseconds
+from rmctl.resources.instants import earliest, latest
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import (
@@ -138,8 +138,7 @@ class NodeServiceController:
         )
 
     def decide(self, resource: NodeService, view: NodeServiceView, facts: Facts) -> Decision:
-        now = whole_milliseconds(facts.now)
-        decision = _deleting(resource, view) if resource.deleting else _reconcile(resource, view, now)
+        decision = _deleting(resource, view) if resource.deleting else _reconcile(resource, view, facts.now)
         assert isinstance(decision.status, NodeServiceStatus)
         return replace(decision, enqueue=templates_to_enqueue(resource, decision.status, view.used_templates))
 

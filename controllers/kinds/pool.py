@@ -154,7 +154,7 @@ class PoolController:
         rollouts = () if outcome.status is None else outcome.status.rollouts
         status = PoolStatus(
             observed_generation=resource.generation,
-            conditions=with_stall(pool_conditions, resource, rollouts, whole_milliseconds(facts.now)),
+            conditions=with_stall(pool_conditions, resource, rollouts, facts.now),
             node_count=len(view.nodes),
             unavailable_nodes=sum(not node.is_available for node in view.nodes),
             live_spares=0 if view.spares is None else view.spares.status.ready,

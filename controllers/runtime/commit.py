@@ -18,6 +18,9 @@ from rmctl.store.specs import managed_fields, texts
 CONTROLLER = "controller"
 """The field manager name for fields that controllers apply to their children."""
 
+MIN_DELAY_SECONDS = 0.001
+"""After a shorter delay, the next reconcile could see the same rounded time."""
+
 
 def commit(tx: Tx, claim: QueueClaim, resource: ManagedResource[Any, Any], decision: Decision) -> None:
     """Store a reconcile's decision, provided that its claim and the resource version it read are still valid.
@@ -37,6 +40,8 @@ def commit(tx: Tx, claim: QueueClaim, resource: ManagedResource[Any, Any], decis
         return
     if decision.requeue_after is None:
         queue.settle(tx, claim)
+    elif 0 < decision.requeue_after < MIN_DELAY_SECONDS:
+        queue.requeue(tx, claim, MIN_DELAY_SECONDS)
     else:
         queue.requeue(tx, claim, decision.requeue_after)
 

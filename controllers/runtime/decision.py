@@ -82,8 +82,8 @@ class ForgetEffects:
 class Facts:
     """The inputs to `decide` other than the resource and its view.
 
-    `now` is a Unix time, and `seed` is random for each reconcile. `excluded` holds the nodes whose capacity was claimed
-    concurrently during this reconcile, each mapped to the reason.
+    `now` is the reader's Unix time, in whole milliseconds, and `seed` is random for each reconcile. `excluded` holds
+    the nodes whose capacity was claimed concurrently during this reconcile, each mapped to the reason.
     """
 
     now: float

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from functools import cached_property
 from typing import Any, TypeVar
 
+from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.names import Ref
 from rmctl.resources.records.clock_jump import ClockJump
 from rmctl.resources.records.effect import EffectRecord
@@ -24,7 +25,8 @@ class Reader:
     """Reads from one transaction, and is valid only while that transaction is open."""
 
     def __init__(self, tx: Tx, server_started_at: float) -> None:
-        self.now = tx.now
+        self.now = whole_milliseconds(tx.now)
+        """Rounded as a status stores it, so that a stored time compares equal to the time of its decision."""
         self.server_started_at = server_started_at
         """The time of the server's start or its last wall clock jump. Heartbeat timeouts count from this time."""
         self._tx = tx

@@ -268,7 +268,14 @@ class ReconcileLoop:
         seed = self._environment.random().getrandbits(32)
         clock_set_at = None if self.epoch.change is None else self.epoch.change.at
         facts = Facts(
-            tx.now, seed, dict(excluded), conflicts, self._domain.seen(), clock_set_at, jump, self.epoch.undone_after
+            reader.now,
+            seed,
+            dict(excluded),
+            conflicts,
+            self._domain.seen(),
+            clock_set_at,
+            jump,
+            self.epoch.undone_after,
         )
         decision = controller.decide(resource, view, facts)
         return resource, replace(decision, enqueue=(*decision.enqueue, *released)) if released else decision

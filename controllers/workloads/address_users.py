@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.disruption.policy import Budget, protection_in_force
 from rmctl.controllers.workloads.peers import restarting_references
-from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.labels import USES_OTHERS, uses_label
@@ -32,7 +31,7 @@ def read_budget(owner: object, reader: Reader) -> Budget:
     if not candidates:
         return budget
     protected = []
-    now = whole_milliseconds(reader.now)  # as in a job's decision, which would otherwise wait for a time that has come
+    now = reader.now
     for user in filter(_follows_addresses, candidates):
         # The stored status lags behind the annotations, indefinitely if the job is paused.
         protection = protection_in_force(user, Budget.of(reader.find(user.belongs_to)), now, reader.clock_jump)

@@ -204,8 +204,9 @@ class FinalChecks:
     def _decision(self, tx: Tx, server: SimServer, resource: AnyResource) -> Decision:
         assert server.manager is not None
         controller = BY_KIND[resource.ref.kind]
-        view = controller.observe(resource, FleetReader(tx, server.manager.fleet, server.manager.started_at))
-        return controller.decide(resource, view, Facts(now=tx.now, seed=1, clock_jump=clock_jumps.find(tx)))
+        reader = FleetReader(tx, server.manager.fleet, server.manager.started_at)
+        view = controller.observe(resource, reader)
+        return controller.decide(resource, view, Facts(now=reader.now, seed=1, clock_jump=clock_jumps.find(tx)))
 
 
 def _undetected_silence(tx: Tx, server: SimServer) -> Iterator[str]:

@@ -22,6 +22,7 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Condition
 from rmctl.resources.devices import Device
+from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, Permit
 from rmctl.resources.kinds.migration import Migration, MigrationSpec, MigrationStatus
@@ -223,7 +224,7 @@ class JobStage:
 
     def decide(self, **excluded: str) -> Decision:
         return JobController().decide(
-            self.job, self.view(), Facts(self.now + CLOCK_OFFSET, 1, excluded, clock_set_at=self.clock_set_at)
+            self.job, self.view(), Facts(whole_milliseconds(self.now), 1, excluded, clock_set_at=self.clock_set_at)
         )
 
     def run(self) -> Decision:

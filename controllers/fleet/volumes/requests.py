@@ -337,7 +337,8 @@ def retire(tx: Tx, ref: Ref) -> list[Copy]:
         raise NotFound(ref)
     _get_idle(tx, ref)
     check_unused(tx, volume)
-    now, reader = whole_milliseconds(tx.now), Reader(tx, 0.0)
+    reader = Reader(tx, 0.0)
+    now = reader.now
     retired = [
         copy.entering("retired", now) if copy.state == "unclaimed" else copy for copy in copies if not copy.deleted
     ]

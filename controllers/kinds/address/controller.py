@@ -21,7 +21,6 @@ from rmctl.resources import deletion
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition, find
-from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.address import Address, AddressObstacle, AddressStatus, ElasticIp
 from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import Job
@@ -76,7 +75,7 @@ class AddressController:
         view = replace(view, user=None, jobs=()) if resource.deleting else view
         before = resource.status
         listed = view.listed(incumbents={*before.holders, *before.ranks})
-        state = State(now=whole_milliseconds(facts.now), status=before).with_status(
+        state = State(now=facts.now, status=before).with_status(
             observed_generation=resource.generation,
             user=str(view.user or ""),
             listed=tuple(sorted(listed)),

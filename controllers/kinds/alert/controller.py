@@ -71,7 +71,7 @@ class AlertController:
     def decide(self, resource: Alert, view: AlertView, facts: Facts) -> Decision:
         if resource.deleting:
             return Decision(cancel=_stale_message_keys(view, ()))
-        now = whole_milliseconds(facts.now)
+        now = facts.now
         watched = _watched_problems(view.problems, resource.spec.after, now)
         due = _with_causes([problem for at, problem in watched if now >= at][:MAX_REPORTED], view.problems)
         current = [problem for _, problem in watched]

@@ -11,6 +11,7 @@ from rmctl.controllers.kinds.alert.controller import AlertController, AlertView
 from rmctl.controllers.runtime.decision import Facts
 from rmctl.controllers.runtime.driver import EffectDriver
 from rmctl.controllers.runtime.periodic import PeriodicTask
+from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.alert import Alert, AlertStatus, Delivery
 from rmctl.resources.model import updated
 from rmctl.resources.records.effect import Applied, Effect, EffectRecord
@@ -84,7 +85,7 @@ class UnrecordedAlerts:
         )
         alert = changed(alert, uid=incident.uid, status=updated(incident.status, deliveries=deliveries))
         view, now = AlertView([outage] if outage else [], dict(incident.messages)), self._environment.now()
-        decision = AlertController().decide(alert, view, Facts(now))
+        decision = AlertController().decide(alert, view, Facts(whole_milliseconds(now)))
         assert isinstance(decision.status, AlertStatus)
         incident.status = decision.status
         for key in view.effects.keys() - {f"send/{delivery.message}" for delivery in decision.status.deliveries}:

@@ -43,7 +43,7 @@ from rmctl.controllers.workloads.rollout.version_records import track_versions
 from rmctl.resources import conditions, deletion
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Cause, Condition, condition
-from rmctl.resources.instants import earliest, whole_milliseconds
+from rmctl.resources.instants import earliest
 from rmctl.resources.kinds.bundle import Bundle, BundleStatus, JobCounts
 from rmctl.resources.kinds.failover import other_role
 from rmctl.resources.kinds.job import Job
@@ -84,7 +84,7 @@ class BundleController:
             self._cache.forget(resource)
             decision = _deleting(resource, view)
         else:
-            decision = _reconcile(resource, view, self._cache, whole_milliseconds(facts.now))
+            decision = _reconcile(resource, view, self._cache, facts.now)
         assert isinstance(decision.status, BundleStatus)
         templates = templates_to_enqueue(resource, decision.status, view.used_templates)
         return changed(decision, enqueue=(*decision.enqueue, *templates)) if templates else decision

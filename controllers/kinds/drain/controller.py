@@ -18,7 +18,6 @@ from rmctl.controllers.kinds.drain.view import DrainView, keeps_machine, observe
 from rmctl.controllers.runtime.decision import Apply, Decision, Facts
 from rmctl.controllers.runtime.watches import Hooks, Watches
 from rmctl.controllers.workloads.move_phases import is_irreversible
-from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.drain import DRAIN_ENDS, Drain, DrainCounts, DrainedJob, DrainPhase, DrainStatus
 from rmctl.resources.kinds.migration import Migration
@@ -93,7 +92,7 @@ class DrainController:
         return observe(resource, reader)
 
     def decide(self, resource: Drain, view: DrainView, facts: Facts) -> Decision:
-        now = whole_milliseconds(facts.now)
+        now = facts.now
         if resource.deleting:
             return Decision()
         if resource.spec.cancel is not None:

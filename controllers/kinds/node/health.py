@@ -89,7 +89,7 @@ def assess_health(node: Node, report: HealthReport, rules: Health, now: float) -
     if previous is not None:
         succeeded_at = report.last_run if previous.reason == "Rejections" else report.last_ready
         if succeeded_at > previous.since or now >= previous.since + cooldown:
-            return HealthState(None, whole_milliseconds(now), rejections)
+            return HealthState(None, now, rejections)
         return HealthState(previous, node.status.healthy_since, rejections, previous.since + cooldown)
     since = node.status.healthy_since
     report = _after(report, since or 0.0)
@@ -127,7 +127,7 @@ def _check_immediate_failures(report: HealthReport, rules: Health, now: float) -
         return None
     jobs = ", ".join(job_display_name(name) for name in streak.jobs)
     message = f"{len(streak.jobs)} jobs failed immediately on this node but are running on other nodes: {jobs}"
-    return Unhealthy(since=whole_milliseconds(now), reason="BlackHole", message=message)
+    return Unhealthy(since=now, reason="BlackHole", message=message)
 
 
 def unhealthy_condition(node: Node, state: HealthState, rules: Health) -> Condition | None:

@@ -14,7 +14,7 @@ from rmctl.controllers.messages import node_lost_command
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.durations import format_duration
-from rmctl.resources.instants import earliest, instant, rfc3339, whole_milliseconds
+from rmctl.resources.instants import earliest, instant, rfc3339
 from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.node import Node, NodePhase
 from rmctl.resources.kinds.pool import Brake, Disconnect, PoolSpec
@@ -115,7 +115,7 @@ def assess_liveness(
     if affected.exceeds(Brake() if pool is None else pool.brake) and not expected:
         return changed(silent, braked=True, next_check=now + BRAKED_POLL_SECONDS)
     if lifted_at is None and still_silent and previous.braked:
-        lifted_at = earliest(peer.status.brake_lifted_at for peer in cohort) or whole_milliseconds(now)
+        lifted_at = earliest(peer.status.brake_lifted_at for peer in cohort) or now
     if lifted_at is not None and now < lifted_at + lost_after and not expected:
         return changed(silent, brake_lifted_at=lifted_at, next_check=lifted_at + lost_after)
     return Liveness("lost", since, now, abandoned=abandoned)

@@ -39,7 +39,7 @@ from rmctl.placement.result import after_lost_races
 from rmctl.resources import conditions
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.instants import earliest, rfc3339, whole_milliseconds
+from rmctl.resources.instants import earliest, rfc3339
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
@@ -150,7 +150,7 @@ class ReservationController:
 
         The old booking is not released until a new one replaces it, even if one of its nodes or devices has failed.
         """
-        now = whole_milliseconds(facts.now)
+        now = facts.now
         status = resource.status
         if resource.deleting:
             released = status.model_copy(update={"phase": "released", "allocations": (), "victims": ()})

@@ -25,7 +25,7 @@ from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.commands import quoted, set_secret
 from rmctl.resources.conditions import Cause, Condition, condition, find
 from rmctl.resources.durations import HOUR
-from rmctl.resources.instants import next_after, rfc3339, whole_milliseconds
+from rmctl.resources.instants import next_after, rfc3339
 from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node_service import NodeService
@@ -115,7 +115,7 @@ class RouteController:
     def decide(self, resource: Route, view: RouteView, facts: Facts) -> Decision:
         if resource.deleting:
             return Decision(cancel=_open_effects(view))
-        spec, before, now = resource.spec, resource.status, whole_milliseconds(facts.now)
+        spec, before, now = resource.spec, resource.status, facts.now
         step = issuance.advance(resource, view, now) if spec.has_tls else None
         certificate = view.stored or (view.previous if view.certificate_name else None)
         revision = revision_of(table_entry(resource, certificate, view.users))

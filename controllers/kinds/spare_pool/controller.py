@@ -18,7 +18,6 @@ from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.placement import FleetView
 from rmctl.resources.commands import quoted
 from rmctl.resources.durations import HOUR
-from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.spare_pool import (
@@ -89,10 +88,9 @@ class SparePoolController:
     def decide(self, resource: SparePool, view: SparePoolView, facts: Facts) -> Decision:
         if facts.conflicts:
             return Decision(requeue_after=RETRY_SECONDS)
-        now = whole_milliseconds(facts.now)
         if resource.deleting:
             return _terminate_all(resource, view)
-        return _reconcile(resource, view, now)
+        return _reconcile(resource, view, facts.now)
 
 
 def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision:

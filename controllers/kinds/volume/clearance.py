@@ -15,7 +15,7 @@ from rmctl.controllers.fleet.volumes.lookup import VolumeGroup
 from rmctl.controllers.workloads.address_users import read_budget
 from rmctl.controllers.workloads.disruption import policy as disruption
 from rmctl.controllers.workloads.disruption.policy import Proceed, Request, Wait
-from rmctl.resources.instants import earliest, whole_milliseconds
+from rmctl.resources.instants import earliest
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import Job
@@ -106,7 +106,7 @@ def is_in_use(users: Sequence[Job]) -> bool:
 
 
 def _ask(jobs: Sequence[Job], request: Request, reader: FleetReader) -> Clearance:
-    verdicts, grants, now = [], [], whole_milliseconds(reader.now)
+    verdicts, grants, now = [], [], reader.now
     for job in (job for job in jobs if not job.deleting):
         siblings = [other for other in reader.bundle_jobs(job.spec.bundle, job.project) if other.uid != job.uid]
         together = [other for other in jobs if other.owner == job.owner and other.uid != job.uid]

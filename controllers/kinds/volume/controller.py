@@ -21,7 +21,6 @@ from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.controllers.runtime.watches import Hooks, Watches
 from rmctl.controllers.workloads.disruption.policy import is_serving
-from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
@@ -83,7 +82,7 @@ class VolumeController:
         return observe(resource, reader)
 
     def decide(self, resource: Volume, view: VolumeView, facts: Facts) -> Decision:
-        now = whole_milliseconds(facts.now)
+        now = facts.now
         builder = VolumeDecisionBuilder(
             volume=resource, view=view, now=now, status=resource.status.in_epoch(view.epoch)
         )

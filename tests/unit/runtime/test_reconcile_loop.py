@@ -644,3 +644,21 @@ def test_only_failed_effects_are_logged_at_info_level(world, answer, level) -> N
     with structlog.testing.capture_logs() as lines:
         attempt(world)
     assert [line["log_level"] for line in lines if line["event"] == "effect"] == [level]
+
+
+def test_the_reader_and_the_facts_have_the_same_time_in_whole_milliseconds(world) -> None:
+    observed = []
+    world.controller.observe = lambda _resource, reader: observed.append(reader.now)
+    world.clock.time = 2_000_000_000.0006
+    run(world)
+    assert observed == [world.controller.seen[0].now] == [2_000_000_000.001]
+
+
+def test_a_timer_within_the_current_millisecond_fires_when_it_is_due_by_the_rounded_time(world) -> None:
+    world.clock.time = 2_000_000_000.0
+    deadline = world.clock.time + 0.000_01
+    world.controller.decision = lambda _resource, facts: Decision(READY, requeue_after=deadline - facts.now)
+    run(world)
+    world.clock.time = row(world).available_at
+    run(world)
+    assert world.controller.seen[-1].now >= deadline
