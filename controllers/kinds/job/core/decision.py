@@ -25,7 +25,7 @@ from rmctl.controllers.workloads.disruption.policy import protection_in_force
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources.conditions import Condition, complete_condition, condition, find
 from rmctl.resources.durations import HOUR
-from rmctl.resources.instants import next_after, whole_milliseconds
+from rmctl.resources.instants import next_after
 from rmctl.resources.kinds.job import (
     CAPACITY_WAITS,
     Blocker,
@@ -94,7 +94,7 @@ class DecisionBuilder(Builder[JobStatus]):
 
     @classmethod
     def of(cls, job: Job, view: JobView, facts: Facts) -> DecisionBuilder:
-        now = whole_milliseconds(facts.now)  # the precision with which a status stores instants
+        now = facts.now
         states = {
             allocation.instance: instances.state_of(allocation, job.spec, view, now) for allocation in view.allocations
         }

@@ -5,7 +5,7 @@ from __future__ import annotations
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import Running
 from rmctl.controllers.workloads.rollout.inputs import describe_overdue
-from rmctl.resources.instants import next_after, whole_milliseconds
+from rmctl.resources.instants import next_after
 from rmctl.resources.kinds.job_fields.startup import Startup, StartupState
 from rmctl.resources.reasons import Reason
 
@@ -16,7 +16,7 @@ def track(builder: DecisionBuilder) -> DecisionBuilder:
     is_starting = isinstance(wanted, Running) and wanted.row.state == "running"
     if not is_starting or spec.unhealthy_after_seconds is None or spec.readiness is None:
         return builder.with_status(startup=None)
-    since = whole_milliseconds(builder.now)
+    since = builder.now
     if before is not None and before.instance_id == builder.wanted:
         if builder.wanted_life != "starting":  # its node is silent, so it may have become ready
             return builder
