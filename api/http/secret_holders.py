@@ -5,39 +5,28 @@ Nothing is recorded per job: an instance holds the value that a key had when its
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import groupby
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from rmctl.api.http.presenters.report import Advice, Link, Section
-from rmctl.controllers.messages import despite_protection
 from rmctl.controllers.providers.agent_driver import PREPARE, START, WRITE
-from rmctl.controllers.runtime.reader import Reader
-from rmctl.controllers.workloads.address_users import read_budget
-from rmctl.controllers.workloads.disruption.policy import (
-    Budget,
-    Request,
-    Wait,
-    find_successor,
-    is_available,
-    is_running_to_completion,
-    is_serving,
-    is_unheard,
-    is_vital,
-    may_disrupt,
-    peers_of,
-)
+from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.commands import Name, command
-from rmctl.resources.instants import rfc3339
+from rmctl.resources.commands import command
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.node_service import NodeService
+from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.messages import abridged
 from rmctl.store import effects, nodes, resources
 from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
+
+MAX_NAMED_KEYS = 3
+ROLL_OUT = "Instead, store the value under a new key or secret name, and apply a manifest that refers to it"
 
 
 class Holder(NamedTuple):
@@ -135,166 +124,46 @@ def _read_between(effect: EffectRecord) -> tuple[float, float]:
     return last_attempt if effect.attempts == 1 else effect.created_at, last_attempt
 
 
-def advise(tx: Tx, holders: Sequence[Holder]) -> list[Advice]:
-    """Return the commands that restart the holders and no other job, and the reasons why some are left out."""
-    advice = []
-    unique = {holder.job.uid: holder.job for holder in holders}
-    for _, group in groupby(sorted(unique.values(), key=lambda job: job.name), key=lambda job: job.belongs_to):
-        restartable = []
-        for job in group:
-            if obstacle := _find_obstacle(job):
-                advice.append(obstacle)
-            else:
-                restartable.append(job)
-        if not restartable:
-            continue
-        users = list(_list_current_users(tx, restartable[0], holders))
-        if (unready := next((user for user in users if not is_serving(user)), None)) is not None:
-            text = f"{unready.ref} starts with the current value and is not ready, so a restart may break the others"
-            advice.append(Advice(f"{text}. Check it first", command("why", unready.ref)))
-        else:
-            advice += _advise_restarts(tx, restartable, users)
-    return advice
+def advise(tx: Tx, holders: Iterable[Holder]) -> dict[Ref, Advice]:
+    """Return one step for each bundle or node service. A command for a single job would bypass the gate."""
+    jobs: defaultdict[Ref, dict[str, Job]] = defaultdict(dict)
+    for holder in holders:
+        jobs[holder.job.belongs_to][holder.job.uid] = holder.job
+    return {owner: _advise_owner(tx, owner, jobs[owner]) for owner in sorted(jobs)}
 
 
-def _list_current_users(tx: Tx, job: Job, holders: Sequence[Holder]) -> Iterator[Job]:
-    """Yield the services of the same owner that have the current value, or will start with it."""
-    keys = {(holder.secret, holder.key) for holder in holders if holder.job.owner == job.owner}
-    for other in resources.children(tx, job.owner) if job.owner is not None else ():
-        if not isinstance(other, Job) or other.deleting or not other.spec.active or not is_service(other.spec):
-            continue
-        used = keys & {(secret, key) for _, secret, key in list_used_keys(tx, other.project, other.spec)}
-        if not used or other.status.phase == "completed":
-            continue
-        if used - {(holder.secret, holder.key) for holder in find_holders(tx, [other])}:
-            yield other
-
-
-def _advise_restarts(tx: Tx, jobs: Sequence[Job], current_users: Sequence[Job]) -> Iterator[Advice]:
-    """Unlike its owner's restart, a job's own does not wait for a ready peer."""
-    children = () if jobs[0].owner is None else resources.children(tx, jobs[0].owner)
-    siblings = [child for child in children if isinstance(child, Job)]
-    safe = []
-    for job in jobs:
-        if (peer := _find_awaited_peer(job, siblings)) is not None:
-            yield Advice(f"{job.ref} has no available peer. Check {peer.ref} first", command("why", peer.ref))
-        else:
-            safe.append(job)
-    if safe:
-        yield from _advise_next_step(tx, safe, siblings, current_users)
-
-
-def _find_awaited_peer(job: Job, siblings: Sequence[Job]) -> Job | None:
-    """Return one of the job's peers if the job is serving and none of them is available.
-
-    Stops at the first available peer, because a node service has a job on every node.
-    """
-    if not is_serving(job):
-        return None
-    awaited = None
-    for other in siblings:
-        if other.uid != job.uid and peers_of(job, (other,), with_stopped=False):
-            if is_available(other):
-                return None
-            if awaited is None:
-                awaited = other
-    return awaited
-
-
-def _advise_next_step(
-    tx: Tx, jobs: Sequence[Job], siblings: Sequence[Job], current_users: Sequence[Job]
-) -> list[Advice]:
-    """Prefer a command for the owner, because its rollout waits for peers and switches replicas by itself."""
-    ref = jobs[0].belongs_to
+def _advise_owner(tx: Tx, ref: Ref, holders: Mapping[str, Job]) -> Advice:
+    """The gate orders a restart. But a restart also retries a halted version, skips a canary and repeats runs."""
     owner = resources.find(tx, ref)
-    needs_trial = len(jobs) > 1 and not current_users  # a chain would go on before a wrong value has had time to show
-    trial = f"To try the value on one job of {ref} first"
-    is_every_job = len(jobs) == len(siblings)
-    may_restart_owner = len(jobs) > 1 and is_every_job and all(job.status.protection is None for job in jobs)
-    if isinstance(owner, Bundle | NodeService) and owner.spec.update.canary:
-        if current_users and _is_paused_for_secrets(owner):
-            text = f"{ref} is paused after its canary, and {current_users[0].ref} has the current value. If it works"
-            return [Advice(text, command("promote", ref))]
-        if needs_trial:
-            may_restart_owner = False
-        if not owner.status.rollout.is_paused:
-            trial = f"A restart of {ref} would skip its canary. To try the value on one job first"
-    if may_restart_owner:
-        return [Advice(f"To restart the jobs of {ref}", command("restart", ref))]
-    if restartable := [job for job in jobs if not _needs_switch(job, siblings)]:
-        return list(_advise_job_restarts(restartable, trial if needs_trial else None))
-    return [_advise_switch(jobs[0], siblings, read_budget(owner, Reader(tx, 0.0)))]
+    if not isinstance(owner, Bundle | NodeService) or not any(map(_should_serve, holders.values())):
+        return Advice(f"The jobs of {ref} keep the old value until their processes end", "")
+    if owner.status.rollout.is_active or owner.status.rollout.is_in_doubt:
+        return Advice(f"{ref} has an unfinished rollout. Check it first", command("why", ref))
+    jobs = [job for job in resources.children(tx, owner.uid) if isinstance(job, Job)]
+    for job in jobs:
+        if _should_serve(job) and not is_serving(job) and job.uid not in holders:  # the new value may be wrong
+            return Advice(f"{job.ref} is not ready. Check it before you restart the others", command("why", job.ref))
+    for job in jobs:
+        if job.spec.schedule is None and (job.spec.runs_to_completion or job.status.phase == "completed"):
+            return Advice(f"A restart of {ref} would include {job.ref}, which is not a service. {ROLL_OUT}", "")
+        if not job.spec.active and job.status.phase in ("starting", "running"):
+            return Advice(f"A restart of {ref} would end {job.ref}, which is stopped but still running", "")
+    if owner.spec.update.canary:
+        return Advice(f"A restart of {ref} would skip its canary. {ROLL_OUT}", "")
+    return Advice(f"To restart every service of {ref}, whether or not it uses the secret", command("restart", ref))
 
 
-def _advise_job_restarts(jobs: Sequence[Job], trial: str | None) -> Iterator[Advice]:
-    """Standbys go first, and protected jobs last, one at a time. `trial` is the text for restarting just one job."""
-    jobs = sorted(jobs, key=lambda job: (job.status.protection is not None, not job.spec.is_standby))
-    first, *others = jobs
-    for job in others:
-        if job.status.protection is not None:
-            yield Advice(f"{job.ref} is protected until {rfc3339(job.status.protection.until)}, so it comes later", "")
-    restarts = [command("restart", job.ref) for job in jobs if job.status.protection is None]
-    if first.status.protection is not None:
-        text = f"{first.ref} is protected until {rfc3339(first.status.protection.until)}. To restart it regardless"
-        yield Advice(text, command("restart", first.ref))
-    elif trial or len(restarts) == 1:
-        yield Advice(trial or f"To restart {first.ref}", restarts[0])
-    else:  # a restart of several jobs in one command would stop them together
-        yield Advice(f"To restart them in {first.belongs_to}, one at a time", " && ".join(restarts))
-
-
-def _is_paused_for_secrets(owner: Bundle | NodeService) -> bool:
-    rollout = owner.status.rollout
-    changes = () if rollout.cause is None else rollout.cause.changes
-    return rollout.is_paused and bool(changes) and all(change.only_secrets for change in changes)
-
-
-def _needs_switch(job: Job, siblings: Sequence[Job]) -> bool:
-    return is_vital(job) and find_successor(job, [other for other in siblings if other.uid != job.uid]) is not None
-
-
-def _advise_switch(job: Job, siblings: Sequence[Job], budget: Budget) -> Advice:
-    """`rmctl switch` bypasses the gate, so it is advised only if the gate would switch too."""
-    prefix = f"{job.ref} is in the active replica"
-    if job.spec.held_generation is not None:  # the standby may be running a version that has not been promoted
-        rollout = f"the rollout of {job.belongs_to} is complete or undone"
-        return Advice(f"{prefix}, and a switch should wait until {rollout}", "")
-    if job.status.protection is not None:
-        text = f"{prefix}, and is protected until {rfc3339(job.status.protection.until)}. Check it first"
-        return Advice(text, command("why", job.ref))
-    match may_disrupt(job, siblings, Request("ownerRestart"), budget):
-        case Wait(reason="Active") as wait:
-            switch = command("switch", Name(job.belongs_to), "--to", wait.job.spec.role)
-            return Advice(f"{prefix}. Before you restart it, switch to the standby", switch)
-        case Wait() as wait:
-            text = f"{prefix}, and a switch should wait for {wait.job.ref}. Check it first"
-            return Advice(text, command("why", wait.job.ref))
-        case _:
-            return Advice(f"To restart {job.ref}", command("restart", job.ref))
-
-
-def _find_obstacle(job: Job) -> Advice | None:
-    if job.deleting:
-        return Advice(f"{job.ref} is being deleted", "")
-    if job.spec.tasks is not None:
-        return Advice(f"{job.ref} gives new tasks the current value; running tasks keep theirs until they end", "")
-    if job.status.phase == "stopping":
-        return Advice(f"{job.ref} is stopping, and gets the current value at its next start", "")
-    if not job.spec.active:
-        text = (
-            f"{job.ref} is stopped, and keeps its value until its process exits. To end it now{despite_protection(job)}"
-        )
-        return Advice(text, command("stop", Name(job.ref), "--now"))
-    if is_running_to_completion(job):
-        return Advice(f"{job.ref} keeps its value until this run ends", "")
-    if is_unheard(job):
-        return Advice(f"{job.ref} is on {job.status.node}, which is not responding", "")
-    return None
+def _should_serve(job: Job) -> bool:
+    return is_service(job.spec) and job.spec.active and not job.deleting and job.status.phase != "completed"
 
 
 def old_secrets_section(tx: Tx, jobs: Iterable[Job]) -> Section:
     holders = [holder for holder in find_holders(tx, jobs) if holder.is_certain]
+    keys = defaultdict(list)
+    for holder in holders:
+        keys[holder.job.ref, holder.secret].append(holder.key)
     rows = (
-        (Link(holder.job.ref), f"holds an old value of secret {holder.secret}, key {holder.key}") for holder in holders
+        (Link(job), f"holds an old value of secret {secret}: {abridged(names, MAX_NAMED_KEYS)}")
+        for (job, secret), names in keys.items()
     )
-    return Section("old-secrets", "Old secret values", (*rows, *advise(tx, holders)))
+    return Section("old-secrets", "Old secret values", (*rows, *advise(tx, holders).values()))

@@ -46,7 +46,7 @@ def set_(
 
     With --from-env-file, store each of the file's variables as a key, and leave the secret's other keys alone.
 
-    Names the running jobs that still hold an old value, and prints the commands that restart them.
+    Names the running jobs that still hold an old value, and says how to give them the new one.
     """
     session: Session = context.obj
     output_format = session.output("json")
@@ -220,7 +220,7 @@ def _decode(data: bytes) -> str:
 
 
 def _cells(entry: dict[str, Any], clock: ReferenceClock) -> tuple[str, ...]:
-    old = entry.get("oldValueIn", ())
+    old = dict.fromkeys(entry.get("oldValueIn", ()))
     others = [job for job in entry.get("usedBy") or () if job not in old]
     used_by = abridged(
         [*(f"{job} (old value)" for job in old), *others, *entry.get("usedByRoutes", ())], MAX_NAMED_USERS

@@ -5,8 +5,10 @@ Values are write-only.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from functools import partial
+from itertools import groupby
 from typing import Any
 
 from starlette.requests import Request
@@ -17,6 +19,7 @@ from rmctl.api.http import messages
 from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.explain.visibility import permitted_step
+from rmctl.api.http.presenters.report import Advice
 from rmctl.api.http.problems import Problem, bad_request, invalid
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, project_of
 from rmctl.api.http.secret_holders import Holder, advise, find_holders, list_held_keys, list_used_keys
@@ -28,6 +31,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.route import CHAIN_KEY, PRIVATE_KEY
 from rmctl.resources.kinds.route import Route as EdgeRoute
+from rmctl.resources.names import Ref
 from rmctl.resources.quoting import quoted
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.validation import FieldError
@@ -60,14 +64,25 @@ class SecretRoutes(RouteGroup):
         def read(tx: Tx) -> list[Document]:
             jobs = _list_jobs(tx, project)
             users = _jobs_by_secret(tx, jobs)
-            holders = [each for each in find_holders(tx, jobs) if each.is_certain]
+            certain = [each for each in find_holders(tx, jobs) if each.is_certain]
+            advice = advise(tx, certain)
+            holders = defaultdict(list)
+            for holder in certain:
+                holders[holder.secret, holder.key].append(holder)
             routes = _list_routes(tx, project)
-            return [
-                _secret_document(secret, files, users)
-                | _drift(tx, holders, secret.name, [secret.key], request)
-                | _route_users(routes, secret.name, [secret.key])
-                for secret in secrets.list_all(tx, project)
-            ]
+            items = []
+            for name, keys in groupby(secrets.list_all(tx, project), lambda secret: secret.name):
+                stored = set(files.keys(project, name))
+                own_routes = [
+                    route for route in routes if _has_users_in(route, name) or _has_certificate_in(route, name)
+                ]
+                items += [
+                    _secret_document(secret, stored, users)
+                    | _drift(holders[name, secret.key], advice, request)
+                    | _route_users(own_routes, name, [secret.key])
+                    for secret in keys
+                ]
+            return items
 
         items = await self._threads.read(read)
         return messages.json_response({"kind": "SecretList", "apiVersion": "rmctl/v1", "items": items})
@@ -119,7 +134,9 @@ class SecretRoutes(RouteGroup):
             return items
 
         def read_users(tx: Tx) -> Document:
-            drift = _drift(tx, find_holders(tx, _list_jobs(tx, project, name)), name, values, request)
+            jobs = _list_jobs(tx, project, name)
+            holders = [each for each in find_holders(tx, jobs) if each.secret == name and each.key in values]
+            drift = _drift(holders, advise(tx, holders), request)
             return drift | _route_users(_list_routes(tx, project, name), name, values)
 
         return await self._threads.write(write), await self._threads.read(read_users)
@@ -199,7 +216,7 @@ def read_values(name: str, body: Any) -> dict[str, str]:
 
 
 def _secret_document(
-    secret: secrets.SecretKey, files: SecretFiles, users: dict[tuple[str, str], list[str]]
+    secret: secrets.SecretKey, stored_keys: Collection[str], users: dict[tuple[str, str], list[str]]
 ) -> Document:
     document: Document = {
         "project": secret.project,
@@ -209,21 +226,21 @@ def _secret_document(
         "setAt": rfc3339(float(int(secret.at))),
         "usedBy": users.get((secret.name, secret.key), []),
     }
-    if secret.key not in files.keys(secret.project, secret.name):
+    if secret.key not in stored_keys:
         document["missing"] = True
     return document
 
 
-def _drift(tx: Tx, holders: list[Holder], name: str, keys: Collection[str], request: Request) -> Document:
-    """Return the fields about the jobs that hold an old value of the keys, or may. Empty fields are omitted."""
-    holders = [holder for holder in holders if holder.secret == name and holder.key in keys]
+def _drift(holders: list[Holder], advice: Mapping[Ref, Advice], request: Request) -> Document:
+    """Return the fields about the jobs that hold an old value, or may. Empty fields are omitted."""
+    steps = [advice[owner] for owner in sorted({holder.job.belongs_to for holder in holders})]
     is_limited = messages.caller(request).is_limited
     fields = {
         "oldValueIn": list(dict.fromkeys(str(holder.job.ref) for holder in holders if holder.is_certain)),
         "unknownValueIn": list(dict.fromkeys(str(holder.job.ref) for holder in holders if not holder.is_certain)),
         "advice": [
-            {"text": advice.text, "command": permitted_step(advice.command) if is_limited else advice.command}
-            for advice in advise(tx, holders)
+            {"text": step.text, "command": permitted_step(step.command) if is_limited else step.command}
+            for step in steps
         ],
     }
     return {field: value for field, value in fields.items() if value}
@@ -247,11 +264,14 @@ def _route_users(routes: Iterable[EdgeRoute], name: str, keys: Collection[str]) 
     """Return the field that lists the routes that use the keys, which is omitted if none does."""
     users = []
     for route in routes:
-        own = route.spec.certificate
-        is_certificate = own is not None and own.secret == name and (CHAIN_KEY in keys or PRIVATE_KEY in keys)
+        is_certificate = _has_certificate_in(route, name) and (CHAIN_KEY in keys or PRIVATE_KEY in keys)
         if is_certificate or _has_users_in(route, name):
             users.append(str(route.ref))
     return {"usedByRoutes": users} if users else {}
+
+
+def _has_certificate_in(route: EdgeRoute, secret: str) -> bool:
+    return route.spec.certificate is not None and route.spec.certificate.secret == secret
 
 
 def _has_users_in(route: EdgeRoute, secret: str) -> bool:

@@ -7,6 +7,7 @@ import json
 from collections import Counter
 from contextlib import contextmanager
 from functools import wraps
+from unittest.mock import create_autospec
 
 import pytest
 
@@ -122,6 +123,28 @@ def test_no_operation_grows_with_the_fleet(tmp_path, clouds, monkeypatch):
     small, large = (Counter(dict(measure(size))) for size in (FEW, MANY))
     growth = large - small
     assert {key for key, number in growth.items() if number >= (MANY - FEW) / 2} == {("get", "table rows")}, growth
+
+
+def test_a_list_of_changed_secrets_reads_each_key_and_each_job_once(tmp_path, clouds, monkeypatch, capsys):
+    jobs, keys = 10, 50
+    with a_user(tmp_path, clouds, monkeypatch, 0) as user:
+        for value in ("first-value", "second-value"):
+            user.fleet.secrets.update({("default", "e", f"K{key}"): value for key in range(keys)})
+            text = "".join(f"K{key}={value}\n" for key in range(keys))
+            user.run("secret", "set", "e", "--from-env-file", "-", stdin=text)
+            user.fleet.advance(2)
+            user.fleet.apply("bundle/app", a_bundle(a_job_entry(count=jobs, secretEnvFrom="e")))
+            user.fleet.advance(2)
+        capsys.readouterr()
+        monkeypatch.setattr(Statement, "run", statements := create_autospec(Statement.run, side_effect=Statement.run))
+        monkeypatch.setattr(
+            SecretFiles, "keys", reads := create_autospec(SecretFiles.keys, side_effect=SecretFiles.keys)
+        )
+        user.run("secret", "list")
+        assert keys <= statements.call_count <= 4 * (jobs + keys)
+        assert reads.call_count == 1
+    (advice,) = capsys.readouterr().err.splitlines()
+    assert advice.endswith("restart bundle/app")
 
 
 @pytest.mark.parametrize(

@@ -115,10 +115,6 @@ def test_setting_a_secret_names_its_holders_and_commands_that_work_as_printed(sh
         assert result.code == 0, result.err
         return result
 
-    def run_as_printed(line: str) -> None:
-        for command in line.rpartition(": ")[2].split(" && "):
-            assert shop.rmctl(*command.split()[1:]).code == 0
-
     def words() -> list[str]:
         return [rmctl(f"logs {job}").out for job in jobs]
 
@@ -127,16 +123,14 @@ def test_setting_a_secret_names_its_holders_and_commands_that_work_as_printed(sh
     rmctl("apply -f - --wait", ROTATED)
     assert shop.rmctl("secret", "set", "rotated", "word", stdin="another project").err.startswith("Jobs receive")
     rmctl(f"protect {jobs[2]} --for 1h")
-    holders, protected, trial = rmctl("secret set rotated word", "second word").err.splitlines()
+    holders, advice = rmctl("secret set rotated word", "second word").err.splitlines()
     assert holders == f"Still running with an old value: {', '.join(jobs)}"
-    assert protected.startswith(f"{jobs[2]} is protected until ")
-    run_as_printed(trial)
-    until(words, lambda found: found == ["second word\n", "first word\n", "first word\n"])
-    run_as_printed(rmctl("secret list").err.splitlines()[-1])
+    assert rmctl("secret list").err.splitlines() == [advice]
+    assert shop.rmctl(*advice.partition(": rmctl ")[2].split(), "--no-wait").code == 0
     until(words, lambda found: found == ["second word\n", "second word\n", "first word\n"])
     assert rmctl("secret list").out.endswith(f"  {jobs[2]} (old value), {jobs[0]}, {jobs[1]}\n")
-    assert "holds an old value of secret rotated, key word" in rmctl(f"why {jobs[2]}").out
-    run_as_printed(rmctl("secret list").err.splitlines()[-1])
+    assert "holds an old value of secret rotated: word" in rmctl(f"why {jobs[2]}").out
+    rmctl(f"protect {jobs[2]} --clear")
     until(words, lambda found: found == ["second word\n"] * 3)
     rmctl("secret delete rotated")
     assert rmctl("secret set rotated word", "second word").err.startswith("Jobs receive")
