@@ -5,16 +5,12 @@ from __future__ import annotations
 import argparse
 import re
 import sys
-import tomllib
 from collections.abc import Sequence
-from pathlib import Path
 from zipfile import ZipFile
 
 from tests.trace.comparison import Comparison
 from tests.trace.recordings import RecordingFailed, ensure_recording, get_tree, has_failed_case
 from tests.trace.statements import report_coverage
-
-CASES = Path(__file__).with_name("cases.toml")
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -26,13 +22,11 @@ def main(arguments: Sequence[str]) -> int:
     mode.add_argument("old", nargs="?", metavar="OLD", help="a commit")
     parser.add_argument("new", nargs="?", metavar="NEW", help="a commit [default: the working tree]")
     mode.add_argument("--coverage", action="store_true", help="measure the cases' coverage in the working tree")
-    selection = parser.add_mutually_exclusive_group()
-    selection.add_argument("--all", action="store_true", help="add the remaining controller tests, and more seeds")
-    selection.add_argument(
+    parser.add_argument(
         "--case", action="append", type=parse_case, help="only this test file or PROFILE:SEED; may be repeated"
     )
     args = parser.parse_args(arguments)
-    cases = list(dict.fromkeys(args.case or list_cases(with_remaining=args.all)))
+    cases = list(dict.fromkeys(args.case or ()))
     try:
         passed = report_coverage(get_tree(None), cases) if args.coverage else compare(args.old, args.new, cases)
     except RecordingFailed as error:
@@ -47,13 +41,9 @@ def parse_case(text: str) -> str:
     return text
 
 
-def list_cases(*, with_remaining: bool) -> list[str]:
-    lists = tomllib.loads(CASES.read_text(encoding="utf-8"))
-    return lists["default"] + lists["remaining"] if with_remaining else lists["default"]
-
-
 def compare(old_revision: str, new_revision: str | None, cases: Sequence[str]) -> bool:
-    old_tree, new_tree = get_tree(old_revision), get_tree(new_revision)
+    old_tree = get_tree(old_revision)
+    new_tree = get_tree(new_revision)
     new_label = new_revision or "the working tree"
     old_path = ensure_recording(old_tree, cases, old_revision)
     if has_failed_case(old_path):

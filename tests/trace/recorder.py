@@ -1,4 +1,4 @@
-"""Records the decisions of the source tree in the current directory: `python -m tests.trace.recorder OUTPUT CASE...`.
+"""Records the decisions of the source tree in the current directory: `python -m tests.trace.recorder OUTPUT [CASE]...`.
 
 The output is a ZIP archive with one file per test or seed, and one line per decision. It has a comment only if a case
 failed. This package is copied into the tree of each commit, so it finds test files and controllers by name.
@@ -19,10 +19,14 @@ from typing import Any
 from zipfile import ZIP_DEFLATED, ZipFile
 
 import pytest
-from coverage import Coverage
 
+from tests.simulation.profiles import PROFILES
 from tests.trace.encoding import encode
 
+CONTROLLER_TESTS = Path("tests/unit/controllers")
+FIRST_SEED = 200_000_000
+"""Up to 0.5.0, a low seed drew only the older traits."""
+EVERYTHING_SEEDS = 8
 SEEDS = Path(__file__).with_name("seeds.py")
 OPTIONS = ("-q", "--tb=short", "--assert=plain", "--show-capture=no", "-p", "no:cacheprovider", "-p", "pytest_timeout")
 
@@ -54,8 +58,6 @@ class Recorder:
     def pytest_runtest_protocol(self, item: pytest.Item) -> Iterator[None]:
         name = item.callspec.id if item.path == SEEDS else f"{item.path.name}::{item.nodeid.partition('::')[2]}"
         case = name.partition("::")[0]
-        if coverage := Coverage.current():
-            coverage.switch_context(case)
         with _seeded_randomness():
             result = yield
         # Encoding waits until now, because the reconcile loop would catch its errors, and some tests count calls.
@@ -86,8 +88,13 @@ class Recorder:
 
 
 def main(output: str, cases: Sequence[str]) -> None:
-    files = [find_test_file(Path("tests"), case) for case in cases if case.endswith(".py")]
-    seeds = [case for case in cases if not case.endswith(".py")]
+    """Without cases, record every controller test and every profile."""
+    if cases:
+        files = [find_test_file(Path("tests"), case) for case in cases if case.endswith(".py")]
+        seeds = [case for case in cases if not case.endswith(".py")]
+    else:
+        files = [CONTROLLER_TESTS]
+        seeds = list_seeds()
     with ZipFile(output, "w", ZIP_DEFLATED, compresslevel=1) as archive:
         recorder = Recorder(archive, seeds)
         # SEEDS is collected even without seeds, because it imports every controller.
@@ -96,8 +103,13 @@ def main(output: str, cases: Sequence[str]) -> None:
             archive.comment = b"a case failed"  # its decisions are still compared, because they usually show why
         elif code != pytest.ExitCode.OK:
             sys.exit(f"the cases could not be run: pytest exited with {code:d}")
-        elif silent := [case for case in cases if case not in recorder.recorded_cases]:
+        elif silent := [case for case in cases or seeds if case not in recorder.recorded_cases]:
             sys.exit(f"no decision was recorded for {', '.join(silent)}")
+
+
+def list_seeds() -> list[str]:
+    counts = dict.fromkeys(PROFILES, 1) | {"everything": EVERYTHING_SEEDS}
+    return [f"{profile}:{FIRST_SEED + offset}" for profile, seeds in counts.items() for offset in range(seeds)]
 
 
 def find_test_file(directory: Path, name: str) -> Path:

@@ -19,7 +19,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.event import Event
 from tests.trace import recordings
-from tests.trace.__main__ import list_cases, main
+from tests.trace.__main__ import main
 from tests.trace.comparison import Comparison
 from tests.trace.encoding import encode
 
@@ -107,12 +107,6 @@ def test_other_changes_of_class_are_differences(old, new):
 def test_a_value_without_a_stable_form_is_rejected():
     with pytest.raises(TypeError, match="cannot record"):
         encode("job/web", 5.0, Decision(changes=(object(),)))
-
-
-def test_each_listed_test_file_exists_once():
-    names = [path.name for path in (recordings.ROOT / "tests").rglob("test_*.py")]
-    files = [case for case in list_cases(with_remaining=True) if case.endswith(".py")]
-    assert [file for file in files if names.count(file) != 1] == []
 
 
 @pytest.fixture
