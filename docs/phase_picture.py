@@ -1,4 +1,4 @@
-"""Draws a job's phases from the controller's table of transitions. Run `python docs/phase_picture.py`."""
+"""Draws a job's phases and their usual transitions. Run `python docs/phase_picture.py`."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple, get_args
 
-from rmctl.controllers.kinds.job.core.transitions import USUAL
 from rmctl.resources.kinds.job import Phase
 
 
 class Arrow(NamedTuple):
-    """An SVG path, and the position, alignment and width in characters of its label."""
+    """A transition's cause, its SVG path, and the position, alignment and width in characters of its label."""
 
+    cause: str
     path: str
     x: int
     y: int
@@ -34,18 +34,20 @@ BOXES = {
     "dropped": (700, 280, "red"),
 }
 ARROWS = {
-    ("dormant", "pending"): Arrow("M65 104V172H170", 73, 140, "left"),
-    ("scheduled", "pending"): Arrow("M65 260V192H170", 73, 230, "left"),
-    ("pending", "starting"): Arrow("M280 182H350", 315, 174),
-    ("starting", "running"): Arrow("M460 182H530", 495, 174),
-    ("running", "completed"): Arrow("M640 182H700", 670, 174),
-    ("running", "stopping"): Arrow("M585 160V42H460", 593, 92, "left", 21),
-    ("stopping", "pending"): Arrow("M350 52H225V160", 233, 108, "left"),
-    ("stopping", "dormant"): Arrow("M350 32H65V60", 200, 25),
-    ("running", "backoff"): Arrow("M565 204V302H460", 557, 244, "right", 12),
-    ("starting", "backoff"): Arrow("M405 204V280", 397, 246, "right"),
-    ("backoff", "pending"): Arrow("M350 302H225V204", 285, 294),
-    ("running", "dropped"): Arrow("M605 204V302H700", 613, 244, "left", 33),
+    ("dormant", "pending"): Arrow("rmctl start", "M65 104V172H170", 73, 140, "left"),
+    ("scheduled", "pending"): Arrow("start time nears", "M65 260V192H170", 73, 230, "left"),
+    ("pending", "starting"): Arrow("placed", "M280 182H350", 315, 174),
+    ("starting", "running"): Arrow("started", "M460 182H530", 495, 174),
+    ("running", "completed"): Arrow("exit 0", "M640 182H700", 670, 174),
+    ("running", "stopping"): Arrow("spec change, restart, migration or stop", "M585 160V42H460", 593, 92, "left", 21),
+    ("stopping", "pending"): Arrow("next instance", "M350 52H225V160", 233, 108, "left"),
+    ("stopping", "dormant"): Arrow("rmctl stop", "M350 32H65V60", 200, 25),
+    ("running", "backoff"): Arrow("failure or lost node", "M565 204V302H460", 557, 244, "right", 12),
+    ("starting", "backoff"): Arrow("failed start", "M405 204V280", 397, 246, "right"),
+    ("backoff", "pending"): Arrow("within 60 s", "M350 302H225V204", 285, 294),
+    ("running", "dropped"): Arrow(
+        "failure beyond the restart limit, or onRuntimeFailure: drop", "M605 204V302H700", 613, 244, "left", 33
+    ),
 }
 NOTES = (
     "A new job begins as pending, dormant (startMode: manual) or scheduled (a start time or cron schedule).",
@@ -84,10 +86,9 @@ def elements() -> Iterator[str]:
         x, y, color = BOXES[phase]
         yield f'<rect x="{x}" y="{y}" width="110" height="44" rx="6" class="{color}"/>'
         yield text(x + 55, y + 27, "name", phase)
-    for transition, cause in USUAL.items():
-        arrow = ARROWS[transition]
+    for arrow in ARROWS.values():
         yield f'<path d="{arrow.path}" class="arrow"/>'
-        for number, line in enumerate(textwrap.wrap(cause, arrow.width)):
+        for number, line in enumerate(textwrap.wrap(arrow.cause, arrow.width)):
             yield text(arrow.x, arrow.y + 16 * number, f"note {arrow.align}".strip(), line)
     for number, note in enumerate(NOTES):
         yield text(410, 360 + 18 * number, "note", note)

@@ -53,12 +53,18 @@ def test_only_the_gate_and_the_restart_policy_choose_another_instance():
 
 
 @pytest.mark.parametrize(
-    ("field", "owners"), [("phase", {f"{JOB}/core/transitions.py"}), ("devices", set()), ("gpu_index", set())]
+    ("fields", "owners"),
+    [
+        ({"phase"}, {f"{JOB}/core/transitions.py"}),
+        ({"next_start_at", "owes_restart", "restarts"}, {f"{JOB}/core/restart_fields.py"}),
+        ({"waiting_since", "queue", "plans", "planned_at"}, {f"{JOB}/core/queue_fields.py"}),
+        ({"devices", "gpu_index"}, set()),
+    ],
 )
-def test_a_status_field_is_written_only_by_its_owner(field, owners):
+def test_a_status_field_is_written_only_by_its_owner(fields, owners):
     """The devices are written only as a part of a `Placement`."""
     copies = ((path, call) for path, name, call in calls(JOB) if name.rpartition(".")[2] in COPYING_CALLS)
-    assert {path for path, call in copies if field in written_fields(call)} == owners
+    assert {path for path, call in copies if fields & written_fields(call)} == owners
 
 
 def test_the_manual_has_the_current_picture_of_the_phases():

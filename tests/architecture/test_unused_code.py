@@ -21,8 +21,6 @@ LOADED_BY_NAME = {
     "agent/shim/owner_command.py: main",
     "store/cluster/postgres/dialect.py: Dialect",
 }
-CHECKED_BY_THE_SIMULATION = {"controllers/kinds/job/core/transitions.py: is_allowed"}
-"""Rules that are declared beside the code that must obey them. A server would gain nothing by failing on them."""
 CALLED_BY_LIBRARIES = re.compile(
     r"__\w+__|do_[A-Z]+|visit_\w+|_get_socket|_unsupported_upgrade_warning|capture_signals|collect|emit|find_spec|get_data|get_filename"
     r"|handle_error|log_message|processing_version"
@@ -52,7 +50,7 @@ def test_every_definition_is_used_by_the_source() -> None:
         if not relative_path(path).startswith(PUBLIC):
             defined.update(definitions(path, code))
     unused = {name for name, reference in defined.items() if reference not in used}
-    assert unused == LOADED_BY_NAME | CHECKED_BY_THE_SIMULATION
+    assert unused == LOADED_BY_NAME
 
 
 def interpolations(string: re.Match[str]) -> str:

@@ -50,12 +50,14 @@ Step = Callable[[DecisionBuilder], DecisionBuilder]
 Stage = tuple[Step, ...]
 
 ACCEPT: Stage = (
+    # First, so that no step relies on a kept spec that cannot run.
+    kept_spec.drop_if_unusable,
     # Before any step asks the gate.
     flaps.track,
     # Before the exit is handled, because a request that was accepted overrides an exit that has been reported since.
-    control.follow_requests,
-    end_time.follow,
-    control.follow_cancellation,
+    control.carry_out_requests,
+    end_time.stop_when_reached,
+    control.enforce_cancellation,
     # A move needs to know where the job's data is.
     shared_node.track_data,
     volumes.track,
@@ -75,15 +77,15 @@ RESTART: Stage = (
     # After the two steps that decide on the stored spec. If they have deferred it, the others act on the kept one.
     kept_spec.enter,
     # After the update, whose new run sets the attempt that the members compare.
-    gang.follow,
+    gang.catch_up,
     # After the update, because dependencies are checked once per version.
-    after.follow,
+    after.check_dependencies,
     # After the update, whose new run makes another attempt unnecessary.
-    control.follow_rescue,
+    control.leave_abandoned_machine,
     # After the update, which clears a failure, and with it the retry.
-    retries.follow,
+    retries.try_again,
     # After the update, so that a run that is due uses the new spec.
-    cron.follow_schedule,
+    cron.run_on_schedule,
     addresses.restart_on_address_change,
     # After the update and the addresses, whose restarts close the connections too.
     demotion.restart,
@@ -98,7 +100,7 @@ RELOCATE: Stage = (
     member_turns.yield_if_late,
     # After every step that defers a change, because an eviction clears the deferral.
     eviction.leave_drained_node,
-    colocation.follow,
+    colocation.join_moved_partner,
     # Last, because its deferral replaces any other, and a job that is being replaced has nothing to hand over.
     switching.request_switch,
 )
@@ -107,15 +109,15 @@ RELOCATE: Stage = (
 STOP: Stage = (
     # These two end an instance even during a move's last phases, so they cannot be in `RELOCATE`.
     eviction.leave_ended_reservation,
-    volumes.follow,
+    volumes.stop_for_data,
     # After the evictions, which can fail a run.
     cron.close_failed_run,
     # After the last change of the desired instance, which is the one that gets the lists.
-    ready_lists.follow,
+    ready_lists.send_changes,
     # Before any stop is sent, because only an instance without a stop command takes a permit.
     end_if_deleted,
     # After the last step that ends an instance, and before the stop, which waits for the edge to confirm a hold.
-    request_hold.follow,
+    request_hold.begin_or_cancel,
     # Before `stop_unwanted`, which skips the stops that this step holds.
     delisting.hold_stops,
     # After the delisting, which an instance finishes before it waits for its dependents.
@@ -131,7 +133,7 @@ RUN: Stage = (
     run_wanted,
     # These four need the allocation and the phase that `run_wanted` has recorded.
     member_turns.watch_new_allocation,
-    time_limit.follow,
+    time_limit.send_change,
     gang.start_together,
     gang.cancel_obsolete_starts,
 )
@@ -142,7 +144,7 @@ REPORT: Stage = (
     kept_spec.leave,
     # After every step that defers an update, because it keeps only the pulls that a deferral needs.
     updates.cancel_pulls,
-    probe_trial.follow,
+    probe_trial.try_new_probes,
     # The reports amend the conditions that `run_wanted` has set, each on top of the previous one.
     cron_report.report,
     moves.report,
@@ -161,10 +163,15 @@ SETTLE: Stage = (
     retries.record_proof,
     # After `run_wanted`, which decides whether the job holds capacity, or still needs what is held for it.
     preemption.record_terms,
+    preemption.report_loans,
     queueing.keep_nomination,
-    # Last, because these compare the final status with the stored one.
+    # After the last step that changes the phase, because these compare the final status with the stored one.
     colocation.notify_partners,
     gang.notify_members,
+    tenure.notify_reservations,
+    # After every step that sends a command, since a start or a write of files changes what is in use.
+    kept_spec.settle,
+    proxy_targets.record,
 )
 """Releases what the job no longer needs, and enqueues the jobs that are waiting for it."""
 
@@ -189,29 +196,12 @@ class JobController:
         if isinstance(view, ArrayView):
             return array_controller.decide(resource, view, facts)
         builder = DecisionBuilder.of(resource, view, facts)
-        has_terms = [each for each in view.allocations if each.inside or each.tenure] if view.allocations else ()
-        if has_terms:
-            live = [
-                each
-                for each in has_terms
-                if each.instance in builder.protected_instances and builder.life(each.instance) != "ended"
-            ]
-            if (amendment := tenure.amend(builder, live)) is not None:
-                return amendment
-        if view.kept is not None:
-            builder = kept_spec.drop_if_unusable(builder)
+        if (amendment := tenure.amend(builder, tenure.list_in_use(builder))) is not None:
+            return amendment
         builder = _run(ACCEPT, builder)
         if _may_replace_instance(builder):
             builder = _run(RESTART + RELOCATE, builder)
         builder = _run(STOP + RUN + REPORT + SETTLE, builder)
-        if view.kept is not None or resource.status.kept_generation is not None:
-            builder = kept_spec.settle(builder)
-        if has_terms or builder.job.spec.preemptible:
-            builder = preemption.report_loans(builder, (*view.allocations, *builder.reserved))
-        if resource.spec.proxy:
-            builder = proxy_targets.record(builder)
-        if view.reservations:
-            builder = tenure.notify_reservations(builder)
         if view.outranked and builder.reserved:
             await_offer = AwaitOffer(resource.spec.pool)
             return Decision(changes=(await_offer,), requeue_after=RETRY_SECONDS, postponed=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rmctl.controllers.fleet.changes import Release
-from rmctl.controllers.kinds.job.core import exits
+from rmctl.controllers.kinds.job.core import exits, queue_fields
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.life import RELEASABLE
 from rmctl.controllers.kinds.job.gang import attempts as gang
@@ -51,7 +51,8 @@ def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
     if live:
         return stopping.wait_for_stop(builder, live)
     if builder.status.requeuing:
-        return placement.join_backlog(exits.with_last_exit(builder).with_status(requeuing=False, waiting_since=None))
+        requeued = exits.with_last_exit(builder).with_status(requeuing=False)
+        return placement.join_backlog(requeued.transition(queue_fields.lose_place))
     if (terms := builder.status.preemption) is not None and terms.preempted_for is not None:
         return placement.join_backlog(exits.with_last_exit(builder))  # its terms end with the capacity that it held
     return placement.reconcile_unplaced(
@@ -69,8 +70,6 @@ def _as_if_ended(builder: DecisionBuilder, allocation: Allocation) -> DecisionBu
 
 def _release_abandoned_allocations(builder: DecisionBuilder) -> DecisionBuilder:
     """Release the allocations of ended instances that are no longer needed after a move."""
-    if len(builder.view.allocations) == 1:  # the desired instance's
-        return builder
     keep = builder.protected_instances
     ended = _with_ended_allocations(builder).ended_allocations
     return builder.adding(

@@ -10,7 +10,7 @@ from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.resources.kinds.job_fields.control import Control
 
 
-def follow_requests(array: ArrayState) -> None:
+def carry_out_requests(array: ArrayState) -> None:
     """Act on a task once it is the only one in its slot's batch, which spares the others.
 
     A shim returns the rest of a batch within seconds. A cancel or requeue stays in the status until the attempt has
@@ -40,7 +40,7 @@ def follow_requests(array: ArrayState) -> None:
     array.builder = array.builder.with_status(requests=tuple(remaining))
 
 
-def follow_time_limit(array: ArrayState) -> None:
+def update_time_limit(array: ArrayState) -> None:
     """A slot does not record its limit. Unless it has the current spec, the last status gives a lower bound."""
     spec, status = array.job.spec, array.job.status
     if spec.time_limit_seconds is None and status.time_limit_seconds is None and not status.time_limit_pending:
@@ -56,4 +56,4 @@ def follow_time_limit(array: ArrayState) -> None:
         for slot in array.slots.values()
         if slot.attempts and slot.instance in array.allocations
     )
-    array.builder = time_limit.follow_instances(array.builder, slots, array.view.effects)
+    array.builder = time_limit.send_to_instances(array.builder, slots, array.view.effects)

@@ -8,12 +8,12 @@ from rmctl.controllers.kinds.job.array import batches, control, endings, failing
 from rmctl.controllers.kinds.job.array import placement as slot_placement
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import ArrayView
-from rmctl.controllers.kinds.job.core import causes
+from rmctl.controllers.kinds.job.core import causes, restart_fields
 from rmctl.controllers.kinds.job.core.restart_policy import with_new_run, without_failures
 from rmctl.controllers.kinds.job.core.transitions import to_pending_without_verdict
 from rmctl.controllers.kinds.job.place import tenure
 from rmctl.controllers.kinds.job.replace import end_time, preemption
-from rmctl.controllers.kinds.job.replace.control import follow_cancellation
+from rmctl.controllers.kinds.job.replace.control import enforce_cancellation
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.workloads.task_ledger import DropTasks
 from rmctl.resources.instants import is_new
@@ -30,16 +30,16 @@ def decide(job: Job, view: ArrayView, facts: Facts) -> Decision:
     A reconcile that changes only the totals leaves the status alone, unless it is a second old.
     """
     array = ArrayState(job, view, facts)
-    if has_terms := [each for each in view.allocations.values() if each.inside or each.tenure]:
-        live = {slot.instance for slot in view.slots if slot.state in ("placed", "open", "closing")}
-        if (amendment := tenure.amend(array.builder, [each for each in has_terms if each.id in live])) is not None:
-            return amendment
-    follow_spec(array)
-    lost_slots.follow(array)
+    live = {slot.instance for slot in view.slots if slot.state in ("placed", "open", "closing")}
+    in_use = [allocation for allocation in view.allocations.values() if allocation.id in live]
+    if (amendment := tenure.amend(array.builder, in_use)) is not None:
+        return amendment
+    adopt_spec(array)
+    lost_slots.keep_or_give_up(array)
     endings.stop_abandoned_slots(array)
     endings.settle_effects(array)
     endings.interrupt_slots(array)
-    control.follow_requests(array)
+    control.carry_out_requests(array)
     endings.preempt_slots(array)
     endings.release_slots(array)
     discard_results(array)
@@ -50,22 +50,20 @@ def decide(job: Job, view: ArrayView, facts: Facts) -> Decision:
     slot_placement.place_slots(array)
     batches.start_slots(array, dispenser)
     endings.yield_late_slots(array)
-    control.follow_time_limit(array)
+    control.update_time_limit(array)
     report.report(array)
     array.builder = causes.report(array.builder)
-    if has_terms or job.spec.preemptible:
-        array.builder = preemption.report_loans(array.builder, array.allocations.values())
-    if view.job.reservations:
-        array.builder = tenure.notify_reservations(array.builder)
+    array.builder = preemption.report_loans_among(array.builder, array.allocations.values())
+    array.builder = tenure.notify_reservations(array.builder)
     write_at = report.next_write_at(array)
     builder = array.builder.adding(changes=array.ledger.changes(), effects=array.effects())
     decision = builder.requeue_at(None if write_at == math.inf else write_at).decision()
     return changed(decision, postponed=write_at is not None)
 
 
-def follow_spec(array: ArrayState) -> None:
+def adopt_spec(array: ArrayState) -> None:
     """Adopt the current spec. It applies to new slots, and the others close when their batch is done."""
-    array.builder = follow_cancellation(end_time.follow_allocations(array.builder, array.allocations.values()))
+    array.builder = enforce_cancellation(end_time.enforce(array.builder, array.allocations.values()))
     job, status = array.job, array.builder.status
     if array.builder.outdated or array.is_discarding:
         array.end_turn()
@@ -112,5 +110,5 @@ def retry_failed_tasks(array: ArrayState) -> None:
 def _forget_failures(array: ArrayState) -> None:
     if array.builder.status.cancellation is not None:
         return
-    status = updated(without_failures(array.job, array.builder.status), next_start_at=None)
+    status = restart_fields.end_delay(without_failures(array.job, array.builder.status))
     array.builder = changed(array.builder, status=status)

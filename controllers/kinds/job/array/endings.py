@@ -119,7 +119,7 @@ def interrupt_slots(array: ArrayState) -> None:
 def preempt_slots(array: ArrayState) -> None:
     """Stop the slots that queued jobs have chosen as their victims. Their tasks run again."""
     preemptors, preempted = preemption.find_preemptors(array.builder, array.allocations.values()), Counter[str]()
-    for slot in list(array.slots.values()) if preemptors else ():
+    for slot in list(array.slots.values()):
         if slot.instance not in preemptors or slot.state not in ("placed", "open", "closing"):
             continue
         if isinstance(gate.end_slot(array, slot, Request("preemption")), gate.SlotEnded):

@@ -18,7 +18,7 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.task_rows import Slot
 
 
-def follow(array: ArrayState) -> None:
+def keep_or_give_up(array: ArrayState) -> None:
     nodes = (array.view.job.node(name) for name in {slot.node for slot in array.slots.values()})
     away = {node.name: node for node in nodes if not node.connected}
     if not away:

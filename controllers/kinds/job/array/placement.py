@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from rmctl.controllers.fleet.changes import AddNode, AwaitOffer, Reserve
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import MAX_SLOTS_PER_RECONCILE
+from rmctl.controllers.kinds.job.core import queue_fields, restart_fields
 from rmctl.controllers.kinds.job.core.conversions import allocation_for, placement_request
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.restart_policy import NO_EXCLUSION
@@ -67,7 +68,7 @@ def place_slots(array: ArrayState) -> None:
 def _keep_preempting(array: ArrayState) -> None:
     """Keep the victims' capacity through a reconcile that does not look for any."""
     if array.needs_slots and (queue := queueing.if_preempting(array.job.status.queue)):
-        array.builder = array.builder.with_status(queue=queue)
+        array.builder = array.builder.transition(queue_fields.report_queue, queue)
 
 
 def _may_place(array: ArrayState) -> bool:
@@ -82,7 +83,7 @@ def _backoff_end(array: ArrayState) -> float | None:
 
 def _place_first(array: ArrayState) -> None:
     """Schedule the first slot of the current spec like a plain job, which also explains why it has to wait."""
-    before = after.follow(array.builder)
+    before = after.check_dependencies(array.builder)
     attempt = before.with_status(run_generation=array.job.generation, attempt=array.ledger.counts.last_slot + 1)
     result = placement.reconcile_unplaced(excluding(array, attempt, _avoided(array)))
     array.needs_slots, array.is_explained = result.needs_capacity or bool(result.reserved), not result.reserved
@@ -157,7 +158,7 @@ def _place_more(array: ArrayState, limit: int) -> None:
             _add_slot(array, allocation)
     machines = map(AddNode, list(trial.launched.values())[launched:])
     array.builder = builder.adding(changes=machines, ledger_changes=ledger_changes)
-    array.builder = array.builder.with_status(next_start_at=None, **NO_EXCLUSION)
+    array.builder = array.builder.transition(restart_fields.end_delay).with_status(**NO_EXCLUSION)
 
 
 def further_slot_request(request: Request) -> Request:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from rmctl.controllers.kinds.job.array.state import ArrayState
+from rmctl.controllers.kinds.job.core import queue_fields, restart_fields
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.messages import awaiting_lost_node, delayed_start
 from rmctl.controllers.kinds.job.core.restart_policy import mark_failed
@@ -69,11 +70,13 @@ def report(array: ArrayState) -> None:
         at_limit=array.is_at_limit or None,
         has_unresponsive_node=bool(_silence(array)),
     )
-    array.builder = builder.with_status(
-        tasks=progress if progress == stored.tasks else updated(progress, updated_at=builder.now),
-        waiting_since=(array.waiting_since or builder.now) if keeps_age else None,
-    )
-    array.builder = preemption.record_terms(array.builder)
+    if progress != stored.tasks:
+        progress = updated(progress, updated_at=builder.now)
+    if keeps_age:
+        builder = builder.transition(queue_fields.wait_since, array.waiting_since or builder.now)
+    else:
+        builder = builder.transition(queue_fields.lose_place)
+    array.builder = preemption.record_terms(builder.with_status(tasks=progress))
 
 
 def next_write_at(array: ArrayState) -> float | None:
@@ -133,7 +136,7 @@ def _finished(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
         return ended(builder, f" with {left} of {tasks} unfinished")
     message = f"completed: {tasks} succeeded{fallback_clause(array.job)}"
     events = () if stored.phase == "completed" else (Event("JobUpdated", message),)
-    completed = builder.adding(events=events).transition(to_completed).with_status(next_start_at=None)
+    completed = builder.adding(events=events).transition(to_completed).transition(restart_fields.end_delay)
     return completed.report(condition("Ready", True, COMPLETED, message))
 
 
@@ -161,7 +164,8 @@ def _with_slots(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
     else:
         to_phase, ready = to_stopping, condition("Ready", False, "Stopping", "is stopping its slots")
     queue = queueing.if_preempting(builder.status.queue)
-    builder = builder.transition(to_phase).with_status(queue=queue, ever_ran=builder.status.ever_ran or bool(running))
+    builder = builder.transition(to_phase).transition(queue_fields.report_queue, queue)
+    builder = builder.with_status(ever_ran=builder.status.ever_ran or bool(running))
     return builder.report(ready, placed_on="has slots", cite=builder.cite)
 
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.kinds.job.core import queue_fields
 from rmctl.controllers.kinds.job.core import view as job_view
 from rmctl.controllers.kinds.job.core.view import JobView
 from rmctl.controllers.scheduling.slot_order import Allowance
@@ -13,7 +14,6 @@ from rmctl.controllers.scheduling.turn import queues_every_attempt
 from rmctl.resources.instants import is_new
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_fields.tasks import MAX_SLOTS, TaskProgress
-from rmctl.resources.model import updated
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
@@ -67,7 +67,7 @@ def observe(job: Job, reader: FleetReader) -> ArrayView:
         and any(slot.state in ("open", "ended") for slot in idle)
         and any(_is_retry(job, row) for row in requeued)
     )
-    ranked = changed(job, status=updated(job.status, waiting_since=reader.now)) if loses_place else job
+    ranked = changed(job, status=queue_fields.wait_since(job.status, reader.now)) if loses_place else job
     return ArrayView(
         job=changed(view, allocations=(), instances=(), effects={}),
         counts=counts,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from rmctl.controllers.cloud.instance_description import GPU
-from rmctl.controllers.kinds.job.core import instance_fields, messages
+from rmctl.controllers.kinds.job.core import instance_fields, messages, queue_fields, restart_fields
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instance_fields import Placement
 from rmctl.controllers.kinds.job.core.restart_policy import NO_EXCLUSION, known_refusals
@@ -19,7 +19,6 @@ from rmctl.placement.loans import find_booking
 from rmctl.resources.agent_features import BATCH
 from rmctl.resources.devices import Booking
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, Refusal, TakenFrom
-from rmctl.resources.model import updated
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation, Tenure
 from rmctl.resources.records.event import Event
@@ -142,16 +141,11 @@ def with_placement(
 ) -> DecisionBuilder:
     """Record in the status that the desired instance has this allocation, and count a restart that was owed."""
     placement = placement_of(builder, allocation, tier, reservation)
-    restarts = builder.status.restarts
-    return changed(builder, status=instance_fields.placed(builder.status, placement)).with_status(
-        restarts=updated(restarts, at=(*restarts.at, builder.now)) if builder.status.owes_restart else restarts,
-        owes_restart=False,
-        next_start_at=None,
-        waiting_since=None,
-        planned_at=None,
-        plans=0,
-        next_node=None,
-        **NO_EXCLUSION,
+    return (
+        builder.transition(instance_fields.placed, placement)
+        .transition(restart_fields.record_start, builder.now)
+        .transition(queue_fields.leave_backlog)
+        .with_status(next_node=None, **NO_EXCLUSION)
     )
 
 

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from typing import TypeVarTuple
 
 from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
-from rmctl.controllers.kinds.job.core import give_up, instances
+from rmctl.controllers.kinds.job.core import give_up, instances, queue_fields, restart_fields
 from rmctl.controllers.kinds.job.core.instance_fields import without_instance
 from rmctl.controllers.kinds.job.core.instances import InstanceState, NodeLost
 from rmctl.controllers.kinds.job.core.life import HEARD, Life, life_of
-from rmctl.controllers.kinds.job.core.restart_policy import (
-    after_clock_change,
-    recent_restarts,
-    restart_limit,
-)
-from rmctl.controllers.kinds.job.core.transitions import Transition
+from rmctl.controllers.kinds.job.core.restart_policy import recent_restarts, restart_limit
 from rmctl.controllers.kinds.job.core.view import JobView, Sibling
 from rmctl.controllers.messages import fix_and_restart
 from rmctl.controllers.runtime.builder import Builder
@@ -46,6 +42,8 @@ from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import exit_status
 from rmctl.resources.values import changed
+
+Arguments = TypeVarTuple("Arguments")
 
 RECOVERY_MARGIN_SECONDS = 5.0
 """A crash loop is over once an instance has run this much longer than the one that crashed last."""
@@ -102,12 +100,11 @@ class DecisionBuilder(Builder[JobStatus]):
             allocation.instance: life_of(states[allocation.instance], is_silent=view.node(allocation.node).silent)
             for allocation in view.allocations
         }
-        status = after_clock_change(job.status, facts.clock_set_at, now)
-        if status.wait or status.deferred or status.blocker or status.queue:  # recomputed by every reconcile
-            status = updated(status, wait=None, deferred=None, blocker=None, queue=None)
+        status = restart_fields.after_clock_change(job.status, facts.clock_set_at, now)
         protection = protection_in_force(job, view.budget, now, facts.clock_jump)
-        if protection != status.protection:
-            status = updated(status, protection=protection)
+        # Every reconcile works out again what the job is waiting for.
+        status = updated(status, wait=None, deferred=None, blocker=None, protection=protection)
+        status = queue_fields.report_queue(status, None)
         ends_at = None if protection is None else protection.until
         builder = cls(job, view, facts, states, lives, now=now, status=status, next_reconcile=ends_at)
         for allocation in view.allocations:
@@ -118,16 +115,15 @@ class DecisionBuilder(Builder[JobStatus]):
     @property
     def wanted(self) -> str:
         """The ID of the desired instance. It includes the attempt number, so a new attempt replaces the instance."""
-        # A reconcile reads this too often to build an InstanceId.
-        return f"{self.job.uid}.{self.status.run_generation}.{self.status.attempt}"
+        return instances.wanted(self.job.uid, self.status)
 
     @property
     def wanted_state(self) -> InstanceState | None:
-        return self.states.get(self.wanted) if self.states else None
+        return self.states.get(self.wanted)
 
     @property
     def wanted_life(self) -> Life | None:
-        return self.lives.get(self.wanted) if self.lives else None
+        return self.lives.get(self.wanted)
 
     def life(self, instance: str | None) -> Life | None:
         """Return the life state of an instance, or None if it has no allocation."""
@@ -140,9 +136,8 @@ class DecisionBuilder(Builder[JobStatus]):
 
     @property
     def wanted_allocation(self) -> Allocation | None:
-        wanted = self.wanted if self.view.allocations else None
         for allocation in self.view.allocations:
-            if allocation.instance == wanted:
+            if allocation.instance == self.wanted:
                 return allocation
         return None
 
@@ -165,8 +160,9 @@ class DecisionBuilder(Builder[JobStatus]):
     @property
     def colocated(self) -> list[Sibling]:
         """The jobs that must share a node with this job."""
-        siblings = self.view.siblings if self.job.spec.co_locate_with else ()
-        return [sibling for sibling in siblings if self.job.spec.is_colocated_with(sibling.job.spec)]
+        if not self.job.spec.co_locate_with:
+            return []
+        return [sibling for sibling in self.view.siblings if self.job.spec.is_colocated_with(sibling.job.spec)]
 
     @property
     def outdated(self) -> bool:
@@ -232,8 +228,11 @@ class DecisionBuilder(Builder[JobStatus]):
         deferred = self.with_status(deferred=Deferral(cause=cause, reason=reason, message=message, halted=halted))
         return deferred.waiting(reason, *on, *pool, until=until)
 
-    def transition(self, to_phase: Transition) -> DecisionBuilder:
-        return changed(self, status=to_phase(self.status))
+    def transition(
+        self, change: Callable[[JobStatus, *Arguments], JobStatus], *arguments: *Arguments
+    ) -> DecisionBuilder:
+        """Apply a named change from the module that owns the fields, such as `transitions` or `restart_fields`."""
+        return changed(self, status=change(self.status, *arguments))
 
     def blocked_by(self, reason: str, message: str) -> DecisionBuilder:
         return self.with_status(blocker=Blocker(reason=reason, message=message))
@@ -252,8 +251,6 @@ class DecisionBuilder(Builder[JobStatus]):
 
     def releasing_allocations(self) -> DecisionBuilder:
         """Release the claims of instances that have ended."""
-        if not self.ended_allocations:
-            return self
         released = tuple(Release(allocation.id) for allocation in self.ended_allocations)
         return changed(self, ledger_changes=self.ledger_changes + released, ended_allocations=())
 
@@ -293,18 +290,14 @@ class DecisionBuilder(Builder[JobStatus]):
             stalled = (verdict.reason, fix_and_restart(verdict.message, self.job.belongs_to, is_retried=True))
         restarted_at = recent_restarts(self.status, self.now)
         limit = restart_limit(self.job.spec, self.view.pool)
-        restarts = self.status.restarts
-        if (restarts.at, restarts.last_hour, restarts.ceiling) != (restarted_at, len(restarted_at), limit):
-            restarts = updated(restarts, at=restarted_at, last_hour=len(restarted_at), ceiling=limit)
         looping, recovers_at = _crash_looping(self.job.status, self.status, ready, self.now)
         conditions = [ready, _unschedulable(placed_on, unschedulable), looping]
         conditions.append(complete_condition(ready))
         if stalled is not None:
             conditions.append(condition("Stalled", True, *stalled))
         status = updated(
-            self.status,
+            restart_fields.report_recent(self.status, restarted_at, limit),
             observed_generation=self.job.generation,
-            restarts=restarts,
             conditions=tuple(filter(None, conditions)),
         )
         count_drops_at = restarted_at[0] + HOUR + 1 if restarted_at else None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import NamedTuple
 
 from rmctl.controllers.fleet import node_loss
@@ -47,7 +46,6 @@ class InstanceId(NamedTuple):
         return f"stop/{self.generation}/{self.attempt}"
 
 
-@lru_cache(64)  # a reconcile parses the same few IDs many times
 def parse_id(text: str) -> InstanceId:
     """Parse an instance ID. Raises ValueError if it is malformed."""
     uid, generation, attempt = text.rsplit(".", 2)

@@ -104,7 +104,7 @@ def _with_current_fields(old: JobSpec, job: Job) -> JobSpec:
 
 def drop_if_unusable(builder: DecisionBuilder) -> DecisionBuilder:
     """If the kept spec would not run again, the change is the job's only chance."""
-    if _can_restart(effective(builder)):
+    if builder.view.kept is None or _can_restart(effective(builder)):
         return builder
     return changed(builder, view=changed(builder.view, kept=None))
 
@@ -160,6 +160,8 @@ def leave(builder: DecisionBuilder) -> DecisionBuilder:
 def settle(builder: DecisionBuilder) -> DecisionBuilder:
     """Forget the kept spec once the change has begun, or has been undone."""
     deferred, kept = builder.status.deferred, builder.view.kept
+    if kept is None and builder.job.status.kept_generation is None:
+        return builder
     write_prefix = parse_id(builder.wanted).files_key_prefix
     is_writing = any(effect.key.startswith(write_prefix) for effect in builder.effects)
     awaits_reload = deferred is not None and deferred.cause == "reload" and not is_writing

@@ -17,6 +17,8 @@ def record(builder: DecisionBuilder) -> DecisionBuilder:
 
     A backend that has left its route keeps its recorded bundle, because the route may be gone or have a new owner.
     """
+    if not builder.job.spec.proxy:
+        return builder
     tables = list(_tables_in_use(builder))
     if not tables:
         return builder.with_status(proxy_targets=None)

@@ -33,7 +33,7 @@ FIELD = "readyLists"
 REPLICA, TABLE = "replica", "table"
 
 
-def follow(builder: DecisionBuilder) -> DecisionBuilder:
+def send_changes(builder: DecisionBuilder) -> DecisionBuilder:
     """Send changed ready lists to the desired instance and signal it to reload, once it has become ready.
 
     An instance that is still starting is not signalled, but its lists are in use: it is about to serve with them.

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from rmctl.controllers.cloud.launch_limits import image_refusals
-from rmctl.controllers.kinds.job.core import messages
+from rmctl.controllers.kinds.job.core import messages, restart_fields
 from rmctl.controllers.kinds.job.core.instance_fields import without_instance
 from rmctl.controllers.kinds.job.core.transitions import (
     back_to_failed,
@@ -19,7 +19,6 @@ from rmctl.controllers.kinds.job.core.transitions import (
 from rmctl.controllers.messages import refused_start
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources.durations import HOUR
-from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, LastExit, Refusal, Retry, Verdict
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.model import updated
@@ -39,21 +38,19 @@ from rmctl.resources.records.effect import (
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import FAILURE_CAUSES, REQUEUE_CAUSES, ExitCause
 
-RESTART_BACKOFF_SECONDS = (5.0, 10.0, 20.0, 40.0, 60.0)
+RESTART_BACKOFF_SECONDS = (5.0, 10.0, 20.0, 40.0, restart_fields.MAX_BACKOFF_SECONDS)
 """Restart delays, indexed by consecutive failures. The last value repeats."""
 STABLE_RUN_SECONDS = 600.0
 """Uptime after which the consecutive failure count is reset."""
 DEFAULT_RESTART_LIMIT = 6
 MAX_REFUSALS = 20
 NO_EXCLUSION = dict.fromkeys(("excluded_node", "excluded_cause", "excluded_reason"))
-Counter = Literal["failed", "lost", "reclaimed", "moved"]
-"""The name of a counter in `status.restarts`."""
 
 
 class RecoveryRule(NamedTuple):
     """The recovery policy for one exit cause."""
 
-    counter: Counter | None = None
+    counter: restart_fields.Counter | None = None
     limited: bool = False
     """The restart counts against the restart limit."""
     backoff: bool = False
@@ -112,12 +109,11 @@ def after_end(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool | None, 
     being asked to stop.
     """
     last, rule = end.exit, RULES[end.exit.cause]
+    status = restart_fields.end_delay(status)
     if completes(job.spec, last):
-        completed = updated(to_completed(_without_streaks(status)), last_exit=last, next_start_at=None)
+        completed = updated(to_completed(_without_streaks(status)), last_exit=last)
         return Recovery(completed, (Event("JobUpdated", f"completed: {end.summary}"),))
-    status = updated(
-        to_pending(_with_streaks(status, last)), last_exit=last, attempt=status.next_attempt, next_start_at=None
-    )
+    status = updated(to_pending(_with_streaks(status, last)), last_exit=last, attempt=status.next_attempt)
     recovery = _restart_or_fail(job, status, end, pool, now)
     status = recovery.status
     if rule is FAILURE:  # the first restart avoids the node on which the job failed
@@ -186,8 +182,7 @@ def after_refusal(
         recovery = mark_failed(job, status, Verdict(reason="InvalidSpec", message=reason))
         return Recovery(recovery.status, (event, *recovery.events), start.target)
     status = updated(
-        status,
-        next_start_at=now + RESTART_BACKOFF_SECONDS[0],
+        restart_fields.delay_start(status, now + RESTART_BACKOFF_SECONDS[0]),
         excluded_node=start.target,
         excluded_cause="refused",
         excluded_reason=refused_start(reason),
@@ -244,7 +239,7 @@ def _restart_or_fail(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool |
     if spec.requirements.on_runtime_failure == "drop" and spec.active and not is_exempt:
         return mark_failed(job, status, Verdict(reason="Dropped", message=f"{end.summary}; onRuntimeFailure is drop"))
     if rule.counter is not None:
-        status = _increment(status, rule.counter)
+        status = restart_fields.increment(status, rule.counter)
     if not spec.active or spec.placing_stopped or not (rule.limited or rule.backoff):
         return Recovery(status)
     if not rule.limited:
@@ -258,16 +253,11 @@ def _restart_or_fail(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool |
     due = now + spacing
     if not rule.backoff and not status.consecutive_failures:  # delay only after a recent restart
         due = max([now, *(at + spacing for at in restarts)])
-    return Recovery(updated(to_backoff(status, due), owes_restart=True))
+    return Recovery(restart_fields.owe_restart(to_backoff(status, due)))
 
 
 def _backoff_seconds(consecutive_failures: int) -> float:
     return RESTART_BACKOFF_SECONDS[min(max(consecutive_failures, 1), len(RESTART_BACKOFF_SECONDS)) - 1]
-
-
-def _increment(status: JobStatus, counter: Counter) -> JobStatus:
-    counts = status.restarts
-    return updated(status, restarts=counts.model_copy(update={counter: getattr(counts, counter) + 1}))
 
 
 def mark_failed(job: Job, status: JobStatus, verdict: Verdict) -> Recovery:
@@ -300,20 +290,6 @@ def recent_restarts(status: JobStatus, now: float) -> tuple[float, ...]:
     return tuple(at for at in status.restarts.at if now - at <= HOUR)
 
 
-def after_clock_change(status: JobStatus, clock_set_at: float | None, now: float) -> JobStatus:
-    """Adjust the status timestamps after a system clock change.
-
-    Restarts from before the change are moved to the time of the change, so that they still count for a full hour. A
-    start time that is now far in the future is capped at the maximum backoff.
-    """
-    if clock_set_at is None:
-        return status
-    changed = whole_milliseconds(clock_set_at)
-    restarts = tuple(at if changed <= at <= now else min(changed, now) for at in status.restarts.at)
-    start = None if status.next_start_at is None else min(status.next_start_at, now + RESTART_BACKOFF_SECONDS[-1])
-    return updated(status, restarts=status.restarts.model_copy(update={"at": restarts}), next_start_at=start)
-
-
 def known_refusals(status: JobStatus, now: float) -> tuple[Refusal, ...]:
     """Return the recent start rejections, plus older ones that still prevent launches from a machine image."""
     known = (*status.recent_refusals(now), *image_refusals(status, now))
@@ -323,11 +299,10 @@ def known_refusals(status: JobStatus, now: float) -> tuple[Refusal, ...]:
 def with_new_run(job: Job, status: JobStatus) -> JobStatus:
     """Return the status for a run of the job's current spec, with the old spec's failure history cleared."""
     return updated(
-        without_failures(job, status),
+        restart_fields.end_delay(without_failures(job, status)),
         run_fingerprint=run_fingerprint(job.spec),
         shares_replica=job.spec.shares_replica,
         dependencies_met=False,
-        next_start_at=None,
         image_digest=None,
         **NO_EXCLUSION,
     )
@@ -335,14 +310,12 @@ def with_new_run(job: Job, status: JobStatus) -> JobStatus:
 
 def without_failures(job: Job, status: JobStatus) -> JobStatus:
     return updated(
-        without_verdict(status),
+        restart_fields.forget_recent(without_verdict(status)),
         history_generation=job.spec.history_generation,
-        restarts=status.restarts.model_copy(update={"at": (), "last_hour": 0}),
         consecutive_failures=0,
         refusals=(),
         launches=(),
         machines_at=(),
-        owes_restart=False,
         failed_replacement=None,
     )
 

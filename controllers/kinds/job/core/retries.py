@@ -18,13 +18,13 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 
 
-def follow(builder: DecisionBuilder) -> DecisionBuilder:
+def try_again(builder: DecisionBuilder) -> DecisionBuilder:
     """Begin a try that is due, or clear the failure once a try has succeeded."""
     retry, status = builder.status.retry, builder.status
     if retry is None:
         return builder
     if builder.wanted_allocation is not None:
-        return _follow_try(builder, retry)
+        return _recover_if_stable(builder, retry)
     if not builder.view.keeps_trying:
         return builder.with_status(retry=None)
     if status.phase != "dropped" or not builder.job.spec.active:
@@ -38,7 +38,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     )
 
 
-def _follow_try(builder: DecisionBuilder, retry: Retry) -> DecisionBuilder:
+def _recover_if_stable(builder: DecisionBuilder, retry: Retry) -> DecisionBuilder:
     state = builder.wanted_state
     is_ready = isinstance(state, Running) and state.row.state == "ready" and state.row.ready
     if not is_ready or builder.view.node(builder.status.node or "").silent:
@@ -94,7 +94,7 @@ def record_proof(builder: DecisionBuilder) -> DecisionBuilder:
     else:
         since = ready_since(before)
     if since is None:
-        return _follow_unfinished_minute(builder)
+        return _close_unfinished_minute(builder)
     return _record_ready_period(builder, since)
 
 
@@ -105,7 +105,7 @@ def _is_still_proving(builder: DecisionBuilder) -> bool:
     return builder.job.status.proof_started_at is None or _may_still_be_ready(builder)
 
 
-def _follow_unfinished_minute(builder: DecisionBuilder) -> DecisionBuilder:
+def _close_unfinished_minute(builder: DecisionBuilder) -> DecisionBuilder:
     before = builder.job.status
     if before.proof_started_at is None or _may_still_be_ready(builder):
         return builder

@@ -275,10 +275,7 @@ class JobView:
         return Provisioner(pool, self.scheduling, self.supply)
 
     def instance(self, instance: str) -> Instance | None:
-        for row in self.instances:
-            if row.id == instance:
-                return row
-        return None
+        return next((row for row in self.instances if row.id == instance), None)
 
 
 EMPTY_VIEW = JobView()

@@ -43,7 +43,7 @@ def is_current(job: Job) -> bool:
     return job.status.observed_generation == job.generation and job.status.run_fingerprint == run_fingerprint(job.spec)
 
 
-def follow(builder: DecisionBuilder) -> DecisionBuilder:
+def catch_up(builder: DecisionBuilder) -> DecisionBuilder:
     """Catch up with the gang's attempt and its failure, and take up an allocation that rank 0 has made.
 
     This runs before the job looks at its own exit, so only the first member to fail counts a restart.
@@ -63,7 +63,7 @@ def follow(builder: DecisionBuilder) -> DecisionBuilder:
     if (allocation := builder.wanted_allocation) is not None:
         builder = builder if stage_of(builder.status) in PLACED_STAGES else take_allocation(builder, allocation)
         builder = builder.with_status(address=builder.view.node(allocation.node).address or None)
-    return _follow_failure(builder, others)
+    return _share_failure(builder, others)
 
 
 def _has_lost_members(builder: DecisionBuilder) -> bool:
@@ -105,7 +105,7 @@ def _restart(builder: DecisionBuilder, attempt: int) -> DecisionBuilder:
     return changed(builder, status=to_pending(without_verdict(builder.status)))
 
 
-def _follow_failure(builder: DecisionBuilder, others: list[Job]) -> DecisionBuilder:
+def _share_failure(builder: DecisionBuilder, others: list[Job]) -> DecisionBuilder:
     """Fail the job while another member has failed permanently."""
     failed = [
         (other, verdict)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.cloud.launch_limits import SpareLimit
 from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
-from rmctl.controllers.kinds.job.core import instances
+from rmctl.controllers.kinds.job.core import instances, queue_fields
 from rmctl.controllers.kinds.job.core.conversions import allocation_for, placement_event
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.messages import with_never_fits
@@ -94,14 +94,14 @@ def _is_leaving(other: Job, job: Job) -> bool:
 
 def _wait(builder: DecisionBuilder, message: str, *, may_hold: bool) -> DecisionBuilder:
     """Wait for other members. With `may_hold`, keep the old allocation so that the gang can restart in place."""
-    waiting = builder.without_instance().transition(to_pending).with_status(waiting_since=None)
+    waiting = builder.without_instance().transition(to_pending).transition(queue_fields.lose_place)
     waiting = waiting.keeping_allocations() if may_hold else waiting.releasing_allocations()
     return waiting.holding("Gang", message, node=waiting.kept_on)
 
 
 def _with_original_age(builder: DecisionBuilder) -> DecisionBuilder:
     assert builder.status.gang is not None
-    return builder.with_status(waiting_since=builder.status.gang.queued_at)
+    return builder.transition(queue_fields.wait_since, builder.status.gang.queued_at)
 
 
 def _shared_refusals(builder: DecisionBuilder, others: Sequence[Job]) -> tuple[Refusal, ...]:
@@ -122,7 +122,8 @@ def _member(leader: DecisionBuilder, job: Job, rejected: JobStatus | None) -> Me
     """
     view, owner = leader.view, owner_of(job.ref)
     everyone = (Sibling(leader.job.ref, SiblingSpec(leader.job.ref, leader.job.spec)), *view.siblings)
-    status = updated(job.status, plans=leader.status.plans, refusals=leader.status.refusals)
+    status = queue_fields.assume_failed_attempts(job.status, leader.status.plans)
+    status = updated(status, refusals=leader.status.refusals)
     if status.excluded_cause != "refused":
         status = updated(status, **{field: rejected and getattr(rejected, field) for field in NO_EXCLUSION})
     nodes = filter(None, map(view.fleet.node, view.fleet.nodes_of(owner)))

@@ -49,13 +49,12 @@ def end_instance(
     if isinstance(outcome, Deferred):
         return outcome
     builder = outcome.builder
-    ended = {builder.wanted}
-    builder = changed(
-        builder,
-        draining=builder.draining | ended if request.drains else builder.draining,
-        is_urgent=builder.is_urgent or not request.drains,
-        ordered=builder.ordered | ended if request.is_ordered else builder.ordered,
-    )
+    if request.drains:
+        builder = changed(builder, draining=builder.draining | {builder.wanted})
+    else:
+        builder = changed(builder, is_urgent=True)
+    if request.is_ordered:
+        builder = changed(builder, ordered=builder.ordered | {builder.wanted})
     if request.stored_as == "deletion":  # a job that is being deleted desires no instance
         return Ended(builder)
     match successor:
@@ -65,8 +64,7 @@ def end_instance(
             builder = builder.with_status(run_generation=generation, attempt=attempt)
         case None:
             builder = builder.with_status(attempt=builder.status.next_attempt)
-    if status:
-        builder = builder.with_status(**status)
+    builder = builder.with_status(**status)
     return Ended(builder if event is None else builder.adding(events=(event,)))
 
 

@@ -28,7 +28,7 @@ def notify_partners(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.adding(enqueue=(job.ref for job in co_located(builder.job, builder.view.sibling_jobs)))
 
 
-def follow(builder: DecisionBuilder) -> DecisionBuilder:
+def join_moved_partner(builder: DecisionBuilder) -> DecisionBuilder:
     """Restart this job on the node that a co-located job moved to because its program is missing on this one.
 
     The restart does not count against the restart limit. A job that shares the replica's network or volumes does not

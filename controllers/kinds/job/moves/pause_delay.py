@@ -15,7 +15,7 @@ from rmctl.resources.kinds.route import SHARE_OF_HOLD, Route
 from rmctl.resources.names import job_display_name
 
 
-def follow(builder: DecisionBuilder) -> DecisionBuilder:
+def schedule_pause(builder: DecisionBuilder) -> DecisionBuilder:
     """Set the move's `pauseAt`. Call this in `cutover`, until the pause has been issued."""
     move, now = move_record.current_move(builder), builder.now
     routes = _routes_to_leave(builder, move)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rmctl.controllers.fleet.changes import FreeSlot
-from rmctl.controllers.kinds.job.core import effects, instance_fields, instances, kept_spec, messages
+from rmctl.controllers.kinds.job.core import effects, instance_fields, instances, kept_spec, messages, restart_fields
 from rmctl.controllers.kinds.job.core.conversions import placement_of
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instance_fields import Placement
@@ -403,7 +403,7 @@ def _issue_commands(builder: DecisionBuilder, move: Move, observed: MoveState) -
     if "begin" in commands and checks.find_target_wait(builder, move) is not None:
         commands -= {"begin"}
     if "pause" in commands and f"pause/{move.number}" not in records:
-        builder = pause_delay.follow(builder)
+        builder = pause_delay.schedule_pause(builder)
         if builder.now < (move_record.current_move(builder).pause_at or 0.0):
             commands -= {"pause"}
     if "stop target" in commands and take_over is not None and not (take_over.final or take_over.cancelled):
@@ -446,13 +446,12 @@ def _switch(builder: DecisionBuilder, move: Move) -> DecisionBuilder:
         move_record.committed_request(builder),
         successor=instances.parse_id(move.target),
     ).builder
-    restarts = builder.status.restarts
     if move.is_replacement:
         started = updated(with_new_run(builder.job, builder.status), run_fingerprint=move.fingerprint)
         builder = changed(builder, status=started)
     else:
-        builder = builder.with_status(restarts=restarts.model_copy(update={"moved": restarts.moved + 1}))
-    return changed(builder, status=instance_fields.moved(builder.status, _target_placement(builder, move)))
+        builder = builder.transition(restart_fields.increment, "moved")
+    return builder.transition(instance_fields.moved, _target_placement(builder, move))
 
 
 def _target_placement(builder: DecisionBuilder, move: Move) -> Placement:

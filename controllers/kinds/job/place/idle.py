@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job.core import messages
+from rmctl.controllers.kinds.job.core import messages, queue_fields, restart_fields
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import InstanceId
 from rmctl.controllers.kinds.job.core.restart_policy import completes
@@ -24,12 +24,11 @@ from rmctl.resources.kinds.job import JobSpec, LastExit, Verdict
 from rmctl.resources.model import updated
 from rmctl.resources.reasons import JobReason
 from rmctl.resources.status.fallback_directories import fallback_clause
-from rmctl.resources.values import changed
 
 
 def decide_if_idle(builder: DecisionBuilder) -> DecisionBuilder | None:
     """Return the decision for a job that should not be scheduled now, or None if it needs a node."""
-    idle = builder.releasing_allocations().without_instance().with_status(waiting_since=None)
+    idle = builder.releasing_allocations().without_instance().transition(queue_fields.lose_place)
     spec, status = builder.job.spec, builder.status
     is_due = status.retry is not None and status.retry.at <= builder.now
     is_trying = is_due and spec.active and status.phase != "dropped"
@@ -66,7 +65,7 @@ def _failed(builder: DecisionBuilder, verdict: Verdict) -> DecisionBuilder:
     if (node := _find_late_success(builder)) is not None:
         outcome = "which has since reported exit 0, so a restart would repeat finished work"
         verdict = updated(verdict, message=f"given up with {node}, {outcome}")
-        builder = changed(builder, status=to_failed(builder.status, verdict))
+        builder = builder.transition(to_failed, verdict)
     retry = builder.status.retry if builder.job.spec.active else None
     outlook = "will not be restarted" if retry is None else next_try(retry, "dropped")
     ready = condition("Ready", False, "Dropped", f"has failed and {outlook}: {verdict.message}")
@@ -113,7 +112,7 @@ def _is_server(spec: JobSpec) -> bool:
 
 
 def _dormant(builder: DecisionBuilder) -> DecisionBuilder:
-    builder = builder.transition(to_dormant).with_status(next_start_at=None, owes_restart=False)
+    builder = builder.transition(to_dormant).transition(restart_fields.cancel_restart)
     return builder.report(condition("Ready", True, "Dormant", dormant(builder.job.ref)))
 
 
@@ -142,5 +141,5 @@ def _back_off(builder: DecisionBuilder, start: float) -> DecisionBuilder:
     reason: JobReason = "Starting" if refused else "CrashLooping" if looping else "Recovering"
     state, cause = messages.waiting_for_start(builder.job, builder.status)
     waiting, ready = waiting.blocked_by(reason, cause), condition("Ready", False, reason, f"{state}: {cause}")
-    backoff = changed(waiting, status=to_backoff(waiting.status, start)).with_status(waiting_since=None)
+    backoff = waiting.transition(to_backoff, start).transition(queue_fields.lose_place)
     return backoff.report(ready, placed_on=backoff.kept_on, next_reconcile=start)

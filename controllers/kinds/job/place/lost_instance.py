@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rmctl.controllers.kinds.job.core import queue_fields
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import state_of
 from rmctl.controllers.kinds.job.core.transitions import to_pending
@@ -33,13 +34,10 @@ def replace_or_keep(builder: DecisionBuilder, recovered: DecisionBuilder, alloca
 def _keep_as_pending(builder: DecisionBuilder, trial: DecisionBuilder, allocation: Allocation) -> DecisionBuilder:
     """Report what the replacement is waiting for, and take its place in the backlog."""
     newly_pending, pending = builder.status.phase != "pending", trial.status
-    waiting = builder.transition(to_pending).with_status(
+    waiting = builder.transition(to_pending).transition(queue_fields.take_place_of, pending)
+    waiting = waiting.with_status(
         conditions=pending.conditions,
         blocker=pending.blocker,
-        plans=pending.plans,
-        planned_at=pending.planned_at,
-        waiting_since=pending.waiting_since,
-        queue=pending.queue,
         node=pending.node,
         wait=pending.wait,
         instance_id=allocation.instance,

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.cloud.launch_limits import hourly_limit
 from rmctl.controllers.fleet.changes import Reserve
-from rmctl.controllers.kinds.job.core import instances, messages
+from rmctl.controllers.kinds.job.core import instances, messages, queue_fields, restart_fields
 from rmctl.controllers.kinds.job.core.conversions import (
     allocation_for,
     placement_event,
@@ -106,7 +106,8 @@ def reconcile_unplaced(builder: DecisionBuilder, schedule: Scheduler | None = No
         return join_backlog(builder)
     placed = _schedule(builder, pool)
     if placed.reserved and (primaries := _primaries_to_retry(builder)):
-        yielding = _pending(builder).with_status(planned_at=builder.now).adding(enqueue=primaries)
+        yielding = _pending(builder).transition(queue_fields.record_yielded_attempt, builder.now)
+        yielding = yielding.adding(enqueue=primaries)
         return yielding.holding("Primary", AWAITING_PRIMARY, *primaries, until=builder.now + AFTER_PRIMARY_SECONDS)
     return placed
 
@@ -147,7 +148,8 @@ def _wait_for_pool(builder: DecisionBuilder) -> DecisionBuilder | None:
         return _pending(builder).waiting("Pool", pool).report(_no_fit(problem), unschedulable=("NoPool", problem))
     if not view.agents_expected:
         return None
-    waiting = _pending(builder).with_status(queue=builder.job.status.queue)  # a nomination survives the restart
+    # A nomination survives the restart.
+    waiting = _pending(builder).transition(queue_fields.report_queue, builder.job.status.queue)
     message = "is waiting for agents to connect after a server start"
     return waiting.holding("Agents", message, pool, until=view.server_started_at + RECONNECT_SECONDS)
 
@@ -448,14 +450,12 @@ def report_failure(builder: DecisionBuilder, payload: Mapping[str, object], fail
         return decide_if_idle(failed) or failed
     avoided_once = _was_refused(builder)
     recorded = builder.status.planned_at == builder.now
-    waiting = _pending(builder).with_status(
-        plans=builder.status.plans + (not recorded),
-        planned_at=builder.now,
-        next_start_at=None,
-        **(NO_EXCLUSION if avoided_once else {}),
-    )
+    waiting = _pending(builder).transition(restart_fields.end_delay)
+    if avoided_once:
+        waiting = waiting.with_status(**NO_EXCLUSION)
     event = None
     if not recorded:
+        waiting = waiting.transition(queue_fields.record_failed_attempt, builder.now)
         code = NO_PROGRAM if stuck else code
         event = Event("PlacementFailed", PLACEMENT_FAILURES[code], "Warning", {**payload, "code": code})
         waiting = waiting.adding(events=(event,), enqueue=_jobs_to_enqueue(builder, only_untried=True))
@@ -518,7 +518,7 @@ def _pending(builder: DecisionBuilder) -> DecisionBuilder:
         builder.releasing_allocations()
         .without_instance()
         .transition(to_pending)
-        .with_status(waiting_since=builder.now if since is None else since)
+        .transition(queue_fields.wait_since, builder.now if since is None else since)
     )
 
 

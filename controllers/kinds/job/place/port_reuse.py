@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from rmctl.controllers.kinds.job.core import queue_fields, restart_fields
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.restart_policy import completes
 from rmctl.controllers.kinds.job.place.scheduling import Attempt
@@ -59,7 +60,8 @@ def wait(pending: DecisionBuilder, reuse: Reuse) -> DecisionBuilder:
     edge_node = pending.view.fleet.node(name)
     if edge_node is not None and UNREACHABLE in edge_node.no_schedule:
         message += f"; start the agent on {name} or, if that machine is down for good, run {node_lost_command(name)}"
-    planned = pending.with_status(plans=pending.status.plans or 1, next_start_at=None)
+    planned = pending.transition(queue_fields.assume_failed_attempts, pending.status.plans or 1)
+    planned = planned.transition(restart_fields.end_delay)
     return planned.holding("Edge", message, Ref("node", name), Ref("pool", pending.job.spec.pool))
 
 

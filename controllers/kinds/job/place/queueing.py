@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import cache, partial
 from typing import NamedTuple
 
+from rmctl.controllers.kinds.job.core import queue_fields, restart_fields
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.messages import describe_refusals
 from rmctl.controllers.kinds.job.core.restart_policy import known_refusals
@@ -178,7 +179,7 @@ def keep_nomination(builder: DecisionBuilder) -> DecisionBuilder:
     is_close = status.deferred is not None and nature_of("job", status.deferred.reason) == "changing"
     if builder.active_move is not None or builder.job.deleting or not (is_stopping or is_close):
         return builder
-    return builder.with_status(queue=before.queue)
+    return builder.transition(queue_fields.report_queue, before.queue)
 
 
 def if_preempting(status: QueueStatus | None) -> QueueStatus | None:
@@ -218,9 +219,9 @@ def report(builder: DecisionBuilder, status: QueueStatus) -> DecisionBuilder:
     assert turn is not None
     if builder.job.status.queue is None or builder.status.planned_at is None:
         event = Event("JobUpdated", f"is queued in pool {builder.job.spec.pool}")
-        builder = builder.with_status(plans=builder.status.plans + 1, planned_at=builder.now).adding(events=(event,))
+        builder = builder.transition(queue_fields.record_failed_attempt, builder.now).adding(events=(event,))
     ready = _ready_in_queue(builder, status, describe_queued(status, turn.project, turn.limits))
-    return _with_queue(builder, status).with_status(next_start_at=None).report(ready, needs_capacity=True)
+    return _with_queue(builder, status).transition(restart_fields.end_delay).report(ready, needs_capacity=True)
 
 
 def _ready_in_queue(builder: DecisionBuilder, status: QueueStatus, wait: str) -> Condition:
@@ -236,7 +237,7 @@ def _ready_in_queue(builder: DecisionBuilder, status: QueueStatus, wait: str) ->
 
 def _with_queue(builder: DecisionBuilder, status: QueueStatus, state: str = "is queued") -> DecisionBuilder:
     """Store the queue status, and enqueue its victims. New victims get an event."""
-    turn, builder = builder.view.turn, builder.with_status(queue=status)
+    turn, builder = builder.view.turn, builder.transition(queue_fields.report_queue, status)
     if turn is None or not (victims := victims_of(status)):
         return builder
     claims = filter(None, map(builder.view.fleet.claim, victims))

@@ -23,6 +23,14 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 
 
+def list_in_use(builder: DecisionBuilder) -> list[Allocation]:
+    return [
+        allocation
+        for allocation in builder.view.allocations
+        if allocation.instance in builder.protected_instances and builder.life(allocation.instance) != "ended"
+    ]
+
+
 def amend(builder: DecisionBuilder, allocations: Sequence[Allocation]) -> Decision | None:
     """Return a decision that only amends these allocations, so that every step sees the new terms, or None."""
     if builder.job.deleting:
@@ -66,7 +74,8 @@ def find_lenders(builder: DecisionBuilder, allocation: Allocation) -> list[Claim
 
 
 def _amended(builder: DecisionBuilder, allocation: Allocation) -> Allocation:
-    if (node := builder.view.fleet.node(allocation.node)) is None:
+    node = builder.view.fleet.node(allocation.node)
+    if node is None or not (allocation.inside or allocation.tenure):
         return allocation
     if allocation.tenure == "borrowed":
         return _with_longest_loan(builder, allocation)

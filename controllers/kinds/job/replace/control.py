@@ -26,7 +26,7 @@ from rmctl.resources.records.exits import ExitCause
 from rmctl.resources.values import changed
 
 
-def follow_requests(builder: DecisionBuilder) -> DecisionBuilder:
+def carry_out_requests(builder: DecisionBuilder) -> DecisionBuilder:
     if not builder.status.requests:
         return builder
     for request in builder.status.requests:
@@ -37,7 +37,7 @@ def follow_requests(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.with_status(requests=())
 
 
-def follow_rescue(builder: DecisionBuilder) -> DecisionBuilder:
+def leave_abandoned_machine(builder: DecisionBuilder) -> DecisionBuilder:
     """Give up an attempt that is down because of an abandoned cloud instance. It may have recovered meanwhile."""
     job, pool = builder.job, builder.view.pool
     if pool is None or pool.status.improvement is None or not is_retried(changed(job, status=builder.status), pool):
@@ -65,7 +65,7 @@ def _requeue(builder: DecisionBuilder, attempt: int, request: Request) -> Decisi
     return changed(builder, status=requeued).adding(events=(Event("JobUpdated", f"attempt {attempt} was requeued"),))
 
 
-def follow_cancellation(builder: DecisionBuilder) -> DecisionBuilder:
+def enforce_cancellation(builder: DecisionBuilder) -> DecisionBuilder:
     """Keep a cancelled job ended, until it or a member of its gang is restarted, or it becomes a cron job."""
     job, cancellation = builder.job, builder.status.cancellation
     if cancellation is None:

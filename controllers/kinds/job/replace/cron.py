@@ -1,7 +1,7 @@
 """Cron scheduling: starts runs when they are due, and records their outcomes.
 
 A run is open from the time it is due until its outcome is recorded. While a run is open, a cron job is placed, started
-and restarted like any other job. `follow_schedule` opens runs, `after_end` closes them when an instance has ended, and
+and restarted like any other job. `run_on_schedule` opens runs, `after_end` closes them when an instance has ended, and
 `report` fills in the status.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any, Literal
 
-from rmctl.controllers.kinds.job.core import messages, served_times
+from rmctl.controllers.kinds.job.core import messages, restart_fields, served_times
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import InstanceId, NodeLost
 from rmctl.controllers.kinds.job.core.life import MAY_BE_RUNNING
@@ -51,7 +51,7 @@ def due_time(schedule: Schedule, since: float, now: float, lead: float = 0.0) ->
     return upcoming if upcoming - lead <= now else None
 
 
-def follow_schedule(builder: DecisionBuilder) -> DecisionBuilder:
+def run_on_schedule(builder: DecisionBuilder) -> DecisionBuilder:
     """Begin the run that is due, and end any run that missed its start deadline, was stopped or is being replaced."""
     spec, schedule = builder.job.spec, builder.job.spec.schedule
     is_running = builder.wanted_life in (*MAY_BE_RUNNING, "presumedLost")
@@ -211,11 +211,9 @@ def _begin_run(builder: DecisionBuilder, run: Run) -> DecisionBuilder:
     if job.generation != builder.status.run_generation:
         first = InstanceId(job.uid, job.generation, 1)
         builder = gate.end_instance(builder, Request("nextRun"), successor=first, issued=0).builder
-    restarts = builder.status.restarts.model_copy(update={"at": (), "last_hour": 0})
     pending = _update_cron_status(builder, run=run).transition(to_pending_without_backoff)
-    return pending.with_status(
+    return pending.transition(restart_fields.forget_recent).with_status(
         run_fingerprint=run_fingerprint(job.spec),
-        restarts=restarts,
         consecutive_failures=0,
         image_digest=None,
         deferred=None,

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable
 
 from rmctl.controllers.fleet.changes import Prolong
-from rmctl.controllers.kinds.job.core import exits
+from rmctl.controllers.kinds.job.core import exits, restart_fields
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import Exited
 from rmctl.controllers.kinds.job.core.transitions import back_to_failed, to_completed
@@ -22,11 +22,11 @@ from rmctl.resources.records.event import Event
 REASON = "the job reached its endDateTime"
 
 
-def follow(builder: DecisionBuilder) -> DecisionBuilder:
-    return follow_allocations(builder, builder.view.allocations)
+def stop_when_reached(builder: DecisionBuilder) -> DecisionBuilder:
+    return enforce(builder, builder.view.allocations)
 
 
-def follow_allocations(builder: DecisionBuilder, allocations: Iterable[Allocation]) -> DecisionBuilder:
+def enforce(builder: DecisionBuilder, allocations: Iterable[Allocation]) -> DecisionBuilder:
     spec, status = builder.job.spec, builder.status
     end = None if spec.end_date_time is None else whole_milliseconds(spec.end_date_time)
     if end is None and status.ends_at is None:
@@ -36,9 +36,10 @@ def follow_allocations(builder: DecisionBuilder, allocations: Iterable[Allocatio
         return builder.with_status(ended=True) if spec.tasks is not None else _end(builder)
     if status.ended:
         builder = builder.with_status(ended=False, run_fingerprint="")  # begins a new run
-    for allocation in allocations if status.observed_generation != builder.job.generation else ():
-        if not allocation.is_reserved and allocation.tenure != "borrowed":
-            builder = _move_estimate(builder, allocation)
+    if status.observed_generation != builder.job.generation:
+        for allocation in allocations:
+            if not allocation.is_reserved and allocation.tenure != "borrowed":
+                builder = _move_estimate(builder, allocation)
     return builder.requeue_at(end)
 
 
@@ -69,14 +70,13 @@ def _end(builder: DecisionBuilder) -> DecisionBuilder:
             control.end_attempt(builder, Request("endTime"), "stopped", REASON).builder, "at its endDateTime"
         )
         builder = builder.adding(events=(Event("JobUpdated", "has reached its endDateTime"),))
-    return builder.transition(to_completed if builder.status.verdict is None else back_to_failed).with_status(
+    builder = builder.transition(to_completed if builder.status.verdict is None else back_to_failed)
+    return builder.transition(restart_fields.cancel_restart).with_status(
         ended=True,
         run_fingerprint=run_fingerprint(job.spec),
         history_generation=job.spec.history_generation,
         consecutive_failures=0,
         retry=None,
-        next_start_at=None,
-        owes_restart=False,
         requeuing=False,
         dependencies_met=True,
     )

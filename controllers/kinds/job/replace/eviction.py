@@ -60,8 +60,6 @@ def leave_drained_node(builder: DecisionBuilder) -> DecisionBuilder:
 
 def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
     """Return the instances to kill because they have not stopped within the grace period after a forced drain."""
-    if not builder.view.evicting:
-        return frozenset()
     overdue_nodes = {node for node, ended in builder.view.evicting.items() if builder.now >= ended + KILL_GRACE_SECONDS}
     remaining = (
         allocation

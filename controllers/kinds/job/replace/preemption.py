@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from rmctl.controllers.kinds.job.core import exits
+from rmctl.controllers.kinds.job.core import exits, queue_fields
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.place import tenure
@@ -55,7 +55,11 @@ def _name_lender(builder: DecisionBuilder, allocation: Allocation) -> str:
     return "a reservation"
 
 
-def report_loans(builder: DecisionBuilder, allocations: Iterable[Allocation]) -> DecisionBuilder:
+def report_loans(builder: DecisionBuilder) -> DecisionBuilder:
+    return report_loans_among(builder, (*builder.view.allocations, *builder.reserved))
+
+
+def report_loans_among(builder: DecisionBuilder, allocations: Iterable[Allocation]) -> DecisionBuilder:
     """Say when the job next gives way to a reservation, and have it reconciled then."""
     loans = {due: each for each in allocations if (due := gives_way_at(builder.job.spec, each)) and due > builder.now}
     due = min(loans, default=None)
@@ -71,13 +75,15 @@ def give_way(builder: DecisionBuilder) -> DecisionBuilder:
         return builder
     if (preemptor := find_preemptors(builder, [allocation]).get(allocation.id)) is None:
         return builder
-    return gate.end_instance(
+    outcome = gate.end_instance(
         builder,
         Request("preemption"),
         successor=exits.unreported(builder, allocation.node, "preempted", f"was preempted for {preemptor}"),
-        waiting_since=terms.queued_at,
         preemption=updated(terms, preempted_for=preemptor),
-    ).builder
+    )
+    if isinstance(outcome, gate.Ended):
+        return outcome.builder.transition(queue_fields.wait_since, terms.queued_at)
+    return outcome.builder
 
 
 def record_terms(builder: DecisionBuilder) -> DecisionBuilder:

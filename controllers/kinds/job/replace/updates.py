@@ -498,15 +498,14 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     """Mark a job with a deferred change as not Ready, even if its old instance is still ready."""
     is_outdated, is_stopped_midway = builder.outdated, _is_stopped_midway(builder)
     is_pending = is_outdated and (builder.job.spec.active or is_stopped_midway)
-    if (pending := run_fingerprint(builder.job.spec) if is_pending else "") != builder.status.pending_fingerprint:
-        builder = builder.with_status(pending_fingerprint=pending)
+    builder = builder.with_status(pending_fingerprint=run_fingerprint(builder.job.spec) if is_pending else "")
     if builder.status.deferred is None and is_outdated and not (builder.job.deleting or is_stopped_midway):
         builder = builder.deferring("update", "Moving", "it will restart after its move")
     status, deferred = builder.status, builder.status.deferred
-    if not is_outdated and status.restarted_at != builder.job.spec.restarted_at:
+    if not is_outdated:
         builder = builder.with_status(restarted_at=builder.job.spec.restarted_at)
     if deferred is None or not _is_behind(builder, deferred):
-        return builder.with_status(kept=False) if status.kept else builder
+        return builder.with_status(kept=False)
     is_serving = any((existing.type, existing.status) == ("Ready", "True") for existing in status.conditions)
     conditions = tuple(_as_deferred(existing, deferred) for existing in status.conditions)
     needs_operator = nature_of("job", deferred.reason) == "needsOperator"

@@ -32,7 +32,7 @@ from rmctl.resources.values import changed
 from rmctl.store.db.transaction import Tx
 
 
-def follow(builder: DecisionBuilder) -> DecisionBuilder:
+def check_dependencies(builder: DecisionBuilder) -> DecisionBuilder:
     """Record that the dependencies are met, or fail the job if one of them has failed.
 
     Once they are met, they are not checked again for this version. A failed job may recover: see `follows_retry`.

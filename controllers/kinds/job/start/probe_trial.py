@@ -46,7 +46,7 @@ def restart_if_stuck(builder: DecisionBuilder) -> DecisionBuilder:
     return gate.end_instance(builder, Request("update"), event=event, **gate.in_place(builder)).builder
 
 
-def follow(builder: DecisionBuilder) -> DecisionBuilder:
+def try_new_probes(builder: DecisionBuilder) -> DecisionBuilder:
     spec, before = builder.job.spec, builder.status.probe_trial
     if before is None and spec.readiness is None and spec.liveness is None:
         return builder

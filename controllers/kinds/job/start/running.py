@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rmctl.controllers.fleet.changes import Release
-from rmctl.controllers.kinds.job.core import instances
+from rmctl.controllers.kinds.job.core import instances, queue_fields, restart_fields
 from rmctl.controllers.kinds.job.core.conversions import reservation_around, unpinned_reason
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.core.instances import InstanceState, Running, StartSent, StartUnknown
@@ -45,17 +45,14 @@ UNKNOWN_OUTCOME_TIMEOUT_SECONDS = 60.0
 def reconcile_running(builder: DecisionBuilder, allocation: Allocation, state: InstanceState) -> DecisionBuilder:
     """Start or track the desired instance. `state` is NotStarted, StartSent, StartUnknown or Running."""
     current_key = builder.status.instance_key if builder.status.instance_id == allocation.instance else None
-    builder = builder.with_status(
+    builder = builder.transition(queue_fields.leave_backlog).with_status(
         node=allocation.node,
         instance_id=allocation.instance,
         instance_key=current_key or builder.job.spec.role,
         reservation=reservation_around(builder, allocation),
-        waiting_since=None,
-        planned_at=None,
-        plans=0,
     )
     if _has_launched_node_connected(builder, allocation.node):
-        builder = builder.with_status(restarts=builder.status.restarts.model_copy(update={"at": ()}))
+        builder = builder.transition(restart_fields.forget_recent)
     if allocation.reserved_until is not None:
         builder = builder.requeue_at(allocation.reserved_until)
     if builder.give_up_at is not None:

@@ -40,19 +40,17 @@ class Limited(NamedTuple):
     """False if it runs an earlier command, which a lower limit was not meant for."""
 
 
-def follow(builder: DecisionBuilder) -> DecisionBuilder:
+def send_change(builder: DecisionBuilder) -> DecisionBuilder:
     view, allocation = builder.view, builder.wanted_allocation
     start = None if allocation is None else start_of(view, allocation.instance)
-    seconds, status = None if start is None else start.request["spec"].get("timeLimitSeconds"), builder.status
-    if not (seconds or builder.job.spec.time_limit_seconds or status.time_limit_seconds or status.time_limit_pending):
-        return builder
     if allocation is None or start is None or builder.wanted_life in REPLACEABLE:
-        return follow_instances(builder, (), view.effects.values())
+        return send_to_instances(builder, (), view.effects.values())
+    seconds = start.request["spec"].get("timeLimitSeconds")
     limited = Limited(allocation, view.instance(allocation.instance), seconds, not builder.outdated)
-    return follow_instances(builder, (limited,), view.effects.values())
+    return send_to_instances(builder, (limited,), view.effects.values())
 
 
-def follow_instances(
+def send_to_instances(
     builder: DecisionBuilder, instances: Iterable[Limited], records: Iterable[EffectRecord]
 ) -> DecisionBuilder:
     sent: dict[str, list[EffectRecord]] = {}
@@ -60,19 +58,18 @@ def follow_instances(
         sent.setdefault(record.request["instance"], []).append(record)
     limits, obstacles = [], []
     for instance in instances:
-        builder, seconds, obstacle = _follow(builder, instance, sent.pop(instance.allocation.instance, []))
+        builder, seconds, obstacle = _send_to_instance(builder, instance, sent.pop(instance.allocation.instance, []))
         limits.append(seconds)
-        obstacles += [obstacle] if obstacle else []
+        if obstacle:
+            obstacles.append(obstacle)
     if obsolete := [r.key for rest in sent.values() for r in rest if not (r.final or r.cancelled)]:
         builder = builder.adding(cancel=obsolete)
     in_force = min(limits, default=math.inf)
     shown, pending = None if in_force == math.inf else in_force, next(iter(obstacles), None)
-    if (shown, pending) == (builder.status.time_limit_seconds, builder.status.time_limit_pending):
-        return builder
     return builder.with_status(time_limit_seconds=shown, time_limit_pending=pending)
 
 
-def _follow(
+def _send_to_instance(
     builder: DecisionBuilder, instance: Limited, records: Sequence[EffectRecord]
 ) -> tuple[DecisionBuilder, float, str]:
     """Also return the instance's limit, and why that is not the spec's. One command is in flight at a time."""

@@ -46,7 +46,9 @@ class Mounted(NamedTuple):
 
 
 def _list(builder: DecisionBuilder) -> Iterator[Mounted]:
-    for name, stored in builder.job.spec.volumes.items() if builder.view.volumes else ():
+    if not builder.view.volumes:
+        return
+    for name, stored in builder.job.spec.volumes.items():
         yield Mounted(name, Ref("volume", stored, builder.job.project), builder.view.volumes[stored])
 
 
@@ -83,7 +85,7 @@ def _new_home(builder: DecisionBuilder) -> Volume | None:
     return None if builder.job.spec.keeps_data else next(reachable, None)
 
 
-def follow(builder: DecisionBuilder) -> DecisionBuilder:
+def stop_for_data(builder: DecisionBuilder) -> DecisionBuilder:
     """Replace the desired instance, without counting a restart, if a volume is held or has another copy now."""
     if builder.stored is not None:  # `track` has seen the new spec's volumes
         builder = builder.with_status(data_node=next(iter(_homes(builder)), builder.status.data_node))

@@ -28,7 +28,7 @@ CHECKPOINT_SECONDS = 10.0
 """An instance that takes longer to pause may be blocked until its next request, so the hold ends."""
 
 
-def follow(builder: DecisionBuilder) -> DecisionBuilder:
+def begin_or_cancel(builder: DecisionBuilder) -> DecisionBuilder:
     """Begin a hold if this reconcile ends, or prepares to pause, the entry's last ready instance, or call one off."""
     job, hold_until = builder.job, builder.status.hold_until
     if hold_until is None and not (job.spec.routed and (builder.draining or _begins_cutover(builder))):

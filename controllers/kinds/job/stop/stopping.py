@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.node_loss import fenced
-from rmctl.controllers.kinds.job.core import effects, instances, messages
+from rmctl.controllers.kinds.job.core import effects, instances, messages, restart_fields
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import (
     NodeLost,
@@ -53,8 +53,6 @@ def request_stops(builder: DecisionBuilder, *, kill: frozenset[str]) -> Decision
     `status.pendingStops` are skipped until they have left other jobs' ready lists, and their dependents have exited.
     """
     view = builder.view
-    if not (view.allocations or view.instances or view.effects):
-        return builder
     keep = builder.protected_instances | {stop.instance for stop in builder.status.pending_stops}
     stops: list[Effect] = []
     cancel: list[str] = []
@@ -188,15 +186,15 @@ def delete(builder: DecisionBuilder) -> DecisionBuilder:
         progress += _silent_node(builder, live[0])
         builder = builder.blocked_by("Deleting", progress)
     ready = condition("Ready", False, "Deleting", deletion.progress(progress))
-    stopping = await_exits(builder, live).transition(to_stopping).with_status(node=node, next_start_at=None)
-    return stopping.report(ready, placed_on=holders[0].node if holders else None)
+    stopping = await_exits(builder, live).transition(to_stopping).transition(restart_fields.end_delay)
+    return stopping.with_status(node=node).report(ready, placed_on=holders[0].node if holders else None)
 
 
 def _deleted(builder: DecisionBuilder) -> DecisionBuilder:
     finalizers, volume_node = builder.job.finalizers, builder.job.volume_node
     if volume_node is not None:  # its volumes may have kept an idle cloud instance from being terminated
         builder = builder.adding(enqueue=(Ref("node", volume_node),))
-    builder = builder.without_instance().transition(to_stopping).with_status(next_start_at=None)
+    builder = builder.without_instance().transition(to_stopping).transition(restart_fields.end_delay)
     ready = condition("Ready", False, "Deleting", deletion.DELETING_PREFIX)
     may_return = any(row.alive for row in builder.view.instances)
     if may_return and not all(record.final for record in builder.view.effects.values()):
