@@ -215,6 +215,7 @@ def _run(steps: Iterable[Step], builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _may_replace_instance(builder: DecisionBuilder) -> bool:
-    job, status = builder.job, builder.status
+    job = builder.job
+    status = builder.status
     is_over = job.deleting or status.cancellation is not None or status.ended or job.spec.is_over(builder.now)
     return not (is_over or moves.is_past_point_of_no_return(builder))

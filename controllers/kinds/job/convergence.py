@@ -38,7 +38,8 @@ def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
         return moves.report_gap(builder)
     allocation = builder.wanted_allocation
     if allocation is not None:
-        state, life = builder.states[allocation.instance], builder.wanted_life
+        state = builder.states[allocation.instance]
+        life = builder.wanted_life
         if life == "presumedLost":
             return lost_instance.replace_or_keep(builder, _as_if_ended(builder, allocation), allocation)
         if life != "ended":

@@ -54,16 +54,20 @@ class Dispenser:
 
     def take(self, slot: Slot, size: int) -> tuple[Slot, TaskBatch] | None:
         """Assign up to `size` tasks to the slot. Returns None, and requeues the job, if none is available yet."""
-        array, counts = self._array, self._array.ledger.counts
+        array = self._array
+        counts = self._array.ledger.counts
         attempts: list[TaskAttempt] = []
         tasks: list[Task] = []
-        requeued, issued = counts.requeued, counts.issued
+        requeued = counts.requeued
+        issued = counts.issued
         is_failing = slot.node in array.progress.failing_nodes
         while len(tasks) < size and self._bytes < MAX_BYTES_PER_RECONCILE and not self._is_paused:
             if rows := self._requeued if is_failing else self._last_retries or self._requeued:
-                attempt, requeued = TaskAttempt(*rows.popleft()[:3]), requeued - 1
+                attempt = TaskAttempt(*rows.popleft()[:3])
+                requeued = requeued - 1
             elif (is_failing or not requeued) and issued < array.tasks.size:
-                attempt, issued = TaskAttempt(array.tasks.first + issued, 1), issued + 1
+                attempt = TaskAttempt(array.tasks.first + issued, 1)
+                issued = issued + 1
             else:
                 break
             values = array.tasks.parameters_of(attempt.task)
@@ -85,7 +89,8 @@ def refill_slots(array: ArrayState, dispenser: Dispenser) -> None:
     if not idle:
         return
     active = sum(slot.state in ("placed", "open") for slot in array.slots.values())
-    fair_share, max_size = math.ceil(array.pending / active), _max_batch_size(array)
+    fair_share = math.ceil(array.pending / active)
+    max_size = _max_batch_size(array)
     prolonged = []
     for slot in (slot for slot in idle if view.node(slot.node).connected):
         if (
@@ -109,7 +114,8 @@ def _must_close(array: ArrayState, slot: Slot) -> bool:
 
 def _max_batch_size(array: ArrayState) -> int:
     """Failing tasks are often fast, so a full batch of them would run far past `maxFailures`."""
-    limit, counts = array.tasks.max_failures, array.ledger.counts
+    limit = array.tasks.max_failures
+    counts = array.ledger.counts
     is_failing = counts.failed or any(row.failures for row in array.view.requeued)
     return max(limit - counts.failed, 1) if limit is not None and is_failing else MAX_BATCH_TASKS
 
@@ -134,7 +140,8 @@ def _prolonged(array: ArrayState, slot: Slot) -> list[Prolong]:
 def start_slots(array: ArrayState, dispenser: Dispenser) -> None:
     """Start each placed slot whose node is ready, with a single task until the duration of tasks is known."""
     placed = [slot for slot in array.slots.values() if slot.state == "placed"]
-    builder, spec = array.builder, array.job.spec
+    builder = array.builder
+    spec = array.job.spec
     if not (placed and array.may_assign) or array.has_too_many_failures or addresses.describe_missing(builder):
         return
     if spec.start_date_time is not None and builder.now < spec.start_date_time:

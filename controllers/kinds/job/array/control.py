@@ -42,7 +42,8 @@ def carry_out_requests(array: ArrayState) -> None:
 
 def update_time_limit(array: ArrayState) -> None:
     """A slot does not record its limit. Unless it has the current spec, the last status gives a lower bound."""
-    spec, status = array.job.spec, array.job.status
+    spec = array.job.spec
+    status = array.job.status
     if spec.time_limit_seconds is None and status.time_limit_seconds is None and not status.time_limit_pending:
         return
     rows = {row.id: row for row in array.view.instances}

@@ -64,7 +64,8 @@ def decide(job: Job, view: ArrayView, facts: Facts) -> Decision:
 def adopt_spec(array: ArrayState) -> None:
     """Adopt the current spec. It applies to new slots, and the others close when their batch is done."""
     array.builder = enforce_cancellation(end_time.enforce(array.builder, array.allocations.values()))
-    job, status = array.job, array.builder.status
+    job = array.job
+    status = array.builder.status
     if array.builder.outdated or array.is_discarding:
         array.end_turn()
     if array.builder.outdated:

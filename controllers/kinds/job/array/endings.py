@@ -46,7 +46,8 @@ def stop_abandoned_slots(array: ArrayState) -> None:
 
 def settle_effects(array: ArrayState) -> None:
     """Act on each finished command and delete its record, and cancel the commands that are no longer needed."""
-    settled, cancel = [], []
+    settled = []
+    cancel = []
     for effect in array.view.effects:
         known = (array.slots.get(slot_number(instance)) for instance in instances_of(effect))
         slots = [slot for slot in known if slot is not None and slot.state != "ended"]
@@ -95,7 +96,9 @@ def _end_unstarted(array: ArrayState, slot: Slot, start: EffectRecord) -> None:
 
 def interrupt_slots(array: ArrayState) -> None:
     """Stop the slots that may not finish their current task."""
-    job, now, evicting = array.job, array.builder.now, array.view.job.evicting
+    job = array.job
+    now = array.builder.now
+    evicting = array.view.job.evicting
     stop_now = not job.spec.active and job.spec.restarted_at not in (None, job.status.restarted_at)
     stop_now = stop_now or array.builder.status.cancellation is not None or array.builder.status.ended
     reservation_ends = {
@@ -118,7 +121,8 @@ def interrupt_slots(array: ArrayState) -> None:
 
 def preempt_slots(array: ArrayState) -> None:
     """Stop the slots that queued jobs have chosen as their victims. Their tasks run again."""
-    preemptors, preempted = preemption.find_preemptors(array.builder, array.allocations.values()), Counter[str]()
+    preemptors = preemption.find_preemptors(array.builder, array.allocations.values())
+    preempted = Counter[str]()
     for slot in list(array.slots.values()):
         if slot.instance not in preemptors or slot.state not in ("placed", "open", "closing"):
             continue
@@ -178,7 +182,9 @@ def release_slots(array: ArrayState) -> None:
 
 
 def _will_not_start(array: ArrayState, slot: Slot) -> bool:
-    builder, allocation, node = array.builder, array.allocations.get(slot.instance), array.view.job.node(slot.node)
+    builder = array.builder
+    allocation = array.allocations.get(slot.instance)
+    node = array.view.job.node(slot.node)
     if allocation is None or slot.version != array.version or not (array.may_assign and array.pending):
         return True
     return (

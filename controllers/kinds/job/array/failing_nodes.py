@@ -44,7 +44,8 @@ def _has_last_retries(array: ArrayState) -> bool:
 
 def _fits_elsewhere(array: ArrayState, failing: list[str]) -> bool:
     """Return True if an existing node has capacity for a slot. A failure alone does not justify a launch."""
-    builder, view = excluding(array, array.builder, failing), array.view.job
+    builder = excluding(array, array.builder, failing)
+    view = array.view.job
     if view.pool is None or array.job.spec.placing_stopped:
         return False
     with view.fleet.with_claims(queueing.held_claims(builder)) as fleet:

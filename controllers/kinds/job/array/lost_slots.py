@@ -24,7 +24,8 @@ def keep_or_give_up(array: ArrayState) -> None:
     if not away:
         return
     is_assigning = array.may_assign and not (array.has_too_many_failures or array.job.spec.placing_stopped)
-    ended, replaceable = [], []
+    ended = []
+    replaceable = []
     for slot in array.slots.values():
         node = away.get(slot.node)
         if node is None or slot.state in ("placed", "ended") or (life := _life(array, slot, node)) == "unheard":

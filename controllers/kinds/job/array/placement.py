@@ -86,7 +86,8 @@ def _place_first(array: ArrayState) -> None:
     before = after.check_dependencies(array.builder)
     attempt = before.with_status(run_generation=array.job.generation, attempt=array.ledger.counts.last_slot + 1)
     result = placement.reconcile_unplaced(excluding(array, attempt, _avoided(array)))
-    array.needs_slots, array.is_explained = result.needs_capacity or bool(result.reserved), not result.reserved
+    array.needs_slots = result.needs_capacity or bool(result.reserved)
+    array.is_explained = not result.reserved
     if result.reserved and array.view.job.outranked:
         array.builder = before.adding(changes=(AwaitOffer(array.job.spec.pool),))
         array.wait("Capacity")
@@ -119,7 +120,9 @@ def excluding(array: ArrayState, builder: DecisionBuilder, failing: Iterable[str
 
 def _place_more(array: ArrayState, limit: int) -> None:
     """Place further slots, without an event or an explanation for each."""
-    builder, job, view = launches.charge(array.builder), array.job, array.view.job
+    builder = launches.charge(array.builder)
+    job = array.job
+    view = array.view.job
     assert view.pool is not None
     if limit <= 0:
         return
@@ -138,7 +141,8 @@ def _place_more(array: ArrayState, limit: int) -> None:
             number = array.ledger.counts.last_slot + 1
             confined, avoided, _ = queueing.confine(builder, [request], view.fleet, trial.remaining(provisioner))
             request = changed(request, excluded={**avoided, **request.excluded}) if avoided else request
-            ask, seed = Ask(request, launches.identity(builder, number)), seed_of(job.ref, number)
+            ask = Ask(request, launches.identity(builder, number))
+            seed = seed_of(job.ref, number)
             result = schedule([ask], view.fleet, confined, seed=seed)
             if isinstance(result, NoFit):
                 array.is_at_limit = bool(avoided)

@@ -40,7 +40,8 @@ STATUS_INTERVAL_SECONDS = 1.0
 
 
 def report(array: ArrayState) -> None:
-    stored, builder = array.job.status, array.builder.without_instance().with_status(attempt=0)
+    stored = array.job.status
+    builder = array.builder.without_instance().with_status(attempt=0)
     if array.job.deleting:
         builder = _deleting(array, builder)
     elif array.slots:
@@ -81,7 +82,8 @@ def report(array: ArrayState) -> None:
 
 def next_write_at(array: ArrayState) -> float | None:
     """Return when to store the status if only its totals have changed, or None if it must be stored now."""
-    job, status = array.job, array.builder.status
+    job = array.job
+    status = array.builder.status
     stored = job.status
     if not array.slots or stored.tasks is None or status.tasks is None or stored.observed_generation != job.generation:
         return None
@@ -89,7 +91,8 @@ def next_write_at(array: ArrayState) -> float | None:
     unchanged = updated(status.tasks, **{name: getattr(stored.tasks, name) for name in totals})
     if _states(status) != _states(stored) or updated(status, tasks=unchanged, conditions=stored.conditions) != stored:
         return None
-    at, now = (stored.tasks.updated_at or 0.0) + STATUS_INTERVAL_SECONDS, array.builder.now
+    at = (stored.tasks.updated_at or 0.0) + STATUS_INTERVAL_SECONDS
+    now = array.builder.now
     if status.tasks == stored.tasks:
         return float("inf")
     return at if now < at <= now + STATUS_INTERVAL_SECONDS else None
@@ -115,7 +118,9 @@ def _deleting(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _finished(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
-    failed, tasks, stored = array.ledger.counts.failed, counted(array.tasks.size, "task"), array.job.status
+    failed = array.ledger.counts.failed
+    tasks = counted(array.tasks.size, "task")
+    stored = array.job.status
     left = array.ledger.counts.pending(array.tasks.size)
     if failed:
         message = f"{failed} of {tasks} failed"
@@ -142,7 +147,8 @@ def _finished(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
 
 def _with_slots(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
     """Report an array that has slots. The messages contain no totals, so that they rarely change."""
-    view, slots = array.view.job, array.slots.values()
+    view = array.view.job
+    slots = array.slots.values()
     running = {slot.node for slot in slots if slot.state in ("open", "closing") and slot.number in array.reported}
     for node in sorted(running) if builder.status.refusals else ():
         builder = trust_image(builder, node)
@@ -162,7 +168,8 @@ def _with_slots(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
         if ready.reason == "Scheduled":
             to_phase = to_scheduled
     else:
-        to_phase, ready = to_stopping, condition("Ready", False, "Stopping", "is stopping its slots")
+        to_phase = to_stopping
+        ready = condition("Ready", False, "Stopping", "is stopping its slots")
     queue = queueing.if_preempting(builder.status.queue)
     builder = builder.transition(to_phase).transition(queue_fields.report_queue, queue)
     builder = builder.with_status(ever_ran=builder.status.ever_ran or bool(running))
@@ -172,7 +179,8 @@ def _with_slots(array: ArrayState, builder: DecisionBuilder) -> DecisionBuilder:
 def _starting(array: ArrayState, builder: DecisionBuilder) -> tuple[DecisionBuilder, Condition]:
     """Explain why no slot is running yet."""
     slot = next(slot for slot in array.slots.values() if slot.state in ("placed", "open"))
-    start_at, node = array.job.spec.start_date_time, array.view.job.fleet.node(slot.node)
+    start_at = array.job.spec.start_date_time
+    node = array.view.job.fleet.node(slot.node)
     if node is None or not node.booted:
         machine = array.view.job.node(slot.node).machine or "its machine"
         return builder, condition("Ready", False, "Provisioning", f"is waiting for {slot.node}: {machine} is starting")

@@ -31,7 +31,9 @@ class ArrayState:
 
     def __init__(self, job: Job, view: ArrayView, facts: Facts) -> None:
         assert job.spec.tasks is not None
-        self.job, self.view, self.tasks = job, view, job.spec.tasks
+        self.job = job
+        self.view = view
+        self.tasks = job.spec.tasks
         self.builder = DecisionBuilder.of(job, view.job, facts)
         self.ledger = TaskLedger(job.spec, view.counts, job.status)
         self.progress = job.status.tasks or NO_PROGRESS

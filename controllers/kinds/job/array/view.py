@@ -54,7 +54,9 @@ class ArrayView:
 
 
 def observe(job: Job, reader: FleetReader) -> ArrayView:
-    view, counts, slots = job_view.observe(job, reader), reader.task_counts(job.uid), reader.task_slots(job.uid)
+    view = job_view.observe(job, reader)
+    counts = reader.task_counts(job.uid)
+    slots = reader.task_slots(job.uid)
     allocations = {allocation.id: allocation for allocation in view.allocations}
     idle = [slot for slot in slots if not slot.attempts]
     refillable = [allocations.get(slot.instance) for slot in idle if slot.state == "open"]

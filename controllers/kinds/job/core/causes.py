@@ -34,7 +34,9 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _volume(builder: DecisionBuilder) -> Cause | None:
-    view, job, wait = builder.view, builder.job, builder.status.wait
+    view = builder.view
+    job = builder.job
+    wait = builder.status.wait
     if builder.status.verdict is not None:
         return None
     is_awaited = wait is not None and wait.reason == "Volume"
@@ -59,7 +61,8 @@ def _silent_node(builder: DecisionBuilder) -> Cause | None:
 
 
 def _start(builder: DecisionBuilder) -> Cause | None:
-    view, status = builder.view, builder.status
+    view = builder.view
+    status = builder.status
     is_starting = status.phase == "starting" or (status.deferred is not None and status.deferred.reason == "NoSecret")
     if is_starting and view.absent_secret is not None:
         return Cause.of(Ref("secret", view.absent_secret, builder.job.project), "Missing")
@@ -78,7 +81,8 @@ def _dependency(builder: DecisionBuilder) -> Cause | None:
 
 
 def _awaited(builder: DecisionBuilder) -> Cause | None:
-    view, wait = builder.view, builder.status.wait
+    view = builder.view
+    wait = builder.status.wait
     match wait and wait.reason:
         case "Pool":
             return Cause.of(Ref("pool", builder.job.spec.pool), "Missing")
@@ -130,7 +134,8 @@ def _broken_bundle(builder: DecisionBuilder) -> Cause | None:
 
 def _former_node(builder: DecisionBuilder) -> Cause | None:
     """Blame the unreachable node that a job without an instance is pinned to, or was lost with."""
-    last, pin = builder.status.last_exit, builder.job.spec.node
+    last = builder.status.last_exit
+    pin = builder.job.spec.node
     if builder.status.phase not in ("pending", "backoff", "dropped") or builder.status.cancellation is not None:
         return None
     lost_with = last.node if last is not None and last.cause in NODE_LOSSES else None

@@ -176,10 +176,8 @@ def reservation_around(builder: DecisionBuilder, allocation: Allocation) -> Take
     """Return the reservation that an allocation is in now, which need not be the one that it was placed in."""
     if allocation.inside is None or allocation.tenure == "borrowed":
         return None
-    booking, recorded = (
-        find_booking(builder.view.fleet.node(allocation.node), allocation.inside),
-        builder.status.reservation,
-    )
+    booking = find_booking(builder.view.fleet.node(allocation.node), allocation.inside)
+    recorded = builder.status.reservation
     name = "" if recorded is None else recorded.name
     if booking is not None:
         name = booking.owner.rpartition("/")[2]
@@ -196,7 +194,9 @@ def tenure_of(placed: Placed, own_end: float | None) -> tuple[Tenure | None, flo
 
 
 def allocation_for(builder: DecisionBuilder, placed: Placed, instance: str) -> Allocation:
-    job, spec, inside = builder.job, builder.job.spec, placed.inside
+    job = builder.job
+    spec = builder.job.spec
+    inside = placed.inside
     amounts = placement_requests.amounts_of(spec)
     tenure, ends_at = tenure_of(placed, placement_requests.estimated_end(spec, builder.now))
     return Allocation(

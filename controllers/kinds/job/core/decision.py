@@ -325,7 +325,9 @@ def _with_deadline(builder: DecisionBuilder, allocation: Allocation) -> Decision
 
     A gang that runs again ends with the node's loss, because it is placed only after all its members have stopped.
     """
-    job, view, instance = builder.job, builder.view, allocation.instance
+    job = builder.job
+    view = builder.view
+    instance = allocation.instance
     has_left = give_up.has_replica_left(job, view, allocation.node)
     deadline = builder.now if has_left else give_up.find_deadline(job, view, allocation)
     if deadline is None and job.spec.gang_size is None:
@@ -364,7 +366,9 @@ def _crash_looping(
 
     It stays True while the job starts again, and once it is False, only another failure sets it.
     """
-    failures, last, started = status.consecutive_failures, status.last_exit, status.started_at
+    failures = status.consecutive_failures
+    last = status.last_exit
+    started = status.started_at
     if failures < 2:
         return None, None
     previous = find(before.conditions, "CrashLooping")

@@ -39,7 +39,8 @@ def after_end(builder: DecisionBuilder, allocation: Allocation, state: InstanceS
 
 def _with_failed_tier(builder: DecisionBuilder, name: str | None) -> DecisionBuilder:
     """A cloud instance's node is deleted once it is idle, so only the verdict can tell in which tier the job failed."""
-    verdict, pool = builder.status.verdict, builder.view.pool
+    verdict = builder.status.verdict
+    pool = builder.view.pool
     if verdict is None or verdict.reason != "RestartCeiling" or pool is None:
         return builder
     tier = pool.spec.tier(name or "")
@@ -65,7 +66,9 @@ def find_breaking_job(builder: DecisionBuilder) -> Job | None:
 
 
 def _is_about_to_fail(builder: DecisionBuilder) -> bool:
-    job, view, allocation = builder.job, builder.view, builder.wanted_allocation
+    job = builder.job
+    view = builder.view
+    allocation = builder.wanted_allocation
     if allocation is None or job.spec.schedule is not None or job.status.migration is not None:
         return False
     state = builder.states[allocation.instance]

@@ -13,7 +13,9 @@ from rmctl.resources.records.allocation import Allocation
 
 def find_deadline(job: Job, view: JobView, allocation: Allocation) -> float | None:
     """Return when to give up an instance on a lost node, or None if it is not the last attempt of finite work."""
-    spec, status, node = job.spec, job.status, view.node(allocation.node)
+    spec = job.spec
+    status = job.status
+    node = view.node(allocation.node)
     if not spec.runs_to_completion or job.deleting or allocation.instance != instances.wanted(job.uid, status):
         return None
     if node.lost_at is None or _would_run_again(job, view, node.lost_at):
@@ -47,7 +49,8 @@ def has_replica_left(job: Job, view: JobView, node: str) -> bool:
 
 def end_of_time_limit(job: Job, started_at: float, tasks: int = 1) -> float | None:
     """Return when the shim has killed the process at the latest. A change of the limit may not have reached it."""
-    wanted, in_force = job.spec.time_limit_seconds, job.status.time_limit_seconds
+    wanted = job.spec.time_limit_seconds
+    in_force = job.status.time_limit_seconds
     if wanted is None or in_force is None:
         return None
     return started_at + tasks * (max(wanted, in_force) + job.spec.stop_grace_seconds)

@@ -110,7 +110,8 @@ def drop_if_unusable(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _can_restart(kept: DecisionBuilder) -> bool:
-    job, allocation = kept.job, kept.wanted_allocation
+    job = kept.job
+    allocation = kept.wanted_allocation
     assert kept.stored is not None
     if kept.outdated or not is_service(kept.stored.job.spec) or kept.view.missing_secret is not None:
         return False
@@ -149,7 +150,8 @@ def enter(builder: DecisionBuilder) -> DecisionBuilder:
 
 def leave(builder: DecisionBuilder) -> DecisionBuilder:
     """Return to the stored spec, and to its deferral unless the job has asked its bundle to switch."""
-    stored, deferred = builder.stored, builder.status.deferred
+    stored = builder.stored
+    deferred = builder.status.deferred
     if stored is None:
         return builder
     if deferred is None or deferred.reason != "Active":
@@ -159,7 +161,8 @@ def leave(builder: DecisionBuilder) -> DecisionBuilder:
 
 def settle(builder: DecisionBuilder) -> DecisionBuilder:
     """Forget the kept spec once the change has begun, or has been undone."""
-    deferred, kept = builder.status.deferred, builder.view.kept
+    deferred = builder.status.deferred
+    kept = builder.view.kept
     if kept is None and builder.job.status.kept_generation is None:
         return builder
     write_prefix = parse_id(builder.wanted).files_key_prefix

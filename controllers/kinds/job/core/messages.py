@@ -46,7 +46,8 @@ def waiting_for_start(job: Job, status: JobStatus) -> tuple[str, str]:
         return state, f"{exit_}, {start}."
     if status.last_exit is not None and status.last_exit.cause == "internalError":
         return state, f"{exit_}, {start}. This does not count against its restart limit."
-    used, allowed = status.restarts.last_hour, status.restarts.ceiling or 0
+    used = status.restarts.last_hour
+    allowed = status.restarts.ceiling or 0
     budget = f"{used} of {allowed} restarts used"
     if used + 1 >= allowed:
         consequence = f"will break {job.belongs_to}" if job.spec.requirements.essential else "will mark it as failed"

@@ -22,7 +22,8 @@ def record(builder: DecisionBuilder) -> DecisionBuilder:
     tables = list(_tables_in_use(builder))
     if not tables:
         return builder.with_status(proxy_targets=None)
-    recorded, current = builder.status.proxy_targets or {}, set(_backends(builder.view.table))
+    recorded = builder.status.proxy_targets or {}
+    current = set(_backends(builder.view.table))
     targets: dict[str, dict[str, str]] = {}
     for route, endpoint in sorted({backend for table in tables for backend in _backends(table)}):
         bundle = builder.view.bundle_tags.get(route, "")

@@ -30,7 +30,8 @@ KEPT_SUFFIX = "/kept"
 """Ends the key of a write of the kept spec's files, which the same generation's own files may follow."""
 FIELD = "readyLists"
 """The field of a start or write request that holds each ready list's addresses, keyed by entry."""
-REPLICA, TABLE = "replica", "table"
+REPLICA = "replica"
+TABLE = "table"
 
 
 def send_changes(builder: DecisionBuilder) -> DecisionBuilder:
@@ -38,7 +39,8 @@ def send_changes(builder: DecisionBuilder) -> DecisionBuilder:
 
     An instance that is still starting is not signalled, but its lists are in use: it is about to serve with them.
     """
-    spec, state = builder.job.spec, builder.wanted_state
+    spec = builder.job.spec
+    state = builder.wanted_state
     has_lists = builder.status.ready_lists or any(file.ready for file in spec.files.values())
     if not (has_lists or spec.replica or spec.proxy):
         return builder
@@ -119,8 +121,11 @@ def possibly_in_use(builder: DecisionBuilder, instance: str) -> list[EffectRecor
 
 def _write(builder: DecisionBuilder, sent: Sequence[EffectRecord]) -> DecisionBuilder:
     """Send what has changed, with one write in flight at a time. Only a table can change within one generation."""
-    job, base, table = builder.job, sent[-1], builder.view.table
-    request, writes = base.request, writes_to(builder, builder.wanted)
+    job = builder.job
+    base = sent[-1]
+    table = builder.view.table
+    request = base.request
+    writes = writes_to(builder, builder.wanted)
     if table and TABLE in request and table["ports"] != request[TABLE]["ports"]:
         table = with_ports(table, request[TABLE]["ports"])  # the new ports are reserved only for the next instance
     lists = {entry: _current(job.spec, entry) or old for entry, old in request.get(FIELD, {}).items()}

@@ -108,7 +108,8 @@ def after_end(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool | None, 
     The exit cause takes precedence over the exit code: code 0 counts as success only if the process exited without
     being asked to stop.
     """
-    last, rule = end.exit, RULES[end.exit.cause]
+    last = end.exit
+    rule = RULES[end.exit.cause]
     status = restart_fields.end_delay(status)
     if completes(job.spec, last):
         completed = updated(to_completed(_without_streaks(status)), last_exit=last)
@@ -177,7 +178,8 @@ def after_refusal(
     status = updated(without_instance(status), attempt=status.next_attempt)
     if start.code == CANCELLED:
         return Recovery(status)
-    reason, event = start.error or start.code or "no reason given", refusal_event(start)
+    reason = start.error or start.code or "no reason given"
+    event = refusal_event(start)
     if start.code == INVALID_SPEC:
         recovery = mark_failed(job, status, Verdict(reason="InvalidSpec", message=reason))
         return Recovery(recovery.status, (event, *recovery.events), start.target)
@@ -231,7 +233,8 @@ def with_refusal(status: JobStatus, start: EffectRecord | SlotRefusal, now: floa
 
 def _restart_or_fail(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool | None, now: float) -> Recovery:
     """Schedule the next attempt, unless the job's policy or its restart limit forbids one."""
-    spec, rule = job.spec, RULES[end.exit.cause]
+    spec = job.spec
+    rule = RULES[end.exit.cause]
     if end.exit.cause == "timeLimit" and spec.active:
         return mark_failed(job, status, Verdict(reason="TimeLimit", message=end.exit.reason or end.summary))
     is_exempt = rule.always_restarts_services and not spec.runs_to_completion

@@ -20,7 +20,8 @@ from rmctl.resources.values import changed
 
 def try_again(builder: DecisionBuilder) -> DecisionBuilder:
     """Begin a try that is due, or clear the failure once a try has succeeded."""
-    retry, status = builder.status.retry, builder.status
+    retry = builder.status.retry
+    status = builder.status
     if retry is None:
         return builder
     if builder.wanted_allocation is not None:
@@ -72,7 +73,8 @@ def after_failed_try(builder: DecisionBuilder, end: InstanceEnd) -> Recovery:
 
 def _next_try(builder: DecisionBuilder, end: InstanceEnd) -> Retry:
     """A job without a probe is ready after a second, so a try has to outlive an instance that was ready and failed."""
-    row, seconds = builder.view.instance(builder.wanted), 0.0
+    row = builder.view.instance(builder.wanted)
+    seconds = 0.0
     if row is not None and row.ready_at is not None:
         seconds = min(end.exit.ran_seconds + RECOVERY_MARGIN_SECONDS, MAX_RECOVERY_SECONDS[-1])
     unproven = builder.view.proof != "thisVersion"
@@ -137,7 +139,8 @@ def _may_still_be_ready(builder: DecisionBuilder) -> bool:
 
 def _find_proven_version(builder: DecisionBuilder, since: float) -> str | None:
     """Return the instance's version if it has been ready for a minute, counted from `since`."""
-    job, before = builder.job, builder.job.status
+    job = builder.job
+    before = builder.job.status
     if builder.now - since < PROOF_SECONDS or job.spec.runs_to_completion:
         return None
     row = builder.view.instance(before.instance_id or "")

@@ -490,7 +490,9 @@ def _observe_instances(job: Job, reader: FleetReader) -> JobView:
 
 def _with_departures(view: JobView, draining: Sequence[str], reader: FleetReader) -> JobView:
     """Add the nodes that are being drained, reclaimed or terminated."""
-    interruptions, drains, nodes = _interruptions(draining, reader), _read_drains(draining, reader), view.nodes
+    interruptions = _interruptions(draining, reader)
+    drains = _read_drains(draining, reader)
+    nodes = view.nodes
     ending = {
         name: drain.status.ends_at or reader.now for name, drain in drains.items() if drain.should_stop_jobs(reader.now)
     }

@@ -74,7 +74,8 @@ def _has_lost_members(builder: DecisionBuilder) -> bool:
 
 def _has_missed_start(builder: DecisionBuilder, others: list[Job]) -> bool:
     """Return True if this member can no longer start its part of an attempt that has been placed."""
-    state, attempt = builder.wanted_state, builder.status.attempt
+    state = builder.wanted_state
+    attempt = builder.status.attempt
     if state is None:
         placed = (other for other in others if other.status.attempt == attempt and is_current(other))
         is_placed = any(stage_of(other.status) in PLACED_STAGES for other in placed)
@@ -85,10 +86,8 @@ def _has_missed_start(builder: DecisionBuilder, others: list[Job]) -> bool:
 
 def _recover_from_refusal(builder: DecisionBuilder) -> DecisionBuilder:
     """Treat a prepared instance that its node refuses to launch like any other rejected start."""
-    allocation, begin = (
-        builder.wanted_allocation,
-        builder.view.effects.get(instances.parse_id(builder.wanted).begin_key),
-    )
+    allocation = builder.wanted_allocation
+    begin = builder.view.effects.get(instances.parse_id(builder.wanted).begin_key)
     if allocation is None or begin is None or begin.state != "rejected" or not _is_prepared(builder):
         return builder
     return exits.after_end(builder, allocation, StartRefused(begin))
@@ -152,7 +151,8 @@ def start_together(builder: DecisionBuilder) -> DecisionBuilder:
     """Start the prepared instance once every member's instance is prepared."""
     if not is_member(builder):
         return builder
-    allocation, instance = builder.wanted_allocation, instances.parse_id(builder.wanted)
+    allocation = builder.wanted_allocation
+    instance = instances.parse_id(builder.wanted)
     if builder.job.deleting or allocation is None or not _is_prepared(builder):
         return builder
     if instance.begin_key in builder.view.effects:

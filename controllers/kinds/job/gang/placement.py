@@ -120,7 +120,8 @@ def _member(leader: DecisionBuilder, job: Job, rejected: JobStatus | None) -> Me
 
     `rejected` is the status of a member whose last start was rejected. The other members avoid that node too.
     """
-    view, owner = leader.view, owner_of(job.ref)
+    view = leader.view
+    owner = owner_of(job.ref)
     everyone = (Sibling(leader.job.ref, SiblingSpec(leader.job.ref, leader.job.spec)), *view.siblings)
     status = queue_fields.assume_failed_attempts(job.status, leader.status.plans)
     status = updated(status, refusals=leader.status.refusals)
@@ -157,7 +158,8 @@ def _place(builder: DecisionBuilder, pool: Pool, members: Sequence[Member]) -> D
         if reuse := port_reuse.find(attempt, fleet, try_placing):
             if not any(port_reuse.is_recovering(member.builder) for member in members):
                 return placement.wait_for_edge(_with_original_age(released), reuse)
-            released, attempt = port_reuse.warn(released, reuse), reuse.attempt
+            released = port_reuse.warn(released, reuse)
+            attempt = reuse.attempt
         result, requests, payload, verdict = attempt
         if verdict is not None:
             return placement.report_verdict(_with_original_age(released), verdict)
@@ -168,7 +170,8 @@ def _place(builder: DecisionBuilder, pool: Pool, members: Sequence[Member]) -> D
     for (own, _), (request, _, target, _) in zip(members, result.assignments, strict=True):
         allocation = allocation_for(own, target, instances.wanted(own.job.uid, own.status))
         reserves.append(Reserve(allocation, request.labels, request.resumes))
-    first, event = reserves[0].allocation, placement_event(result.placed, payload)
+    first = reserves[0].allocation
+    event = placement_event(result.placed, payload)
     placed = gang.take_allocation(released.releasing_allocations(), first).adding(
         changes=(AddNode(member.machine) for member in result.assignments if member.machine is not None),
         ledger_changes=reserves,
@@ -184,7 +187,10 @@ def _diagnose(
 
     Whether waiting for other jobs to end would help is unknown until every node has reported.
     """
-    pool, policy, size, nodes = provisioner.pool, provisioner.policy, len(requests), no_fit.plan.nodes
+    pool = provisioner.pool
+    policy = provisioner.policy
+    size = len(requests)
+    nodes = no_fit.plan.nodes
     never_fits = not builder.view.unconnected and not fits_when_empty(requests, fleet, policy)
     is_spread = any(other.owner in requests[0].separate for other in requests[1:])
     gang_of = f"its gang of {size} " + (f"needs {size} separate nodes, and " if is_spread else "")

@@ -14,7 +14,8 @@ MAX_FLAP_SECONDS = 60.0
 
 def track(builder: DecisionBuilder) -> DecisionBuilder:
     """Maintain `status.flap`. It ends early with a later change of the spec, which may be the fix."""
-    job, flap = builder.job, builder.status.flap
+    job = builder.job
+    flap = builder.status.flap
     if builder.status.protection is None or builder.wanted_life != "faltering":
         return builder if flap is None else builder.with_status(flap=None)
     version = spec_version(job.spec)

@@ -129,7 +129,8 @@ def check_slot(builder: DecisionBuilder, slot: Slot, request: Request) -> Procee
 
 
 def wait(builder: DecisionBuilder, cause: DisruptionCause, verdict: Wait) -> DecisionBuilder:
-    job, node = builder.job, builder.status.node or ""
+    job = builder.job
+    node = builder.status.node or ""
     if verdict.reason == "UpdateBlocked" and verdict.job.uid == job.uid:
         return builder  # the update's own deferral says why, and is what invokes the rule
     drain = builder.view.drains.get(node)
@@ -171,7 +172,9 @@ def _take(builder: DecisionBuilder, request: Request, verdict: Proceed) -> Decis
 
 def subject_of(builder: DecisionBuilder) -> Subject:
     """Describe the desired instance by its life state, since the status may lag behind the node's latest report."""
-    job, life, allocation = changed(builder.job, status=builder.status), builder.wanted_life, builder.wanted_allocation
+    job = changed(builder.job, status=builder.status)
+    life = builder.wanted_life
+    allocation = builder.wanted_allocation
     phase: Phase = "pending"
     if life == "serving":
         phase = "running"
@@ -222,7 +225,8 @@ def _renew_after_hold(builder: DecisionBuilder) -> DecisionBuilder:
 def _is_needed(builder: DecisionBuilder, permit: Permit) -> bool:
     if builder.view.is_held_for_operation and permit.cause == "restart" and not builder.job.deleting:
         return True
-    status, move = builder.status, builder.status.move
+    status = builder.status
+    move = builder.status.move
     moving = move is not None and not move.is_finished and move_phases.has_had_turn(move.phase)
     if moving and builder.wanted == permit.instance:
         return True  # until the old instance is stopped, the timeouts of the move's phases apply instead
@@ -260,7 +264,8 @@ def _queue_heads(waiting: list[Job]) -> tuple[Ref, ...]:
     """
     heads: dict[tuple[object, ...], Ref] = {}
     for job in waiting:
-        deferred, spec = job.status.deferred, job.spec
+        deferred = job.status.deferred
+        spec = job.spec
         if deferred is not None and deferred.reason in ("Busy", "LastReady", "Active", "RunningToCompletion"):
             group = "" if spec.node_service else spec.entry
             heads.setdefault((spec.role, group, deferred.cause, deferred.reason), job.ref)

@@ -37,7 +37,8 @@ def join_moved_partner(builder: DecisionBuilder) -> DecisionBuilder:
     state = builder.wanted_state
     if builder.status.move is not None or not isinstance(state, Running) or shared_node.data_node(builder):
         return builder
-    node, own = state.row.node, {refusal.node for refusal in builder.status.recent_refusals(builder.now)}
+    node = state.row.node
+    own = {refusal.node for refusal in builder.status.recent_refusals(builder.now)}
     for peer in builder.colocated:
         is_due = peer.serves or _shares_replica_with(builder, peer)
         if node in peer.lacking and is_due and peer.node is not None and peer.node not in own:
@@ -83,7 +84,8 @@ def may_enter(builder: DecisionBuilder, move: Move, phase: MovePhase) -> bool:
 
 def enqueue_after_step(builder: DecisionBuilder) -> DecisionBuilder:
     """Enqueue the co-located jobs when this job's move progresses, since their moves may be waiting for it."""
-    before, move = builder.job.status.move, builder.status.move
+    before = builder.job.status.move
+    move = builder.status.move
     if before is None or move is None or (before.phase, before.ready) == (move.phase, move.ready):
         return builder
     return builder.adding(enqueue=tuple(peer.ref for peer in builder.colocated if peer.move is not None))

@@ -17,7 +17,8 @@ from rmctl.resources.names import job_display_name
 
 def schedule_pause(builder: DecisionBuilder) -> DecisionBuilder:
     """Set the move's `pauseAt`. Call this in `cutover`, until the pause has been issued."""
-    move, now = move_record.current_move(builder), builder.now
+    move = move_record.current_move(builder)
+    now = builder.now
     routes = _routes_to_leave(builder, move)
     if move.pause_at is None and not routes:
         return builder
@@ -28,7 +29,8 @@ def schedule_pause(builder: DecisionBuilder) -> DecisionBuilder:
         reason = f"the pause is waiting for {', '.join(names)} to reload without its address" if names else ""
         return move_record.with_fields(builder, pause_at=pause_at, reason=reason).requeue_at(pause_at)
     if names:
-        action, limit = f"pausing its output on {move.source_node}", format_duration(seconds)
+        action = f"pausing its output on {move.source_node}"
+        limit = format_duration(seconds)
         builder = delisting.warn_of_timeout(builder, action, names, limit)
     return move_record.restart_timeout(move_record.with_fields(builder, pause_at=now, reason=""))
 

@@ -155,7 +155,8 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     conditions = [
         existing if builder.outdated else _as_moving(existing, progress) for existing in builder.status.conditions
     ]
-    builder, deadline = builder.with_status(conditions=(*conditions, moving)), move.steps[-1].deadline
+    builder = builder.with_status(conditions=(*conditions, moving))
+    deadline = move.steps[-1].deadline
     if move_phases.has_had_turn(move.phase):
         return builder.requeue_at(next_after(builder.now, [deadline]))
     if builder.status.phase in ENDED_PHASES and builder.job.status.phase not in ENDED_PHASES:
@@ -348,7 +349,8 @@ def _target_state(builder: DecisionBuilder, move: Move) -> TargetState:
     if move.target is None:
         return "none"
     key = instances.parse_id(move.target)
-    state, life = builder.states.get(move.target), builder.life(move.target)
+    state = builder.states.get(move.target)
+    life = builder.life(move.target)
     begin = builder.view.effects.get(key.begin_key)
     if state is None:
         allocated = any(allocation.id == move.target for allocation in builder.reserved)

@@ -39,7 +39,9 @@ def migration_of(builder: DecisionBuilder) -> Migration | None:
 
 def abort_reason(builder: DecisionBuilder) -> str | None:
     """Return why the move should be aborted, or None."""
-    job, move, migration = builder.job, current_move(builder), migration_of(builder)
+    job = builder.job
+    move = current_move(builder)
+    migration = migration_of(builder)
     if job.deleting:
         return "the job is being deleted"
     if not move.is_replacement and (migration is None or migration.deleting):
@@ -128,7 +130,8 @@ def committed_request(builder: DecisionBuilder) -> Request:
 
 def _outcome(builder: DecisionBuilder, phase: MovePhase, reason: str) -> str:
     """Describe the move's outcome for the job's events: its source, its target and who requested it."""
-    move, migration = current_move(builder), migration_of(builder)
+    move = current_move(builder)
+    migration = migration_of(builder)
     request_reason = f" ({migration.spec.reason})" if migration is not None and migration.spec.reason else ""
     route = f" from {move.source_node} to {move.target_node}" if move.target_node else ""
     detail = f": {reason}" if reason else ""

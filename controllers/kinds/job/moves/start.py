@@ -60,7 +60,8 @@ def begin_migration(builder: DecisionBuilder, migration: Migration) -> DecisionB
 
 def begin_replacement(builder: DecisionBuilder, strategy: Strategy) -> DecisionBuilder | None:
     """Start moving the job to an instance with its new spec. Return None if no other node fits."""
-    allocation, status = builder.wanted_allocation, builder.status
+    allocation = builder.wanted_allocation
+    status = builder.status
     assert allocation is not None
     if builder.facts.conflicts:
         return builder.deferring("update", "Replacing", "another job took the capacity").requeue_at(builder.now)
@@ -145,7 +146,8 @@ def may_wait_indefinitely(verdict: Wait) -> bool:
 
 
 def _wait_without_target(builder: DecisionBuilder, verdict: Wait) -> DecisionBuilder:
-    move, migration = move_record.current_move(builder), move_record.migration_of(builder)
+    move = move_record.current_move(builder)
+    migration = move_record.migration_of(builder)
     reason = explain(verdict, "update" if move.is_replacement else "move")
     if move.is_replacement:  # the update starts a new move once it is allowed to
         return move_record.end(builder, "aborted", reason)
@@ -174,7 +176,9 @@ def _wait_without_target(builder: DecisionBuilder, verdict: Wait) -> DecisionBui
 
 def _allocate_target(builder: DecisionBuilder) -> DecisionBuilder | NoTarget:
     """Schedule the new instance like a pending job, on any node but the source."""
-    job, view, move = builder.job, builder.view, move_record.current_move(builder)
+    job = builder.job
+    view = builder.view
+    move = move_record.current_move(builder)
     if view.pool is None:
         return NoTarget(missing_pool(job.spec.pool, "bundle"))
     if builder.facts.conflicts:
@@ -182,7 +186,8 @@ def _allocate_target(builder: DecisionBuilder) -> DecisionBuilder | NoTarget:
     if blocker := colocation.colocation_blocker(builder, move.source_node):
         return NoTarget(blocker)
     provisioner = view.provisioner(view.pool).for_job(job, builder.status, builder.now)
-    without, excluded = _allocations_left_behind(builder), {**builder.facts.excluded, move.source_node: MOVING_AWAY}
+    without = _allocations_left_behind(builder)
+    excluded = {**builder.facts.excluded, move.source_node: MOVING_AWAY}
     with view.fleet.without(without) as fleet:
         if (pin := placement_request(job, builder.status, view, fleet).pin) or job.spec.volumes:
             return NoTarget(f"it is pinned to {pin or move.source_node}")
@@ -211,7 +216,8 @@ def _allocate_target(builder: DecisionBuilder) -> DecisionBuilder | NoTarget:
         reservation=reservation_of(placed),
         reason="",
     )
-    node, tier = view.fleet.node(placed.node), view.pool.spec.tier(placed.tier)
+    node = view.fleet.node(placed.node)
+    tier = view.pool.spec.tier(placed.tier)
     boot_seconds = tier.provision_timeout_seconds if tier is not None and (node is None or not node.booted) else 0.0
     return move_record.enter(builder, "preparing", extra_seconds=boot_seconds)
 
@@ -227,7 +233,8 @@ def _allocations_left_behind(builder: DecisionBuilder) -> list[str]:
 
     These are the allocations that this job and its co-located jobs hold on the source node or on a failed target.
     """
-    job, view = builder.job, builder.view
+    job = builder.job
+    view = builder.view
     owners = {f"{job.project}/{job.name}", *(peer.job.owner for peer in builder.colocated)}
     names = {allocation.node for allocation in view.allocations if _launch_problem(builder, allocation.node)}
     nodes = map(view.fleet.node, (move_record.current_move(builder).source_node, *sorted(names)))
@@ -244,7 +251,8 @@ def _candidate(builder: DecisionBuilder) -> scheduling.Candidate:
     migration = move_record.migration_of(builder)
     if migration is None:
         return scheduling.Candidate(builder)
-    target, overrides = migration.spec.target_node_id, builder.job.spec.override_reservation
+    target = migration.spec.target_node_id
+    overrides = builder.job.spec.override_reservation
     fields = {"override_reservation": overrides or migration.spec.override_reservation, "spare": "any"}
     is_leaving = is_draining_node(builder, move_record.current_move(builder).source_node)
     is_free = is_leaving and not _has_fixed_target(migration)
@@ -300,10 +308,12 @@ def take_turn(builder: DecisionBuilder) -> tuple[DecisionBuilder, bool]:
     Returns the builder and whether the move may proceed. A move that is part of an update needs no slot. Waiting as
     `Active` makes the bundle switch, so that comes last, when nothing else is in the way.
     """
-    move, request = move_record.current_move(builder), request_of(builder)
+    move = move_record.current_move(builder)
+    request = request_of(builder)
     verdict = permits.check(builder, request)
     if not move.is_replacement and (not isinstance(verdict, Wait) or verdict.reason == "Active"):
-        slot, limit = _slot(builder), move_record.disruption_of(builder).max_moving
+        slot = _slot(builder)
+        limit = move_record.disruption_of(builder).max_moving
         others = [other for other in builder.view.slots if other.uid != slot.uid]
         moving = sum(other.taken and not other.exempt for other in others)
         if moving >= limit and not slot.exempt:
@@ -339,7 +349,8 @@ def request_of(builder: DecisionBuilder) -> Request:
 
     If a co-located job has already left, this job follows without waiting, since that job's permit covered the group.
     """
-    move, migration = move_record.current_move(builder), move_record.migration_of(builder)
+    move = move_record.current_move(builder)
+    migration = move_record.migration_of(builder)
     if move.is_replacement:
         return Request("update", overlap=move.strategy != "stopThenStart", relocates=True)
     if colocation.have_left(builder, move):
@@ -353,7 +364,8 @@ def request_of(builder: DecisionBuilder) -> Request:
 
 def _slot(builder: DecisionBuilder) -> MoveSlot:
     """Return the job's move slot. Co-located jobs share a slot."""
-    job, spec = builder.job, builder.job.spec
+    job = builder.job
+    spec = builder.job.spec
     colocated = {peer.ref for peer in builder.colocated}
     grouped = any(slot.taken and slot.job in colocated for slot in builder.view.slots)
     exempt = grouped or move_record.current_move(builder).source_node in builder.view.urgent

@@ -28,7 +28,8 @@ def plan_departure(builder: DecisionBuilder, policy: PoolPolicy) -> Departure:
 
     The result is empty unless another node fits the whole group and is not known to lack any of the jobs' programs.
     """
-    view, others = builder.view, builder.colocated
+    view = builder.view
+    others = builder.colocated
     reasons = {
         node: f"cannot run the command of {job_display_name(peer.ref.name)}" for peer in others for node in peer.lacking
     }

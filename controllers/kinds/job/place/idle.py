@@ -29,7 +29,8 @@ from rmctl.resources.status.fallback_directories import fallback_clause
 def decide_if_idle(builder: DecisionBuilder) -> DecisionBuilder | None:
     """Return the decision for a job that should not be scheduled now, or None if it needs a node."""
     idle = builder.releasing_allocations().without_instance().transition(queue_fields.lose_place)
-    spec, status = builder.job.spec, builder.status
+    spec = builder.job.spec
+    status = builder.status
     is_due = status.retry is not None and status.retry.at <= builder.now
     is_trying = is_due and spec.active and status.phase != "dropped"
     if (verdict := status.verdict) is not None and not is_trying:
@@ -96,12 +97,14 @@ def ended(builder: DecisionBuilder, detail: str) -> DecisionBuilder:
 
 
 def _completed(builder: DecisionBuilder) -> DecisionBuilder:
-    last, builder = builder.status.last_exit, builder.transition(to_completed)
+    last = builder.status.last_exit
+    builder = builder.transition(to_completed)
     exit_ = "exit 0" if last is None else messages.last_exit(last)
     if not _is_server(builder.job.spec):
         return builder.report(condition("Ready", True, COMPLETED, f"completed: {exit_}{fallback_clause(builder.job)}"))
     problem = messages.server_exited(builder.job, exit_)
-    ready, advice = condition("Ready", False, "Exited", problem), f"{problem}. {messages.keep_running(builder.job)}"
+    ready = condition("Ready", False, "Exited", problem)
+    advice = f"{problem}. {messages.keep_running(builder.job)}"
     return builder.blocked_by("Exited", problem).report(ready, stalled=("Exited", advice))
 
 
@@ -140,6 +143,7 @@ def _back_off(builder: DecisionBuilder, start: float) -> DecisionBuilder:
     looping = builder.status.consecutive_failures > 1
     reason: JobReason = "Starting" if refused else "CrashLooping" if looping else "Recovering"
     state, cause = messages.waiting_for_start(builder.job, builder.status)
-    waiting, ready = waiting.blocked_by(reason, cause), condition("Ready", False, reason, f"{state}: {cause}")
+    waiting = waiting.blocked_by(reason, cause)
+    ready = condition("Ready", False, reason, f"{state}: {cause}")
     backoff = waiting.transition(to_backoff, start).transition(queue_fields.lose_place)
     return backoff.report(ready, placed_on=backoff.kept_on, next_reconcile=start)

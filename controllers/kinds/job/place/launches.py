@@ -105,13 +105,15 @@ def _charged(builder: DecisionBuilder, launch: Launch) -> Launch | None:
 
 
 def _with_outcome(builder: DecisionBuilder, launch: Launch) -> Launch:
-    status, last = builder.status, builder.status.last_exit
+    status = builder.status
+    last = builder.status.last_exit
     refused = status.excluded_cause == "refused" and status.excluded_node == launch.node
     if refused or any(refusal.node == launch.node for refusal in status.refusals):
         return Launch(node=launch.node, used_up_at=builder.now, spare=launch.spare)
     if last is None or last.node != launch.node:
         return launch
-    rule, succeeded = RULES[last.cause], (last.cause, last.code) == ("exited", 0)
+    rule = RULES[last.cause]
+    succeeded = (last.cause, last.code) == ("exited", 0)
     if rule is LOSS or (rule is FAILURE and (builder.job.spec.single_use or not succeeded)):
         return Launch(node=launch.node, used_up_at=builder.now, lost=rule is LOSS, spare=launch.spare)
     if launch.spare and rule.backoff and not completes(builder.job.spec, last):  # its restart may take the next one
@@ -139,7 +141,8 @@ def allocate_reported_devices(builder: DecisionBuilder) -> DecisionBuilder:
     allocation = builder.wanted_allocation
     if allocation is None or builder.wanted_life != "allocated" or not has_reported_devices(builder, allocation):
         return builder
-    node, pool = builder.view.fleet.node(allocation.node), builder.view.pool
+    node = builder.view.fleet.node(allocation.node)
+    pool = builder.view.pool
     if node is None or pool is None:
         return builder
     policy = builder.view.provisioner(pool).policy

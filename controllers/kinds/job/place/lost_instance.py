@@ -33,7 +33,8 @@ def replace_or_keep(builder: DecisionBuilder, recovered: DecisionBuilder, alloca
 
 def _keep_as_pending(builder: DecisionBuilder, trial: DecisionBuilder, allocation: Allocation) -> DecisionBuilder:
     """Report what the replacement is waiting for, and take its place in the backlog."""
-    newly_pending, pending = builder.status.phase != "pending", trial.status
+    newly_pending = builder.status.phase != "pending"
+    pending = trial.status
     waiting = builder.transition(to_pending).transition(queue_fields.take_place_of, pending)
     waiting = waiting.with_status(
         conditions=pending.conditions,

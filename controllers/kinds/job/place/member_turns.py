@@ -60,7 +60,8 @@ def yield_if_late(builder: DecisionBuilder) -> DecisionBuilder:
     """
     if not builder.queues_every_attempt or builder.active_move is not None:
         return builder
-    allocation, state = builder.wanted_allocation, builder.wanted_state
+    allocation = builder.wanted_allocation
+    state = builder.wanted_state
     if allocation is None or not _is_unstarted(builder, state):
         return builder
     if not is_late(builder, allocation):
@@ -111,7 +112,8 @@ def next_check(builder: DecisionBuilder, allocation: Allocation) -> float | None
 
 def _deadline(builder: DecisionBuilder, allocation: Allocation) -> float:
     """An allocation from an earlier release may lack `starts_at`. One in a reservation keeps nothing from others."""
-    spec, pool = builder.job.spec, builder.view.pool
+    spec = builder.job.spec
+    pool = builder.view.pool
     if pool is None or allocation.is_reserved:
         return math.inf
     if allocation.starts_at is None:

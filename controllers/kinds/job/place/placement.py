@@ -61,7 +61,8 @@ TRANSIENT_FILTERS = frozenset({"schedulable", "fits", "ports", "exclusive"})
 AFTER_PRIMARY_SECONDS = 1.0
 """How long a backup leaves the capacity that it has found to its primary."""
 AWAITING_PRIMARY = "is waiting for the primary replica to be scheduled"
-NO_PROGRAM, OVER_LIMIT = "noProgram", "overProjectLimit"
+NO_PROGRAM = "noProgram"
+OVER_LIMIT = "overProjectLimit"
 PLACEMENT_FAILURES = {
     NO_CAPACITY: "is unschedulable: no node in its pool fits",
     NOT_ADMITTED: "is unschedulable: a placement plugin rejected it",
@@ -142,7 +143,8 @@ def _wait_for_program_check(builder: DecisionBuilder) -> DecisionBuilder | None:
 
 
 def _wait_for_pool(builder: DecisionBuilder) -> DecisionBuilder | None:
-    view, pool = builder.view, Ref("pool", builder.job.spec.pool)
+    view = builder.view
+    pool = Ref("pool", builder.job.spec.pool)
     if view.pool is None:
         problem = missing_pool(pool.name, "bundle")
         return _pending(builder).waiting("Pool", pool).report(_no_fit(problem), unschedulable=("NoPool", problem))
@@ -202,7 +204,8 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     if builder.facts.conflicts:
         return report_conflicts(builder)
     builder = launches.charge(_without_lost_data(builder))
-    view, status = builder.view, builder.status
+    view = builder.view
+    status = builder.status
     provisioner = view.provisioner(pool).for_job(builder.job, status, builder.now)
     if status.consecutive_failures > 1:
         builder = _prefer_spare_to_failed_node(builder, provisioner)
@@ -216,7 +219,8 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
         if fleet.proxy_targets and (reuse := port_reuse.find(attempt, fleet, try_placing)):
             if not port_reuse.is_recovering(builder):
                 return wait_for_edge(builder, reuse)
-            builder, attempt = port_reuse.warn(builder, reuse), reuse.attempt
+            builder = port_reuse.warn(builder, reuse)
+            attempt = reuse.attempt
         result, _, payload, verdict = attempt
         if verdict is not None:
             return report_verdict(builder, verdict)
@@ -232,7 +236,8 @@ def _attempt(
     without: list[str],
     excluded: Mapping[str, str],
 ) -> scheduling.Attempt:
-    status, candidate = builder.status, scheduling.Candidate(builder, _preferred_node(builder))
+    status = builder.status
+    candidate = scheduling.Candidate(builder, _preferred_node(builder))
     attempt = scheduling.attempt([candidate], provisioner, fleet, without, excluded)
     if isinstance(attempt.result, NoFit) and status.resuming and status.next_node and not attempt.result.request.pin:
         candidate = candidate._replace(overrides={"pin": status.next_node, "resumes": True})
@@ -250,7 +255,9 @@ def wait_for_edge(builder: DecisionBuilder, reuse: port_reuse.Reuse) -> Decision
 
 def _prefer_spare_to_failed_node(builder: DecisionBuilder, provisioner: Provisioner) -> DecisionBuilder:
     """Any job avoids the node of its first failure. With `preferSpare`, it does so whenever a spare is ready."""
-    status, last, fleet = builder.status, builder.status.last_exit, builder.view.fleet
+    status = builder.status
+    last = builder.status.last_exit
+    fleet = builder.view.fleet
     if builder.job.spec.requirements.on_runtime_failure != "preferSpare" or status.excluded_node is not None:
         return builder
     if not status.owes_restart or last is None or RULES[last.cause] is not FAILURE:
@@ -263,7 +270,10 @@ def _prefer_spare_to_failed_node(builder: DecisionBuilder, provisioner: Provisio
 
 
 def _diagnose(builder: DecisionBuilder, no_fit: NoFit, fleet: FleetView, provisioner: Provisioner) -> Failure:
-    request, outcome, policy, pool = no_fit.request, no_fit.plan.outcome, provisioner.policy, provisioner.pool
+    request = no_fit.request
+    outcome = no_fit.plan.outcome
+    policy = provisioner.policy
+    pool = provisioner.pool
     assert isinstance(outcome, Unschedulable)
     unlimited = builder.view.provisioner(pool).policy
     limit = hourly_limit(builder.job, builder.status, pool, builder.now)
@@ -272,7 +282,8 @@ def _diagnose(builder: DecisionBuilder, no_fit: NoFit, fleet: FleetView, provisi
     is_stuck = _needs_program(builder, with_spares, fleet, unlimited)
     if limit and _needs_launch(place(with_spares, fleet, unlimited).outcome, closed):
         return Failure(outcome.code, "ProvisionedTooOften", limit, is_stuck and bool(closed))
-    has_nodes, is_pinned = bool(no_fit.plan.nodes), fleet.node(request.pin or "") is not None
+    has_nodes = bool(no_fit.plan.nodes)
+    is_pinned = fleet.node(request.pin or "") is not None
     rejection = (no_fit.pin_rejection or "cannot fit it") if is_pinned else ""
     if request.service and (advice := advise_drain(request, fleet, policy)):
         rejection = f"{rejection}; {advice}"
@@ -424,11 +435,15 @@ def _needs_program(builder: DecisionBuilder, request: Request, fleet: FleetView,
 
 def _placed(builder: DecisionBuilder, granted: Granted, payload: Mapping[str, object]) -> DecisionBuilder:
     """Allocate the capacity and issue the start command in one decision."""
-    placement, request, builder = granted.placed, granted.request, launches.record(builder, granted.assignments[0])
+    placement = granted.placed
+    request = granted.request
+    builder = launches.record(builder, granted.assignments[0])
     builder = skip_restored_ids(builder)
-    job, status = builder.job, builder.status
+    job = builder.job
+    status = builder.status
     instance = instances.InstanceId(job.uid, status.run_generation, status.attempt)
-    allocation, event = allocation_for(builder, placement, str(instance)), placement_event(placement, payload)
+    allocation = allocation_for(builder, placement, str(instance))
+    event = placement_event(placement, payload)
     placed = with_placement(builder.releasing_allocations(), allocation, placement.tier, reservation_of(placement))
     placed = placed.adding(
         ledger_changes=(Reserve(allocation, request.labels, request.resumes),),

@@ -56,7 +56,8 @@ def warn(builder: DecisionBuilder, reuse: Reuse) -> DecisionBuilder:
 
 
 def wait(pending: DecisionBuilder, reuse: Reuse) -> DecisionBuilder:
-    name, message = reuse.target.edge_node, f"is waiting for {_describe(reuse)}"
+    name = reuse.target.edge_node
+    message = f"is waiting for {_describe(reuse)}"
     edge_node = pending.view.fleet.node(name)
     if edge_node is not None and UNREACHABLE in edge_node.no_schedule:
         message += f"; start the agent on {name} or, if that machine is down for good, run {node_lost_command(name)}"
@@ -66,5 +67,6 @@ def wait(pending: DecisionBuilder, reuse: Reuse) -> DecisionBuilder:
 
 
 def _describe(reuse: Reuse) -> str:
-    port, edge_node = reuse.target.port, reuse.target.edge_node
+    port = reuse.target.port
+    edge_node = reuse.target.edge_node
     return f"port {port} on {reuse.node}, to which edge node {edge_node} may still send another bundle's traffic"

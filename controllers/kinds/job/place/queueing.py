@@ -95,7 +95,8 @@ def check(
     turn = builder.view.turn
     if turn is None:
         return None
-    charges, placed = turn.charges(fleet), result.placed
+    charges = turn.charges(fleet)
+    placed = result.placed
     charge = charges.of_placement(result.assignments) if isinstance(result, Granted) else None
     replaced = charges.of_claims(map(claim_of, builder.ended_allocations))
     inside = None if placed is None else placed.reservation
@@ -104,7 +105,8 @@ def check(
     if (start := builder.job.spec.start_date_time) is not None and start > builder.now:
         # Leave out the wait for the start time. It shrinks continuously, and the nomination would never settle.
         requests = [replace(request, start=start) for request in requests]
-    policy, preempt = provisioner.policy, partial(plan_preemption, requests, fleet, provisioner, turn)
+    policy = provisioner.policy
+    preempt = partial(plan_preemption, requests, fleet, provisioner, turn)
     return turn.check(
         requests,
         fleet,
@@ -129,7 +131,8 @@ def preempt_for_slots(
     @cache
     def nominate(slots: int) -> Nomination | None:
         requests = [replace(request, owner=f"{request.owner}{number}") for number in range(slots)]
-        demand, preempt = charges.expected(requests), partial(plan_preemption, requests, fleet, provisioner, turn)
+        demand = charges.expected(requests)
+        preempt = partial(plan_preemption, requests, fleet, provisioner, turn)
         if charges.is_whole and charges.exceeds(request, demand):
             return None
         return turn.nominate(requests, demand, fleet, preempt)
@@ -172,7 +175,8 @@ def preempt_for_next_instance(builder: DecisionBuilder, nomination: Nomination) 
 
 def keep_nomination(builder: DecisionBuilder) -> DecisionBuilder:
     """Hold the capacity that an update has freed until the new instance claims it, or the victims would return."""
-    before, status = builder.job.status, builder.status
+    before = builder.job.status
+    status = builder.status
     if status.queue is not None or before.phase not in ("running", "stopping") or not victims_of(before.queue):
         return builder
     is_stopping = status.phase == "stopping" and builder.job.spec.active and not (status.verdict or status.ended)
@@ -194,10 +198,12 @@ def limit_problem(
 
     `fleet` must exclude the running instance.
     """
-    turn, allocation = builder.view.turn, builder.wanted_allocation
+    turn = builder.view.turn
+    allocation = builder.wanted_allocation
     if turn is None or allocation is None:
         return None
-    charges, inside = turn.charges(fleet), result.placed.reservation if isinstance(result, Granted) else None
+    charges = turn.charges(fleet)
+    inside = result.placed.reservation if isinstance(result, Granted) else None
     charge = charges.of_placement(result.assignments) if isinstance(result, Granted) else charges.expected([request])
     replaced = charges.of_claims([claim_of(allocation)])
     resource = turn.exceeded_limit(request, charge, fleet, inside=inside, replaced=replaced)
@@ -237,7 +243,8 @@ def _ready_in_queue(builder: DecisionBuilder, status: QueueStatus, wait: str) ->
 
 def _with_queue(builder: DecisionBuilder, status: QueueStatus, state: str = "is queued") -> DecisionBuilder:
     """Store the queue status, and enqueue its victims. New victims get an event."""
-    turn, builder = builder.view.turn, builder.transition(queue_fields.report_queue, status)
+    turn = builder.view.turn
+    builder = builder.transition(queue_fields.report_queue, status)
     if turn is None or not (victims := victims_of(status)):
         return builder
     claims = filter(None, map(builder.view.fleet.claim, victims))

@@ -53,7 +53,9 @@ def attempt(
     is_move: bool = False,
 ) -> Attempt:
     """Schedule the candidates on `fleet`, which lacks the allocations in `without`. A move bypasses the queue."""
-    builder, policy, unconfined = candidates[0].builder, provisioner.policy, provisioner
+    builder = candidates[0].builder
+    policy = provisioner.policy
+    unconfined = provisioner
     if provisioner.spare_limits:  # the queue and a replay must know them too
         excluded = {**provisioner.closed_spares(fleet), **excluded}
     asks = [_ask(candidate, fleet, excluded, is_move=is_move) for candidate in candidates]
@@ -71,7 +73,9 @@ def attempt(
         with fleet.with_claims(held):
             other = schedule(other_asks, fleet, provisioner, seed=seed, ranked=MAX_RANKED_IN_SUMMARY)
         if isinstance(other, Granted) and _is_no_worse(other, result):
-            asks, excluded, result = other_asks, sparing, other
+            asks = other_asks
+            excluded = sparing
+            result = other
     requests = [ask.request for ask in asks]
     verdict = None if is_move else queueing.check(builder, requests, fleet, unconfined, result)
     if beyond_limit and isinstance(verdict, QueueStatus):
@@ -79,7 +83,8 @@ def attempt(
     if verdict is None and held and isinstance(result, NoFit):
         unheld = schedule(asks, fleet, provisioner, seed=seed, ranked=MAX_RANKED_IN_SUMMARY)
         if isinstance(unheld, NoFit):  # it never fits, so do not blame capacity that is held for others
-            result, held = unheld, []
+            result = unheld
+            held = []
     first, *members = map(_member_inputs, candidates, asks)
     replay = _fleet_inputs(builder, provisioner, held, seed) | first
     replay |= {"without": list(without), "excluded": dict(excluded)}
@@ -98,7 +103,8 @@ def seed_of(job: Ref, attempt: int) -> int:
 
 
 def _ask(candidate: Candidate, fleet: FleetView, excluded: Mapping[str, str], *, is_move: bool) -> Ask:
-    builder, status = candidate.builder, candidate.builder.status
+    builder = candidate.builder
+    status = candidate.builder.status
     request = placement_request(builder.job, status, builder.view, fleet, excluded, now=builder.now)
     if is_move:  # the target of a move cannot give way
         request = changed(request, returns_by=None)

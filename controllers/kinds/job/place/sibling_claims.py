@@ -37,7 +37,8 @@ def list_replaced(builder: DecisionBuilder) -> list[Job]:
     """
     if builder.wanted_life == "presumedLost":  # it is given up only for capacity that is free now
         return []
-    view, entry = builder.view, builder.job.spec.entry
+    view = builder.view
+    entry = builder.job.spec.entry
 
     def is_restarted(job: Job) -> bool:
         if job.spec.held_generation is not None:  # its pending update is from an earlier change, and is not applied
@@ -55,7 +56,8 @@ def find_holdup(builder: DecisionBuilder, sibling: Job) -> Holdup | None:
     That includes the jobs whose claims it needs in turn. A cycle is no holdup, because any job in it may stop first.
     """
     jobs = {job.name: job for job in builder.view.sibling_jobs}
-    chain, seen = [sibling], {sibling.name}
+    chain = [sibling]
+    seen = {sibling.name}
     for job in chain:
         if job.deleting or not _is_outdated(job):
             continue

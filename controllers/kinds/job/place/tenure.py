@@ -35,7 +35,8 @@ def amend(builder: DecisionBuilder, allocations: Sequence[Allocation]) -> Decisi
     """Return a decision that only amends these allocations, so that every step sees the new terms, or None."""
     if builder.job.deleting:
         return None
-    fleet, amendments = builder.view.fleet, []
+    fleet = builder.view.fleet
+    amendments = []
     with ExitStack() as stack:
         for before in allocations:
             if (after := _amended(builder, before)) != before:
@@ -58,7 +59,8 @@ def amend(builder: DecisionBuilder, allocations: Sequence[Allocation]) -> Decisi
 
 def notify_reservations(builder: DecisionBuilder) -> DecisionBuilder:
     """Enqueue the job's reservations if they may have to follow it."""
-    before, after = builder.job.status, builder.status
+    before = builder.job.status
+    after = builder.status
     fields = ("observed_generation", "phase", "instance_id", "migration", "protection", "blocker")
     if builder.ledger_changes or any(getattr(before, name) != getattr(after, name) for name in fields):
         return builder.adding(enqueue=(reservation.ref for reservation in builder.view.reservations))
@@ -67,7 +69,8 @@ def notify_reservations(builder: DecisionBuilder) -> DecisionBuilder:
 
 def find_lenders(builder: DecisionBuilder, allocation: Allocation) -> list[Claim]:
     """Return the bookings that end a loan, earliest first. A gang gives way as a whole."""
-    fleet, members = builder.view.fleet, ranks.other_members(builder) if ranks.is_member(builder) else ()
+    fleet = builder.view.fleet
+    members = ranks.other_members(builder) if ranks.is_member(builder) else ()
     others = (claim for member in members for claim in fleet.claims_of(owner_of(member.ref)) if claim.borrowed)
     lenders = (find_lender(claim, fleet.node(claim.node)) for claim in (claim_of(allocation), *others))
     return sorted(filter(None, lenders), key=lambda booking: booking.start or 0.0)
@@ -98,13 +101,15 @@ def _with_longest_loan(builder: DecisionBuilder, allocation: Allocation) -> Allo
 
 
 def _own_end(builder: DecisionBuilder) -> float | None:
-    spec, now = builder.job.spec, builder.now
+    spec = builder.job.spec
+    now = builder.now
     return next_after(now, (estimated_end(spec, builder.status.started_at or now), estimated_end(spec, now)))
 
 
 def _placed_again(builder: DecisionBuilder, allocation: Allocation, node: NodeView) -> Allocation | None:
     """Return the terms on which the job would get the same node and devices again, after the jobs that are waiting."""
-    view, claim = builder.view, claim_of(allocation)
+    view = builder.view
+    claim = claim_of(allocation)
     if view.pool is None or builder.facts.conflicts:
         return None
     provisioner = view.provisioner(view.pool).without_launches("the job is already running")
@@ -127,7 +132,8 @@ def _placed_again(builder: DecisionBuilder, allocation: Allocation, node: NodeVi
             result = schedule([Ask(request, allocation.id)], fleet, provisioner)
         if not isinstance(result, Granted):
             return None
-        placed, turn = result.placed, view.turn
+        placed = result.placed
+        turn = view.turn
         if {device.id: device.units for device in placed.devices} != dict(claim.devices):
             return None
         if turn is not None:

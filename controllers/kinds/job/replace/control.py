@@ -39,7 +39,8 @@ def carry_out_requests(builder: DecisionBuilder) -> DecisionBuilder:
 
 def leave_abandoned_machine(builder: DecisionBuilder) -> DecisionBuilder:
     """Give up an attempt that is down because of an abandoned cloud instance. It may have recovered meanwhile."""
-    job, pool = builder.job, builder.view.pool
+    job = builder.job
+    pool = builder.view.pool
     if pool is None or pool.status.improvement is None or not is_retried(changed(job, status=builder.status), pool):
         return builder
     if builder.wanted_life == "serving" or builder.active_move is not None or not job.spec.active:
@@ -67,7 +68,8 @@ def _requeue(builder: DecisionBuilder, attempt: int, request: Request) -> Decisi
 
 def enforce_cancellation(builder: DecisionBuilder) -> DecisionBuilder:
     """Keep a cancelled job ended, until it or a member of its gang is restarted, or it becomes a cron job."""
-    job, cancellation = builder.job, builder.status.cancellation
+    job = builder.job
+    cancellation = builder.status.cancellation
     if cancellation is None:
         return builder
     is_restarted = any(_is_restarted(member, cancellation) for member in gang_of(job, builder.view.sibling_jobs))

@@ -53,7 +53,8 @@ def due_time(schedule: Schedule, since: float, now: float, lead: float = 0.0) ->
 
 def run_on_schedule(builder: DecisionBuilder) -> DecisionBuilder:
     """Begin the run that is due, and end any run that missed its start deadline, was stopped or is being replaced."""
-    spec, schedule = builder.job.spec, builder.job.spec.schedule
+    spec = builder.job.spec
+    schedule = builder.job.spec.schedule
     is_running = builder.wanted_life in (*MAY_BE_RUNNING, "presumedLost")
     if schedule is None or not spec.is_cron:
         return _without_schedule(builder, is_running=is_running)
@@ -94,7 +95,8 @@ def after_end(builder: DecisionBuilder) -> DecisionBuilder:
     if run is None:
         return builder
     run = _with_exit(run, builder)
-    builder, status = _update_cron_status(builder, run=run), builder.status
+    status = builder.status
+    builder = _update_cron_status(builder, run=run)
     if status.phase == "completed":
         return _new_attempt(_close_run(builder, "succeeded", run.detail))
     if (invalid := _invalid_spec(status)) is not None:
@@ -133,7 +135,9 @@ def _initialize_schedule(builder: DecisionBuilder, *, is_running: bool) -> Decis
 
 def _reset_if_changed(builder: DecisionBuilder, schedule: Schedule) -> DecisionBuilder:
     """Reset the schedule after it changes, the job is resumed or the clock is set back. No run is backfilled."""
-    cron_status, active, now = _cron_status(builder), builder.job.spec.active, builder.now
+    cron_status = _cron_status(builder)
+    active = builder.job.spec.active
+    now = builder.now
     begin = builder.job.spec.start_date_time
     timetable = f"{schedule.cron} {schedule.time_zone}" + ("" if begin is None else f" from {rfc3339(begin)}")
     resumed = cron_status.suspended and active
@@ -223,7 +227,8 @@ def _begin_run(builder: DecisionBuilder, run: Run) -> DecisionBuilder:
 
 def _close_run(builder: DecisionBuilder, outcome: RunOutcome, detail: str) -> DecisionBuilder:
     """Record the outcome of the current run, if there is one. Consecutive missed runs share one history entry."""
-    cron_status, now = _cron_status(builder), builder.now
+    cron_status = _cron_status(builder)
+    now = builder.now
     if cron_status.run is None:
         return builder
     ended_at = now if cron_status.run.ended_at is None else cron_status.run.ended_at
@@ -232,7 +237,8 @@ def _close_run(builder: DecisionBuilder, outcome: RunOutcome, detail: str) -> De
         run = run.model_copy(update={"ran_seconds": max(now - (builder.status.started_at or run.started_at), 0.0)})
     runs = cron_status.runs
     if outcome == "missed" and runs and runs[0].outcome == "missed":
-        run, runs = run.model_copy(update={"skipped": run.skipped + runs[0].skipped + 1}), runs[1:]
+        run = run.model_copy(update={"skipped": run.skipped + runs[0].skipped + 1})
+        runs = runs[1:]
     if outcome == "succeeded":
         builder = _update_cron_status(builder, last_success_time=run.time)
     if run.started_at is not None:
@@ -282,7 +288,8 @@ def _event_message(status: JobStatus, run: Run) -> str:
 
 def _with_exit(run: Run, builder: DecisionBuilder) -> Run:
     """Return the run updated with its instance's exit."""
-    last, failed = builder.status.last_exit, builder.status.phase == "backoff" and builder.status.owes_restart
+    last = builder.status.last_exit
+    failed = builder.status.phase == "backoff" and builder.status.owes_restart
     run = run.model_copy(update={"failures": run.failures + failed})
     if last is None or last == builder.job.status.last_exit:
         return run

@@ -27,7 +27,8 @@ def stop_when_reached(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def enforce(builder: DecisionBuilder, allocations: Iterable[Allocation]) -> DecisionBuilder:
-    spec, status = builder.job.spec, builder.status
+    spec = builder.job.spec
+    status = builder.status
     end = None if spec.end_date_time is None else whole_milliseconds(spec.end_date_time)
     if end is None and status.ends_at is None:
         return builder
@@ -49,7 +50,8 @@ def _resumes(builder: DecisionBuilder) -> bool:
     That setting may be the wrong one, so it must undo a jump. Finite work would be repeated, but a cron job only
     resumes its schedule.
     """
-    spec, status = builder.job.spec, builder.status
+    spec = builder.job.spec
+    status = builder.status
     if (spec.runs_to_completion and not spec.is_cron) or status.verdict or status.cancellation:
         return False
     return status.ends_at is not None and status.ends_at > builder.facts.undone_after
@@ -57,7 +59,9 @@ def _resumes(builder: DecisionBuilder) -> bool:
 
 def _end(builder: DecisionBuilder) -> DecisionBuilder:
     """Abandon the job's instances, and adopt every later spec without running it. An earlier failure stands."""
-    job, allocation, state = builder.job, builder.wanted_allocation, builder.wanted_state
+    job = builder.job
+    allocation = builder.wanted_allocation
+    state = builder.wanted_state
     if not builder.status.ended:
         if allocation is not None and isinstance(state, Exited) and not job.spec.is_over(state.row.at):
             builder = cron.after_end(exits.after_end(builder, allocation, state))  # it exited while unobserved
@@ -84,7 +88,9 @@ def _end(builder: DecisionBuilder) -> DecisionBuilder:
 
 def _move_estimate(builder: DecisionBuilder, allocation: Allocation) -> DecisionBuilder:
     """If a reservation is in the way, the job overruns its allocation instead, as it does after a slow start."""
-    spec, status, node = builder.job.spec, builder.status, builder.view.fleet.node(allocation.node)
+    spec = builder.job.spec
+    status = builder.status
+    node = builder.view.fleet.node(allocation.node)
     seconds = spec.time_limit_seconds and max(spec.time_limit_seconds, status.time_limit_seconds or 0)
     started_at = status.started_at or max(builder.now, spec.start_date_time or 0)
     ends_at = earliest((spec.stopped_by, seconds and started_at + seconds + spec.stop_grace_seconds))

@@ -24,7 +24,8 @@ def find_preemptors(builder: DecisionBuilder, allocations: Iterable[Allocation])
     """Return the name of what is preempting each instance. Only this job's instances may be looked up."""
     if builder.status.preemption is None:
         return {}
-    turn, job = builder.view.turn, changed(builder.job, status=builder.status)
+    turn = builder.view.turn
+    job = changed(builder.job, status=builder.status)
     preemptors = {each.id: name for each in allocations if (name := _find_claimant(builder, each)) is not None}
     if turn is None:
         return preemptors
@@ -38,7 +39,8 @@ def find_preemptors(builder: DecisionBuilder, allocations: Iterable[Allocation])
 
 def _find_claimant(builder: DecisionBuilder, allocation: Allocation) -> str | None:
     """Name the reservation whose loan is due, or the drain that is sending the job back to the queue."""
-    job, due = builder.job, gives_way_at(builder.job.spec, allocation)
+    job = builder.job
+    due = gives_way_at(builder.job.spec, allocation)
     if due is not None and due <= builder.now:
         return _name_lender(builder, allocation)
     drain = builder.view.drains.get(allocation.node)
@@ -88,7 +90,9 @@ def give_way(builder: DecisionBuilder) -> DecisionBuilder:
 
 def record_terms(builder: DecisionBuilder) -> DecisionBuilder:
     """Keep `status.preemption` set for as long as the job holds capacity that may be preempted."""
-    job, status, turn = builder.job, builder.status, builder.view.turn
+    job = builder.job
+    status = builder.status
+    turn = builder.view.turn
     terms = status.preemption
     if terms is None and not job.spec.preemptible:
         return builder

@@ -40,14 +40,18 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
     Only one write is in flight at a time, so that old contents never overwrite new ones. A change that affects only
     addresses needs no disruption permit, because jobs that list each other would otherwise deadlock.
     """
-    job, spec, state, deferred = builder.job, builder.job.spec, builder.wanted_state, builder.status.deferred
+    job = builder.job
+    spec = builder.job.spec
+    state = builder.wanted_state
+    deferred = builder.status.deferred
     if spec.reload_signal is None or not spec.active:
         return builder
     if deferred is not None and deferred.cause != "move" and (builder.stored is None or builder.is_about_to_update):
         return builder
     if not isinstance(state, Running) or state.row.state != "ready":
         return builder
-    instance, files = instances.parse_id(builder.wanted), contents(spec.files, effects.filled_values(spec))
+    instance = instances.parse_id(builder.wanted)
+    files = contents(spec.files, effects.filled_values(spec))
     key = f"{instance.files_key_prefix}{job.generation}{'' if builder.stored is None else ready_lists.KEPT_SUFFIX}"
     writes = ready_lists.writes_to(builder, builder.wanted)
     latest = next((write for write in writes if not ready_lists.is_list_write(write)), None)
@@ -107,7 +111,8 @@ def contents(files: Mapping[str, JobFile], filled: Document = NO_FILES) -> Docum
 
 def changed_files(old: JobSpec, new: JobSpec) -> tuple[str, ...]:
     """Return the paths of the files that were changed, added or removed."""
-    before, after = contents(old.files), contents(new.files)
+    before = contents(old.files)
+    after = contents(new.files)
     return tuple(path for path in {**before, **after} if before.get(path) != after.get(path))
 
 

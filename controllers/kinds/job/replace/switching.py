@@ -18,7 +18,8 @@ from rmctl.resources.values import changed
 
 
 def request_switch(builder: DecisionBuilder) -> DecisionBuilder:
-    spec, view = builder.job.spec, builder.view
+    spec = builder.job.spec
+    view = builder.view
     if spec.failover_seconds is None or spec.is_standby or not (view.drains or view.volumes):
         return builder
     if builder.wanted_life != "serving":
@@ -44,7 +45,8 @@ def _cause(builder: DecisionBuilder, default: DisruptionCause) -> DisruptionCaus
 
 def _find_wait(builder: DecisionBuilder, drain: Drain) -> Wait | None:
     """Return the wait for the switch, if nothing else keeps the job from leaving, apart from a place to go."""
-    view, is_forced = builder.view, disruption.is_forced(drain)
+    view = builder.view
+    is_forced = disruption.is_forced(drain)
     standby = [other for other in view.sibling_jobs if other.spec.is_standby and disruption.is_vital(other)]
     if any(map(_is_preparing_update, standby)):
         return None  # it would ask to switch back, and each switch restarts its preparation
@@ -87,6 +89,7 @@ def _is_leaving_too(builder: DecisionBuilder, other: Job) -> bool:
 
 def _should_await_turn(builder: DecisionBuilder) -> bool:
     """A demoted job must close immediately, which its move can do only once prepared. The move then switches."""
-    move, spec = builder.active_move, builder.job.spec
+    move = builder.active_move
+    spec = builder.job.spec
     is_preparing = move is not None and move.phase == "preparing" and move.strategy == "stopThenStart"
     return is_preparing and spec.on_demotion == "restart"

@@ -70,7 +70,8 @@ class Fit(NamedTuple):
 
 def advance(builder: DecisionBuilder) -> DecisionBuilder:
     """Begin a new run if the spec has changed in a way that restarts the job."""
-    job, spec = builder.job, builder.job.spec
+    job = builder.job
+    spec = builder.job.spec
     if spec.history_generation > builder.status.history_generation:
         builder = changed(builder, status=without_failures(job, builder.status))
     if not builder.outdated or _is_stopped_midway(builder):
@@ -83,7 +84,9 @@ def advance(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _update(builder: DecisionBuilder, request: Request) -> DecisionBuilder:
-    job, spec, node = builder.job, builder.job.spec, None
+    job = builder.job
+    spec = builder.job.spec
+    node = None
     verdict = permits.check(builder, request)
     if isinstance(verdict, Wait) and verdict.reason == "RunningToCompletion":
         return permits.wait(builder, request.stored_as, verdict)
@@ -111,7 +114,8 @@ def _update(builder: DecisionBuilder, request: Request) -> DecisionBuilder:
 
 def _restarts_kept_spec(builder: DecisionBuilder, request: Request) -> bool:
     """Return True for a job's own restart or stop that would otherwise bring along a version that is being held."""
-    kept, spec = builder.view.kept, builder.job.spec
+    kept = builder.view.kept
+    spec = builder.job.spec
     if kept is None or request.cause not in ("jobRestart", "stop") or permits.rollout_hold(builder) is None:
         return False
     return spec_version(updated(kept.job.spec, restarted_at=spec.restarted_at)) != spec_version(spec)
@@ -126,7 +130,8 @@ def _starts_over(builder: DecisionBuilder, request: Request) -> bool:
 
 
 def _restart_kept_spec(builder: DecisionBuilder, request: Request, *, dependencies_met: bool) -> DecisionBuilder:
-    kept, restarted_at = builder.view.kept, builder.job.spec.restarted_at
+    kept = builder.view.kept
+    restarted_at = builder.job.spec.restarted_at
     assert kept is not None
     if isinstance(verdict := permits.check(builder, request), Wait):
         return permits.wait(builder, request.stored_as, verdict)
@@ -155,7 +160,8 @@ def _request(builder: DecisionBuilder) -> Request:
 
     If the job's `restartedAt` is later than its owner's, the change came from `rmctl restart JOB` or `stop --now`.
     """
-    spec, owner_restarted_at = builder.job.spec, builder.view.owner_restarted_at
+    spec = builder.job.spec
+    owner_restarted_at = builder.view.owner_restarted_at
     restarted = spec.restarted_at is not None and spec.restarted_at != builder.status.restarted_at
     if restarted and (spec.restarted_at or 0) > (-math.inf if owner_restarted_at is None else owner_restarted_at):
         return Request("jobRestart" if spec.active else "stop")
@@ -169,7 +175,9 @@ def _has_instance_to_keep(builder: DecisionBuilder) -> bool:
 
     This requires that the old instance is running or presumed lost, and that the new spec is meant to run immediately.
     """
-    spec, view, old = builder.job.spec, builder.view, builder.wanted_state
+    spec = builder.job.spec
+    view = builder.view
+    old = builder.wanted_state
     if builder.wanted_life == "presumedLost":
         if spec.schedule is not None and builder.status.schedule is not None:  # the open run would start again
             return spec.active and view.pool is not None
@@ -184,7 +192,8 @@ def _has_spec_to_keep(builder: DecisionBuilder) -> bool:
 
 
 def _is_meant_to_run(builder: DecisionBuilder) -> bool:
-    spec, view = builder.job.spec, builder.view
+    spec = builder.job.spec
+    view = builder.view
     if not spec.active or spec.placing_stopped or spec.schedule is not None or view.pool is None:
         return False
     return spec.start_date_time is None or spec.start_date_time <= builder.now
@@ -196,7 +205,9 @@ def _replace_by_move(builder: DecisionBuilder, request: Request) -> DecisionBuil
     This applies with the strategies `overlap` and `handover`, or if the new instance has to wait for a node to boot.
     Return None if the old instance should stop before the new one is scheduled.
     """
-    spec, move, strategy = builder.job.spec, builder.status.move, _strategy(builder)
+    spec = builder.job.spec
+    move = builder.status.move
+    strategy = _strategy(builder)
     if move is None or move.is_finished:
         if spec.co_locate_with or spec.node_service or request.cause == "jobRestart":
             return None
@@ -269,7 +280,8 @@ def _prepare_node(
     builder: DecisionBuilder, cause: DisruptionCause, verdict: Proceed | Wait
 ) -> tuple[DecisionBuilder, str | None]:
     """Defer the update until a node can run the new instance. Return that node if the instance should prefer it."""
-    pulls, lacking = _current_records(builder, PULL), _program_refusals(builder)
+    pulls = _current_records(builder, PULL)
+    lacking = _program_refusals(builder)
     image = short_reference(builder.job.spec.image or "")
     applied = (record for record in (*_current_records(builder, CHECK), *pulls) if record.state == "applied")
     pulled = next((record.target for record in applied if record.target not in _exclusions(lacking)), None)
@@ -427,7 +439,10 @@ def _find_node(
     If a cloud instance has to be launched first and `may_launch` is set, there is neither a node nor a problem.
     The siblings that the same change replaces count as gone, except for those whose UIDs are in `staying`.
     """
-    job, view, facts, allocation = builder.job, builder.view, builder.facts, builder.wanted_allocation
+    job = builder.job
+    view = builder.view
+    facts = builder.facts
+    allocation = builder.wanted_allocation
     assert view.pool is not None
     home = "" if allocation is None else allocation.node
     lacking = _exclusions(refusals)
@@ -459,7 +474,8 @@ def _find_node(
 
 def _begin_run(builder: DecisionBuilder, request: Request, node: str | None) -> DecisionBuilder:
     """Begin a run of the new spec, which the rules allow. `node` is preferred because it has the image."""
-    job, allocation = builder.job, builder.wanted_allocation
+    job = builder.job
+    allocation = builder.wanted_allocation
     if job.spec.runs_to_completion and allocation is not None and builder.wanted_life in REPLACEABLE:
         state = builder.states[allocation.instance]
         builder = cron.after_end(exits.after_end(builder, allocation, state))  # so the finished run is not repeated
@@ -496,12 +512,14 @@ def cancel_pulls(builder: DecisionBuilder) -> DecisionBuilder:
 
 def report(builder: DecisionBuilder) -> DecisionBuilder:
     """Mark a job with a deferred change as not Ready, even if its old instance is still ready."""
-    is_outdated, is_stopped_midway = builder.outdated, _is_stopped_midway(builder)
+    is_outdated = builder.outdated
+    is_stopped_midway = _is_stopped_midway(builder)
     is_pending = is_outdated and (builder.job.spec.active or is_stopped_midway)
     builder = builder.with_status(pending_fingerprint=run_fingerprint(builder.job.spec) if is_pending else "")
     if builder.status.deferred is None and is_outdated and not (builder.job.deleting or is_stopped_midway):
         builder = builder.deferring("update", "Moving", "it will restart after its move")
-    status, deferred = builder.status, builder.status.deferred
+    status = builder.status
+    deferred = builder.status.deferred
     if not is_outdated:
         builder = builder.with_status(restarted_at=builder.job.spec.restarted_at)
     if deferred is None or not _is_behind(builder, deferred):

@@ -21,7 +21,8 @@ def restart_on_address_change(builder: DecisionBuilder) -> DecisionBuilder:
     The job stays on its node, and the restart does not count against its restart limit. If there is no instance, the
     next one receives the new addresses.
     """
-    spec, status = builder.job.spec, builder.status
+    spec = builder.job.spec
+    status = builder.status
     current = format_peers(spec.peers)
     if current == status.peers or builder.outdated:
         return builder

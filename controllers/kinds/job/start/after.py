@@ -41,7 +41,8 @@ def check_dependencies(builder: DecisionBuilder) -> DecisionBuilder:
         return builder
     if builder.status.phase == "completed" or builder.wanted_life not in ("allocated", None):
         return builder.with_status(dependencies_met=True)  # `after` was added to a job that had already started
-    dependencies, verdict = builder.view.dependencies, builder.status.verdict
+    dependencies = builder.view.dependencies
+    verdict = builder.status.verdict
     if verdict is not None:
         may_have_failed = any(other.state in ("failed", "missing") or other.is_unobserved for other in dependencies)
         if may_have_failed or not follows_retry(changed(builder.job, status=builder.status)):
@@ -143,7 +144,8 @@ def _has_progressed(before: Job, after: Job) -> bool:
 
 def _has_updated_jobs(before: Bundle, after: Bundle) -> bool:
     """Return True if the set of jobs that have the bundle's current spec may have changed."""
-    old, new = before.status, after.status
+    old = before.status
+    new = after.status
     return (old.observed_generation, old.held, old.templates) != (new.observed_generation, new.held, new.templates)
 
 

@@ -127,7 +127,8 @@ def _rank_addresses(builder: DecisionBuilder, start: PendingStart) -> DecisionBu
 
 
 def _volumes(builder: DecisionBuilder, start: PendingStart) -> DecisionBuilder | None:
-    node, cite = start.node, start.cite
+    node = start.node
+    cite = start.cite
     if not (awaited := volumes.describe_start_wait(builder, node)):
         return None
     if (stall := volumes.find_start_stall(builder)) is not None:

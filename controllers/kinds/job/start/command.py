@@ -22,7 +22,8 @@ def build_start(
     move: Move | None = None,
 ) -> Effect:
     """`status` names the run and the image digest. `move` is set if the instance is its target."""
-    job, view = builder.job, builder.view
+    job = builder.job
+    view = builder.view
     start = partial(
         effects.start,
         job,

@@ -48,7 +48,10 @@ def decide_between_runs(builder: DecisionBuilder) -> DecisionBuilder | None:
 
 def report(builder: DecisionBuilder) -> DecisionBuilder:
     """Add the run's start time, the next run time and the run's Ready condition to the status."""
-    job, status, schedule, now = builder.job, builder.status, builder.job.spec.schedule, builder.now
+    job = builder.job
+    status = builder.status
+    schedule = builder.job.spec.schedule
+    now = builder.now
     if status.schedule is None or schedule is None or job.deleting or status.ended:
         return builder
     cron_status, events = _with_start(status.schedule, status)
@@ -70,7 +73,8 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
 
 def _next_time(spec: JobSpec, cron_status: Clock, now: float) -> float | None:
     """Return the next scheduled time before the job's end, reusing the one in the status if it is in the future."""
-    after, stored = max(now, last_handled(spec, cron_status)), cron_status.next_run_time
+    after = max(now, last_handled(spec, cron_status))
+    stored = cron_status.next_run_time
     assert spec.schedule is not None
     if stored is None or stored <= after:
         stored = next_time(spec.schedule.cron, spec.schedule.time_zone, after)
@@ -95,7 +99,9 @@ def _ready_during_run(ready: Condition, status: JobStatus, cron_status: Clock) -
 
     A run that is starting or running counts as healthy, unless an earlier run failed and none has succeeded since.
     """
-    run, problem, in_backoff = cron_status.run, cron_status.problem, status.phase == "backoff"
+    run = cron_status.run
+    problem = cron_status.problem
+    in_backoff = status.phase == "backoff"
     is_on_course = ready.reason == "Scheduled" or meaning_of("job", ready.reason).is_routine
     if run is None or not (in_backoff or is_on_course):
         return ready

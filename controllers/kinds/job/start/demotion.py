@@ -11,7 +11,8 @@ from rmctl.resources.records.event import Event
 
 def restart(builder: DecisionBuilder) -> DecisionBuilder:
     """Restart an instance that has been active, unless an update or a move is about to. This is not a failure."""
-    spec, status = builder.job.spec, builder.status
+    spec = builder.job.spec
+    status = builder.status
     if spec.on_demotion != "restart" or not isinstance(builder.wanted_state, Running):
         return builder
     if not spec.is_standby:

@@ -19,7 +19,8 @@ def find_reason_to_stop(job: Job, view: JobView, node: str, start: Document | No
     """`start` is the request of the job's desired instance."""
     mounted = {mount["name"] for mount in (start or {}).get("mounts", {}).values()}
     for volume in list_own(job, view):
-        status, current = volume.status, volume.status.current
+        status = volume.status
+        current = volume.status.current
         if status.hold and status.operation is not None:
             return f"{volume.ref} {status.hold}"
         if any(copy.node != node for copy in status.unclaimed):  # a job that has a node cannot follow an adoption
@@ -33,7 +34,8 @@ def find_reason_to_stop(job: Job, view: JobView, node: str, start: Document | No
 def find_unready(job: Job, view: JobView, node: str) -> Volume | None:
     """Return a volume that the job has to wait for before it starts on `node`."""
     for volume in list_own(job, view):
-        status, current = volume.status, volume.status.current
+        status = volume.status
+        current = volume.status.current
         is_adopting = status.operation is not None and status.operation.action == "adopt"
         if status.hold or is_adopting or (current is not None and current.node == node and current.sealed):
             return volume

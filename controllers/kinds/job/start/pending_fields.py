@@ -32,11 +32,13 @@ def list_pending(job: Job, desired: JobSpec, effects: Iterable[EffectRecord]) ->
     if job.status.phase != "running":
         return []
     placed = placement_digests(job.spec) if job.status.placed_with is None else job.status.placed_with
-    started, wanted = _dump(job.spec, AGENT_FIELDS), _dump(desired, AGENT_FIELDS)
+    started = _dump(job.spec, AGENT_FIELDS)
+    wanted = _dump(desired, AGENT_FIELDS)
     if (start := _find_start(job, effects)) is not None:
         started = {name: value for name, value in start["spec"].items() if name in AGENT_KEYS}
         wanted = with_values(with_addresses(wanted, job.spec), {RUN_TIME: start.get("runTime", "")})
-    old, new = started | placed, wanted | placement_digests(desired)
+    old = started | placed
+    new = wanted | placement_digests(desired)
     return sorted(name for name in old.keys() | new.keys() if old.get(name) != new.get(name))
 
 

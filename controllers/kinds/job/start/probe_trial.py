@@ -47,13 +47,15 @@ def restart_if_stuck(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def try_new_probes(builder: DecisionBuilder) -> DecisionBuilder:
-    spec, before = builder.job.spec, builder.status.probe_trial
+    spec = builder.job.spec
+    before = builder.status.probe_trial
     if before is None and spec.readiness is None and spec.liveness is None:
         return builder
     untried = _find_untried(builder)
     if before is None and not untried:
         return builder
-    trial, key = _resume(builder), None
+    trial = _resume(builder)
+    key = None
     if not untried:  # a failure stands until an instance has become ready with the new probes
         is_disproved = builder.wanted_life == "serving" and not builder.outdated
         builder = builder.with_status(probe_trial=trial if trial.state == "failed" and not is_disproved else None)
@@ -107,8 +109,10 @@ def _find_untried(builder: DecisionBuilder) -> Document:
 
 def _resume(builder: DecisionBuilder) -> ProbeTrial:
     """Return the stored trial, or a new one if the spec has changed since."""
-    job, before = builder.job, builder.status.probe_trial
-    probes, version = fingerprint(probes_of(job.spec))[:12], program_version(job.spec)[:12]
+    job = builder.job
+    before = builder.status.probe_trial
+    probes = fingerprint(probes_of(job.spec))[:12]
+    version = program_version(job.spec)[:12]
     if before is not None and before.probes == probes and (before.version == version or before.state == "skipped"):
         return before
     trial = ProbeTrial(probes=probes, version=version, state="unknown", generation=job.generation)
@@ -119,7 +123,8 @@ def _resume(builder: DecisionBuilder) -> ProbeTrial:
 
 def _predates_upgrade(builder: DecisionBuilder) -> bool:
     """Return True if an older server started the instance, and no recorded change has deployed the job's version."""
-    version, records = job_version(builder.job.spec), builder.view.owner_versions
+    version = job_version(builder.job.spec)
+    records = builder.view.owner_versions
     is_recorded = any(record.deployed_by and version in record.job_versions for record in records)
     return builder.status.placed_with is None and not is_recorded
 
@@ -132,9 +137,11 @@ def _try(builder: DecisionBuilder, trial: ProbeTrial, probes: Document) -> tuple
     if record is not None:
         state, message = _read_result(record, builder.now)
     elif (obstacle := _find_obstacle(builder, effect.target)) is not None:
-        state, message = "unknown", obstacle
+        state = "unknown"
+        message = obstacle
     else:
-        state, message = "trying", ""
+        state = "trying"
+        message = ""
         builder = builder.adding(effects=(effect,))
     if state == "trying":
         builder = builder.requeue_at((builder.now if record is None else record.created_at) + RESULT_TIMEOUT_SECONDS)

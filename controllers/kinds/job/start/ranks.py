@@ -43,7 +43,8 @@ def describe_missing_addresses(builder: DecisionBuilder) -> str | None:
     """
     known = {place.job: place.node for places in builder.job.spec.peers.values() for place in places}
     for other in others_in_run(builder):
-        name, status = job_display_name(other.name), other.status
+        name = job_display_name(other.name)
+        status = other.status
         is_placed = status.attempt == builder.status.attempt and stage_of(status) in PLACED_STAGES
         lacks_address = other.spec.rank == 0 and not status.address
         if not is_placed or lacks_address or known.get(name, status.node) != status.node:

@@ -44,7 +44,8 @@ def _may_get_ready(job: Job) -> bool:
 
 def _exit_due(builder: DecisionBuilder, dependency: Job) -> float | None:
     """If the event that ended this job may have hit the dependency too, return when that exit will be known."""
-    last, status = builder.status.last_exit, dependency.status
+    last = builder.status.last_exit
+    status = dependency.status
     if last is None or last.cause not in NODE_WIDE_CAUSES or last.node != status.node:
         return None
     seconds = dependency.spec.stop_grace_seconds + EXIT_REPORT_SECONDS

@@ -77,7 +77,8 @@ def _has_launched_node_connected(builder: DecisionBuilder, name: str) -> bool:
     ready = conditions.find(builder.job.status.conditions, "Ready")
     if ready is None or ready.reason != "Provisioning" or builder.job.status.node != name:
         return False
-    node, view = builder.view.node(name), builder.view.fleet.node(name)
+    node = builder.view.node(name)
+    view = builder.view.fleet.node(name)
     return node.connected and not node.machine and view is not None and view.spare is None
 
 
@@ -86,7 +87,8 @@ def _start(builder: DecisionBuilder, allocation: Allocation) -> DecisionBuilder:
 
     Releasing the allocation also advances the attempt number, because a launched node's name may be derived from it.
     """
-    spec, node = builder.job.spec, allocation.node
+    spec = builder.job.spec
+    node = allocation.node
     if not spec.active or spec.placing_stopped or is_draining_node(builder, node):
         cause = "the node is draining" if is_draining_node(builder, node) else "it is no longer needed"
         return _release(builder, allocation, cause, builder.now)
@@ -116,7 +118,8 @@ def issue_start(
 
     `planned` is the job's status at the time it was scheduled.
     """
-    node, devices = allocation.node, tuple(booking.device for booking in allocation.devices)
+    node = allocation.node
+    devices = tuple(booking.device for booking in allocation.devices)
     builder = builder.transition(to_starting)
     if (waiting := checks.find_wait(builder, checks.PendingStart(node, devices, cite))) is not None:
         return waiting
@@ -193,7 +196,8 @@ def _report_instance(builder: DecisionBuilder, allocation: Allocation, row: Inst
     )
     if row.image_volumes and before.ever_ran:
         builder = _report_added_image_volumes(builder, row)
-    has_served, stalled = row.state == "ready", None
+    has_served = row.state == "ready"
+    stalled = None
     if builder.job.spec.unhealthy_after_seconds is not None or builder.status.startup is not None:
         builder = slow_start.track(builder)
         has_served |= builder.status.has_slow_start  # only its probe may be broken

@@ -41,7 +41,8 @@ def track_data(builder: DecisionBuilder) -> DecisionBuilder:
     The record is dropped once that node is gone. The bundle's binding still applies, and only the bundle lifts it.
     A job that mounts only bundle volumes follows that binding, wherever it has stored data before.
     """
-    spec, node = builder.job.spec, builder.status.data_node
+    spec = builder.job.spec
+    node = builder.status.data_node
     if not spec.shares_replica:
         return builder
     if spec.data_node is not None and not spec.keeps_own_data and node != spec.data_node:
@@ -83,7 +84,9 @@ def stale_allocations(builder: DecisionBuilder) -> list[str]:
     These are the allocations on a lost node or a failed launch, and those of instances that predate the shared network
     or volume.
     """
-    fleet, nodes, spec = builder.view.fleet, builder.view.nodes, builder.job.spec
+    fleet = builder.view.fleet
+    nodes = builder.view.nodes
+    spec = builder.job.spec
     group = co_located(builder.job, builder.view.sibling_jobs) if spec.co_locate_with else []
     placed = [(job, name) for job in group for name in fleet.nodes_of(owner_of(job.ref))]
     shared = {name for job, name in placed if spec.shares_replica and job.status.shares_replica}
@@ -114,7 +117,8 @@ def find_straggler(builder: DecisionBuilder, node: str) -> Straggler | None:
 
 def _occupied_nodes(builder: DecisionBuilder, job: Job) -> Iterator[str]:
     """Yield the nodes on which the job has an allocation, except those that are known to have no running instance."""
-    move, idle = job.status.move, None
+    move = job.status.move
+    idle = None
     if move is not None and move.strategy == "stopThenStart" and move.phase in ("startingTarget", "done"):
         idle = move.source_node
     elif move is not None and move.phase != "lost" and not is_committed(move.strategy, move.phase):
@@ -152,7 +156,8 @@ def _must_follow(builder: DecisionBuilder, straggler: Straggler) -> bool:
 
 
 def _is_leaving(builder: DecisionBuilder, straggler: Straggler) -> bool:
-    job, node = straggler.job, builder.view.fleet.node(straggler.node)
+    job = straggler.job
+    node = builder.view.fleet.node(straggler.node)
     if node is None or {DRAINING, *UNUSABLE}.intersection(node.no_schedule):
         return True
     return job.deleting or job.status.phase == "stopping" or job.status.migration is not None

@@ -12,7 +12,9 @@ from rmctl.resources.reasons import Reason
 
 def track(builder: DecisionBuilder) -> DecisionBuilder:
     """Update `status.startup`. It uses the server's clock, because the node's may be wrong."""
-    spec, wanted, before = builder.job.spec, builder.wanted_state, builder.status.startup
+    spec = builder.job.spec
+    wanted = builder.wanted_state
+    before = builder.status.startup
     is_starting = isinstance(wanted, Running) and wanted.row.state == "running"
     if not is_starting or spec.unhealthy_after_seconds is None or spec.readiness is None:
         return builder.with_status(startup=None)
@@ -21,7 +23,8 @@ def track(builder: DecisionBuilder) -> DecisionBuilder:
         if builder.wanted_life != "starting":  # its node is silent, so it may have become ready
             return builder
         since = min(since, before.since)
-    unhealthy_at, overdue_at = since + spec.unhealthy_after_seconds, since + spec.readiness.grace_seconds
+    unhealthy_at = since + spec.unhealthy_after_seconds
+    overdue_at = since + spec.readiness.grace_seconds
     state: StartupState = "starting"
     if builder.now >= overdue_at:
         state = "overdue"

@@ -41,7 +41,8 @@ class Limited(NamedTuple):
 
 
 def send_change(builder: DecisionBuilder) -> DecisionBuilder:
-    view, allocation = builder.view, builder.wanted_allocation
+    view = builder.view
+    allocation = builder.wanted_allocation
     start = None if allocation is None else start_of(view, allocation.instance)
     if allocation is None or start is None or builder.wanted_life in REPLACEABLE:
         return send_to_instances(builder, (), view.effects.values())
@@ -56,7 +57,8 @@ def send_to_instances(
     sent: dict[str, list[EffectRecord]] = {}
     for record in sorted((r for r in records if r.kind == effects.SET_LIMIT), key=lambda r: r.generation):
         sent.setdefault(record.request["instance"], []).append(record)
-    limits, obstacles = [], []
+    limits = []
+    obstacles = []
     for instance in instances:
         builder, seconds, obstacle = _send_to_instance(builder, instance, sent.pop(instance.allocation.instance, []))
         limits.append(seconds)
@@ -65,7 +67,8 @@ def send_to_instances(
     if obsolete := [r.key for rest in sent.values() for r in rest if not (r.final or r.cancelled)]:
         builder = builder.adding(cancel=obsolete)
     in_force = min(limits, default=math.inf)
-    shown, pending = None if in_force == math.inf else in_force, next(iter(obstacles), None)
+    shown = None if in_force == math.inf else in_force
+    pending = next(iter(obstacles), None)
     return builder.with_status(time_limit_seconds=shown, time_limit_pending=pending)
 
 
@@ -73,8 +76,10 @@ def _send_to_instance(
     builder: DecisionBuilder, instance: Limited, records: Sequence[EffectRecord]
 ) -> tuple[DecisionBuilder, float, str]:
     """Also return the instance's limit, and why that is not the spec's. One command is in flight at a time."""
-    job, (allocation, row, seconds, is_current) = builder.job, instance
-    wanted, node = job.spec.time_limit_seconds or math.inf, allocation.node
+    job = builder.job
+    allocation, row, seconds, is_current = instance
+    wanted = job.spec.time_limit_seconds or math.inf
+    node = allocation.node
     current = [seconds, *(r.request["seconds"] for r in records if r.state == "applied")][-1] or math.inf
     confirming = f"waiting for {node} to confirm it"
     if records and not (last := records[-1]).final:

@@ -54,7 +54,8 @@ def _list(builder: DecisionBuilder) -> Iterator[Mounted]:
 
 def track(builder: DecisionBuilder) -> DecisionBuilder:
     """Create the job's missing volumes, and pin it to the node that holds their data."""
-    job, before = builder.job, builder.status.volumes
+    job = builder.job
+    before = builder.status.volumes
     if not (builder.view.volumes or before or builder.status.resuming):
         return builder
     names = {*builder.view.volumes, *(name for name in before if name.startswith(f"{job.name}."))}
@@ -156,7 +157,8 @@ def find_placement_wait(builder: DecisionBuilder) -> Wait | None:
             return Wait(subject, "rmctl get volumes", MISSING_GRACE_SECONDS)
         if volume is not None and _is_unavailable(builder, volume):
             return _wait_for(volume)
-    homes, spec = _homes(builder), builder.job.spec
+    homes = _homes(builder)
+    spec = builder.job.spec
     for volume in builder.view.neighbor_volumes if spec.shares_replica else ():
         if builder.view.node(volume.node or "").abandoned:
             return _wait_for(volume)
@@ -178,7 +180,8 @@ def find_placement_wait(builder: DecisionBuilder) -> Wait | None:
 
 def list_awaited(builder: DecisionBuilder) -> Iterator[Ref]:
     """Yield everything that a wait for a volume depends on."""
-    view, job = builder.view, builder.job
+    view = builder.view
+    job = builder.job
     yield from (ref for _, ref, _ in _list(builder))
     yield from (volume.ref for volume in (*view.neighbor_volumes, *view.image_volumes))
     yield from (other.ref for other in co_located(job, view.sibling_jobs))
@@ -204,7 +207,8 @@ def find_start_stall(builder: DecisionBuilder) -> Wait | None:
 
 def hold(builder: DecisionBuilder, wait: Wait, node: str | None = None, cite: Event | None = None) -> DecisionBuilder:
     """Report the wait. `node` is the node on which the job holds capacity."""
-    message, since = f"is waiting for {wait.subject}", builder.status.waiting_since or builder.now
+    message = f"is waiting for {wait.subject}"
+    since = builder.status.waiting_since or builder.now
     stalls_at = None if wait.stalls_after is None else since + wait.stalls_after
     is_stalled = stalls_at is not None and builder.now >= stalls_at
     return builder.blocked_by("WaitingForVolume", wait.step).holding(
@@ -219,7 +223,8 @@ def hold(builder: DecisionBuilder, wait: Wait, node: str | None = None, cite: Ev
 
 
 def _is_unavailable(builder: DecisionBuilder, volume: Volume) -> bool:
-    status, current = volume.status, volume.status.current
+    status = volume.status
+    current = volume.status.current
     if status.hold:
         return status.operation is None or current is None or status.operation.node != current.node
     return volume.is_persistent and current is not None and builder.view.node(current.node).abandoned
@@ -231,7 +236,8 @@ def describe_misplacement(builder: DecisionBuilder, node: str) -> str | None:
         return "it is waiting for a volume"
     if builder.view.node(node).lost and describe_start_wait(builder, node):
         return "the node is lost"  # only a connected node can end that wait
-    homes, moved = _homes(builder), _new_home(builder)
+    homes = _homes(builder)
+    moved = _new_home(builder)
     if not homes and moved is not None and moved.node is not None:
         homes = {moved.node: moved.ref}
     return next((f"{ref} is on {home}" for home, ref in homes.items() if home != node), None)

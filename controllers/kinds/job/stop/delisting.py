@@ -42,7 +42,8 @@ def hold_stops(builder: DecisionBuilder) -> DecisionBuilder:
     if not (before or view.routes or view.address or listers):
         return builder
     delisted = {instance for instance, stop in before.items() if stop.dependents}  # see `stop_order`
-    keep, pending = builder.protected_instances | delisted, []
+    keep = builder.protected_instances | delisted
+    pending = []
     for allocation in builder.view.allocations:
         state = builder.states[allocation.instance]
         if allocation.instance not in keep and isinstance(state, Running) and _may_wait(builder, allocation, state.row):
@@ -72,7 +73,8 @@ def _wait(
     Even if no ready list contains the address any longer, it may have been removed only a moment ago, so the jobs that
     used it are still given time to reload.
     """
-    users, now = list(_users_with_alternative(builder, row)), builder.now
+    users = list(_users_with_alternative(builder, row))
+    now = builder.now
     action = f"stopping on {row.node}"
     if builder.job.spec.is_demoted and builder.status.active_instance == row.id:
         # It has to close its connections while it still has the address, so it waits only for the edge to confirm.
@@ -114,7 +116,8 @@ def _users_with_alternative(builder: DecisionBuilder, row: Instance) -> Iterator
     One that has no other ready instance to fall back on is left out, since delaying the stop would not help it,
     unless it is a route that can hold requests in the meantime.
     """
-    job, spec = builder.job, builder.job.spec
+    job = builder.job
+    spec = builder.job.spec
     ready_roles = {
         other.spec.role
         for other in _same_entry(builder)
@@ -122,7 +125,8 @@ def _users_with_alternative(builder: DecisionBuilder, row: Instance) -> Iterator
     }
     if not job.deleting and builder.wanted_life == "serving":
         ready_roles.add(spec.role)
-    name, port = job_display_name(job.name), first_port(spec.requirements.reachable_ports(row.ports))
+    name = job_display_name(job.name)
+    port = first_port(spec.requirements.reachable_ports(row.ports))
     own = (name, builder.view.node(row.node).address, port)
     for user in builder.view.address_users if row.ports else ():
         for entry, places in user.status.ready_lists.items():
@@ -152,7 +156,8 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
 
     If this job has stopped serving, enqueue the siblings with pending stops, since they may no longer need to wait.
     """
-    job, status = builder.job, builder.status
+    job = builder.job
+    status = builder.status
     stopping = (other for other in builder.view.sibling_jobs if other.status.pending_stops)
     waiting = tuple(other.ref for other in stopping if other.spec.entry == job.spec.entry)
     if waiting and is_serving(job) and not is_listed_as_ready(changed(job, status=status)):

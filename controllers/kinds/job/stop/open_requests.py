@@ -34,14 +34,16 @@ def may_drain(builder: DecisionBuilder, instance: str) -> bool:
 
 def _is_urgent(builder: DecisionBuilder) -> bool:
     """A move that cannot be undone postpones the step that names `rmctl stop --now` to the gate."""
-    status, spec = builder.status, builder.job.spec
+    status = builder.status
+    spec = builder.job.spec
     is_stopped_now = not spec.active and builder.outdated and spec.restarted_at != status.restarted_at
     return builder.is_urgent or is_stopped_now
 
 
 def drain_for(builder: DecisionBuilder, instance: str, node: str) -> ConnectionDrain | None:
     """Return the wait for the instance's first stop command. An instance that was never ready has no requests."""
-    seconds, row = builder.job.spec.max_drain_seconds, builder.view.instance(instance)
+    seconds = builder.job.spec.max_drain_seconds
+    row = builder.view.instance(instance)
     if not seconds or row is None or row.state != "ready" or not may_drain(builder, instance):
         return None
     if builder.status.hold_until is not None:

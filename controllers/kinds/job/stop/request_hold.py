@@ -30,7 +30,8 @@ CHECKPOINT_SECONDS = 10.0
 
 def begin_or_cancel(builder: DecisionBuilder) -> DecisionBuilder:
     """Begin a hold if this reconcile ends, or prepares to pause, the entry's last ready instance, or call one off."""
-    job, hold_until = builder.job, builder.status.hold_until
+    job = builder.job
+    hold_until = builder.status.hold_until
     if hold_until is None and not (job.spec.routed and (builder.draining or _begins_cutover(builder))):
         return builder
     seconds = max((route.spec.max_hold_seconds for route in open_requests.own_routes(builder)), default=0)
@@ -53,7 +54,8 @@ def begin_or_cancel(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _begins_cutover(builder: DecisionBuilder) -> bool:
-    before, move = builder.job.status.move, builder.status.move
+    before = builder.job.status.move
+    move = builder.status.move
     return move is not None and move.phase == "cutover" and (before is None or before.phase != "cutover")
 
 
@@ -108,7 +110,8 @@ def settle(builder: DecisionBuilder) -> DecisionBuilder:
 
 def _end(builder: DecisionBuilder) -> DecisionBuilder:
     """End the hold, which lasts as long as the most patient route's, and name the routes whose own has expired."""
-    hold_until, ended = builder.status.hold_until, builder.with_status(hold_until=None)
+    hold_until = builder.status.hold_until
+    ended = builder.with_status(hold_until=None)
     if hold_until is None or has_ready_fellow(builder):
         return ended
     holds = {route.spec.claim: route.spec.max_hold_seconds for route in open_requests.own_routes(builder)}

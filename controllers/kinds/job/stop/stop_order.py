@@ -48,7 +48,8 @@ def hold_stops(builder: DecisionBuilder) -> DecisionBuilder:
 
 def _may_wait(builder: DecisionBuilder, allocation: Allocation) -> bool:
     """Return True if the instance's process is running, has no stop command yet, and has not run out of time."""
-    instance, state = allocation.instance, builder.states[allocation.instance]
+    instance = allocation.instance
+    state = builder.states[allocation.instance]
     if not isinstance(state, Running) or state.row.state not in ("running", "ready"):
         return False
     if instance in builder.protected_instances or instances.stops_of(builder.view, instance):
@@ -69,7 +70,10 @@ def _wait(
     builder: DecisionBuilder, allocation: Allocation, before: PendingStop | None
 ) -> tuple[DecisionBuilder, PendingStop | None]:
     """Return the builder and the instance's pending stop, which is None once the instance may be stopped."""
-    job, view, node, now = builder.job, builder.view, allocation.node, builder.now
+    job = builder.job
+    view = builder.view
+    node = allocation.node
+    now = builder.now
     chain = StopChain.of(job, view.sibling_jobs, view.owner_entries)
     awaited = [other for other in chain.dependents(job) if _is_awaited(builder, other, node)]
     if not awaited:
@@ -99,7 +103,8 @@ def _wait(
 
 def _is_awaited(builder: DecisionBuilder, dependent: Job, node: str) -> bool:
     """A dependent that is cut off on another node cannot be signalled, so waiting for it would not help."""
-    status, move = dependent.status, dependent.status.move
+    status = dependent.status
+    move = dependent.status.move
     if dependent.deleting and INSTANCE_FINALIZER not in dependent.finalizers:
         return False
     is_leaving = move is not None and move.phase == "stoppingSource"
@@ -118,7 +123,8 @@ def _is_cut_off(job: Job) -> bool:
 
 def _is_about_to_stop(builder: DecisionBuilder, dependent: Job, node: str) -> bool:
     """Return True if the dependent's next reconcile will end its instance. It may come after this job's."""
-    spec, status = dependent.spec, dependent.status
+    spec = dependent.spec
+    status = dependent.status
     if dependent.deleting or status.cancellation is not None:
         return True
     volumes = (*filter(None, builder.view.volumes.values()), *builder.view.neighbor_volumes)

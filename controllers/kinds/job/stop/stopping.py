@@ -191,7 +191,8 @@ def delete(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def _deleted(builder: DecisionBuilder) -> DecisionBuilder:
-    finalizers, volume_node = builder.job.finalizers, builder.job.volume_node
+    finalizers = builder.job.finalizers
+    volume_node = builder.job.volume_node
     if volume_node is not None:  # its volumes may have kept an idle cloud instance from being terminated
         builder = builder.adding(enqueue=(Ref("node", volume_node),))
     builder = builder.without_instance().transition(to_stopping).transition(restart_fields.end_delay)
