@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
-from typing import Annotated, Any, NamedTuple, Self, TypeVar
+from collections.abc import Iterable
+from typing import Annotated, Any, NamedTuple, TypeVar
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, JsonValue, PlainSerializer, Strict
 from pydantic.alias_generators import to_camel
@@ -71,29 +71,22 @@ def _rename_bounds(schema: object) -> None:
 
 
 class Frozen(BaseModel):
-    """An immutable model. Use `model_copy(update=…)` to derive a modified one."""
+    """An immutable model. Use `updated` to derive a modified one."""
 
     model_config = ConfigDict(
         frozen=True, extra="forbid", alias_generator=to_camel, populate_by_name=True, json_schema_extra=_complete_schema
     )
-
-    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
-        """Same as pydantic's, but five times faster for models without private or extra fields."""
-        if deep or self.__pydantic_extra__ is not None or self.__pydantic_private__ is not None:
-            return super().model_copy(update=update, deep=deep)
-        copy, changes, assign = object.__new__(type(self)), update or {}, object.__setattr__
-        assign(copy, "__dict__", {**self.__dict__, **changes})
-        assign(copy, "__pydantic_fields_set__", self.__pydantic_fields_set__.union(changes))
-        assign(copy, "__pydantic_extra__", None)
-        assign(copy, "__pydantic_private__", None)
-        return copy
 
 
 F = TypeVar("F", bound=Frozen)
 
 
 def updated(value: F, /, **fields: Any) -> F:
-    """Return a copy with these fields changed, without validating them."""
+    """Return a copy with these fields changed, without validating their values. Raises TypeError for other names."""
+    declared = type(value).model_fields
+    for name in fields:
+        if name not in declared:
+            raise TypeError(f"{type(value).__name__} has no field {name}")
     return value.model_copy(update=fields)
 
 

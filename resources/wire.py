@@ -97,6 +97,4 @@ def owner_reference(kind: str, name: str, labels: Mapping[str, str], owner: str)
 
 def status_document(status: Status) -> Document:
     """Serialize a status to camelCase JSON, omitting nulls."""
-    serialize = status.__pydantic_serializer__.to_python  # `model_dump` only adds its own overhead
-    document: Document = serialize(status, mode="json", by_alias=True, exclude_none=True)
-    return document
+    return status.model_dump(mode="json", by_alias=True, exclude_none=True)

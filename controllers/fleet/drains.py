@@ -7,6 +7,7 @@ from typing import Literal, NamedTuple
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.drain import DRAIN_TIMEOUT_MS, Drain
 from rmctl.resources.kinds.interruption import Interruption
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import DRAINING, POOL_CORDONS
 from rmctl.store import queue, resources
@@ -82,7 +83,7 @@ def reopen(tx: Tx, node: str, reason: str) -> None:
     cancel(tx, node, reason)
     notice = resources.find(tx, Ref("interruption", node))
     if isinstance(notice, Interruption) and notice.status.outcome is None and not notice.deleting:
-        resources.replace_status(tx, notice, notice.status.model_copy(update={"outcome": "withdrawn"}))
+        resources.replace_status(tx, notice, updated(notice.status, outcome="withdrawn"))
         queue.enqueue(tx, notice.ref)
     for row in ledger.block_rows(tx, node):
         if row.reason in (DRAINING, *POOL_CORDONS):

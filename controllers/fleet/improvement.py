@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from rmctl.controllers.fleet.changes import AddNode, Block, CancelDrain, MakeSpare, RequestDrain, Unblock
 from rmctl.controllers.fleet.reader import FleetReader
@@ -338,7 +338,7 @@ def _follow_moves(action: Action, view: ImprovementView) -> ActionStep:
     return ActionStep(updated(action, phase="done"))
 
 
-def _abandon(action: Action, view: ImprovementView, phase: str, message: str) -> ActionStep:
+def _abandon(action: Action, view: ImprovementView, phase: Literal["failed", "cancelled"], message: str) -> ActionStep:
     """End the action, and terminate its new instance if that is unused. A tier may have no idle timeout."""
     node = view.nodes.get(action.launch.node) if action.launch else None
     is_unused = node is not None and not node.in_use and not node.no_schedule

@@ -85,7 +85,7 @@ _copied_fields = attrgetter(*JobSummary._fields[2:])
 
 def summarized(job: Job) -> Job:
     """Return the job with its status replaced by the summary."""
-    return changed(job, status=_summary(job.status))
+    return changed(job, status=_summary(job.status))  # type: ignore[arg-type]  # so that reading another field fails
 
 
 def summary_changed(_owner: Any, before: Job, after: Job) -> bool:

@@ -146,14 +146,13 @@ def _with_times(resource: Interruption, rule: Rule, now: float, *, is_new: bool)
         previous = InterruptionStatus(conditions=previous.conditions)
     noticed_at = now if is_new or previous.noticed_at is None else previous.noticed_at
     end = spec.deadline or (drain_end(spec, noticed_at) if rule == "drain" else noticed_at)
-    return previous.model_copy(
-        update={
-            "node_id": resource.name,
-            "kind": spec.kind,
-            "deadline": spec.deadline,
-            "noticed_at": noticed_at,
-            "lapses_at": end + spec.lapse_after_seconds,
-        }
+    return updated(
+        previous,
+        node_id=resource.name,
+        kind=spec.kind,
+        deadline=spec.deadline,
+        noticed_at=noticed_at,
+        lapses_at=end + spec.lapse_after_seconds,
     )
 
 

@@ -14,6 +14,7 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.job import Job, Move, MovePhase
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration, MigrationStatus, PhaseTimes
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_ref
 from rmctl.resources.reasons import MigrationReason
 from rmctl.resources.records.event import Event
@@ -63,7 +64,7 @@ class MigrationController:
             return Decision(finalizers=())
         status = _mirror_status(resource, view.job, facts.now)
         return Decision(
-            status.model_copy(update={"conditions": tuple(_conditions(resource, status))}),
+            updated(status, conditions=tuple(_conditions(resource, status))),
             finalizers=() if status.is_finished else None,
             events=tuple(_events(resource, status)),
             enqueue=(_job_of(resource),) if status.is_finished or status.phase == "pending" else (),
@@ -77,53 +78,46 @@ def _job_of(migration: Migration) -> Ref:
 def _mirror_status(migration: Migration, job: Job | None, now: float) -> MigrationStatus:
     previous = migration.status
     if job is None:
-        return _ended(previous, "aborted", "the job was deleted", now)
+        return _aborted(previous, "the job was deleted", now)
     move = job.status.move
     if move is not None and move.migration == migration.name:
+        status = _of_move(previous, job, move)
+        if move.phase != "aborted":
+            return status
         last = job.status.last_exit
         evicted = last is not None and last.cause == "evicted" and last.at >= whole_milliseconds(migration.created_at)
-        ended = {"evicted": evicted, "source_ended": move.source not in ("", job.status.instance_id)}
-        return _of_move(previous, job, move).model_copy(update=ended if move.phase == "aborted" else {})
+        return updated(status, evicted=evicted, source_ended=move.source not in ("", job.status.instance_id))
     if move is not None and migration.name in move.refused:
-        return _ended(
-            previous, "aborted", f"{ALREADY_MOVING}: migration/{move.migration} is already moving this job", now
-        )
+        return _aborted(previous, f"{ALREADY_MOVING}: migration/{move.migration} is already moving this job", now)
     if migration.deleting:
-        return _ended(previous, "aborted", "the migration was deleted", now)
-    return (
-        previous
-        if previous.phases
-        else previous.model_copy(update={"phases": (PhaseTimes(name="pending", started_at=now),)})
-    )
+        return _aborted(previous, "the migration was deleted", now)
+    return previous if previous.phases else updated(previous, phases=(PhaseTimes(name="pending", started_at=now),))
 
 
-def _ended(previous: MigrationStatus, phase: MovePhase, reason: str, now: float) -> MigrationStatus:
-    phases = (*previous.phases[:-1], *(times.model_copy(update={"ended_at": now}) for times in previous.phases[-1:]))
-    ended = PhaseTimes(name=phase, started_at=now, ended_at=now)
-    return previous.model_copy(
-        update={"phase": phase, "phases": (*phases, ended), "outcome": phase, "reason": reason},
-    )
+def _aborted(previous: MigrationStatus, reason: str, now: float) -> MigrationStatus:
+    phases = (*previous.phases[:-1], *(updated(times, ended_at=now) for times in previous.phases[-1:]))
+    ended = PhaseTimes(name="aborted", started_at=now, ended_at=now)
+    return updated(previous, phase="aborted", phases=(*phases, ended), outcome="aborted", reason=reason)
 
 
 def _of_move(previous: MigrationStatus, job: Job, move: Move) -> MigrationStatus:
     ends = (*(step.started_at for step in move.steps[1:]), move.steps[-1].started_at if move.is_finished else None)
-    return previous.model_copy(
-        update={
-            "phase": move.phase,
-            "strategy": move.strategy,
-            "source_node": move.source_node or None,
-            "source_key": previous.source_key or job.status.instance_key,
-            "target_node": move.target_node,
-            "target_key": None if move.target is None else f"{job.spec.role}@{move.migration}",
-            "phases": tuple(
-                PhaseTimes(name=step.name, started_at=step.started_at, ended_at=end, deadline=step.deadline)
-                for step, end in zip(move.steps, ends, strict=True)
-            ),
-            "target_unready": move.target_unready,
-            "outcome": move.phase if move.is_finished else None,
-            "reason": move.reason,
-            "position_stored": move.position_stored,
-        }
+    return updated(
+        previous,
+        phase=move.phase,
+        strategy=move.strategy,
+        source_node=move.source_node or None,
+        source_key=previous.source_key or job.status.instance_key,
+        target_node=move.target_node,
+        target_key=None if move.target is None else f"{job.spec.role}@{move.migration}",
+        phases=tuple(
+            PhaseTimes(name=step.name, started_at=step.started_at, ended_at=end, deadline=step.deadline)
+            for step, end in zip(move.steps, ends, strict=True)
+        ),
+        target_unready=move.target_unready,
+        outcome=move.phase if move.phase in ("done", "aborted", "lost") else None,
+        reason=move.reason,
+        position_stored=move.position_stored,
     )
 
 

@@ -213,7 +213,7 @@ def _deleting(service: NodeService, view: NodeServiceView) -> Decision:
     remaining = len(view.jobs)
     message = deletion.progress(f"{counted(remaining, 'job')} left to stop" if remaining else "")
     ready = condition("Ready", False, "Deleting", message).because_of(find_culprit(view.jobs.values(), None))
-    status = service.status.model_copy(update={"conditions": (ready,)})
+    status = updated(service.status, conditions=(ready,))
     if remaining:
         return Decision(status, children=tuple(Delete(job.ref) for job in view.jobs.values() if not job.deleting))
     return Decision(status, finalizers=tuple(name for name in service.finalizers if name != JOBS_FINALIZER))
@@ -234,24 +234,21 @@ def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob
     ]
     for index, member in enumerate(members):
         if (job := view.jobs.get(member.name)) and (member.state == "outdated" or job.status.deferred is not None):
-            desired = expected.spec.model_copy(update={"node": job.spec.node})
+            desired = updated(expected.spec, node=job.spec.node)
             members[index] = with_pending_change(member, job, desired, service, now, view.clock_jump)
     outdated = (view.jobs[member.name].spec for member in members if member.state == "outdated")
-    policy = policy_of(
-        service, view.change, ((spec, expected.spec.model_copy(update={"node": spec.node})) for spec in outdated)
-    )
+    policy = policy_of(service, view.change, ((spec, updated(expected.spec, node=spec.node)) for spec in outdated))
     batch = next_batch(members, Version(version, {service.name: version}), policy, _progress(service), now)
     images = pin_service(service, expected.spec, jobs.values(), view.change)
     cause = cause_of(service, view.change.trail, view.jobs.values(), batch.progress)
-    progress = batch.progress.model_copy(update={"cause": cause})
+    progress = updated(batch.progress, cause=cause)
     halt, awaited = batch.progress.halt, tuple(job.name for job in batch.progress.awaited)
-    status = service.status.model_copy(
-        update={
-            "rollout": ServiceRollout.of(progress, updating=awaited, failed="" if halt is None else halt.message),
-            "updated": sum(member.state == "ready" for member in members),
-            "images": images,
-            "needs": _needs(service, expected),
-        }
+    status = updated(
+        service.status,
+        rollout=ServiceRollout.of(progress, updating=awaited, failed="" if halt is None else halt.message),
+        updated=sum(member.state == "ready" for member in members),
+        images=images,
+        needs=_needs(service, expected),
     )
     status = _with_conditions(service, status, view, held=len(batch.held), wait=describe_wait(batch, policy, service))
     missing = [name for name in nodes if name not in view.jobs]
@@ -364,15 +361,14 @@ def _with_conditions(
     jobs = {node.name: view.jobs.get(job_name_on(service.name, node.name)) for node in live_nodes}
     nodes = {name: job for name, job in jobs.items() if job is None or job.status.phase != "dormant"}
     down = [(name, job) for name, job in nodes.items() if job is None or job.deleting or not is_serving(job)]
-    status = status.model_copy(
-        update={
-            "observed_generation": service.generation,
-            "templates": {template.name: template.generation for template in view.used_templates},
-            "restarted_at": latest_restart(service),
-            "desired": len(nodes),
-            "running": len(nodes) - len(down),
-            "waiting": tuple(WaitingNode(node=name, reason=_problem(job)) for name, job in down[:MAX_LISTED]),
-        }
+    status = updated(
+        status,
+        observed_generation=service.generation,
+        templates={template.name: template.generation for template in view.used_templates},
+        restarted_at=latest_restart(service),
+        desired=len(nodes),
+        running=len(nodes) - len(down),
+        waiting=tuple(WaitingNode(node=name, reason=_problem(job)) for name, job in down[:MAX_LISTED]),
     )
     stalled = _stalled(service, status, problem, held)
     looping = _crash_looping(list(nodes.items()), len(nodes))
@@ -392,8 +388,8 @@ def _with_conditions(
         ready = ready.because_of(view.nodes[0].ref)
     elif not problem:
         ready = ready.because_of(find_culprit(filter(None, nodes.values()), status.rollout.halt))
-    return status.model_copy(
-        update={"conditions": tuple(candidate for candidate in (ready, stalled, looping) if candidate is not None)}
+    return updated(
+        status, conditions=tuple(candidate for candidate in (ready, stalled, looping) if candidate is not None)
     )
 
 
@@ -445,8 +441,8 @@ def _ready(
         message = f"is running on {running} of {counted(desired, 'node')}{first}{more}"
         return condition("Ready", False, trouble or "Starting", message)
     if status.updated < desired or status.rollout.is_active:
-        updated = f"{status.updated} of {counted(desired, 'node')} updated"
-        return condition("Ready", False, "RollingOut", f"{updated}; {wait}" if wait else updated)
+        progress = f"{status.updated} of {counted(desired, 'node')} updated"
+        return condition("Ready", False, "RollingOut", f"{progress}; {wait}" if wait else progress)
     if stopped:
         return condition(
             "Ready", True, "AllRunning", f"is running on {counted(desired, 'node')} and stopped on {stopped}"

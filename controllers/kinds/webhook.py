@@ -9,6 +9,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.webhook import Webhook
+from rmctl.resources.model import updated
 
 
 class WebhookController:
@@ -20,4 +21,4 @@ class WebhookController:
     def decide(self, resource: Webhook, view: None, facts: Facts) -> Decision:  # noqa: ARG002  facts are not needed
         message = f"is accepting deliveries at /webhooks/{resource.project}/{resource.name}"
         ready = condition("Ready", True, "Receiving", message)
-        return Decision(resource.status.model_copy(update={"conditions": (ready,)}))
+        return Decision(updated(resource.status, conditions=(ready,)))

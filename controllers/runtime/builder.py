@@ -8,6 +8,7 @@ from typing import Any, Generic, Self, TypeVar
 
 from rmctl.controllers.runtime.decision import Change, Decision
 from rmctl.resources.instants import earliest
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.event import Event
@@ -37,7 +38,7 @@ class Builder(Generic[S]):
     remove: bool = False
 
     def with_status(self, **fields: Any) -> Self:
-        return changed(self, status=self.status.model_copy(update=fields))
+        return changed(self, status=updated(self.status, **fields))
 
     def requeue_at(self, *times: float | None) -> Self:
         """Request another reconcile no later than the earliest of these Unix times."""

@@ -8,6 +8,7 @@ from typing import Any
 from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.tier_catalog import TierCatalog, query_of
 from rmctl.store import catalogs, resources
@@ -37,7 +38,7 @@ def current_catalogs(tx: Tx, name: str, scheduling: Scheduling) -> Catalogs:
         if query is not None and (catalog.query != query or catalog.retries_subnets):
             awaits = awaits or tier.name
         if awaits and tier.scale_out == "elastic":
-            catalog = catalog.model_copy(update={"awaits": awaits})
+            catalog = updated(catalog, awaits=awaits)
         if catalog is not EMPTY:
             current[tier.name] = catalog
     return current
@@ -68,5 +69,5 @@ def replayed_catalogs(tx: Tx, pool: str, inputs: Mapping[str, Any]) -> Catalogs 
         catalog = catalogs.find_revision(tx, pool, tier, revision) if revision else EMPTY
         if catalog is None:
             return None
-        replayed[tier] = catalog.model_copy(update={"awaits": awaits})
+        replayed[tier] = updated(catalog, awaits=awaits)
     return replayed

@@ -44,7 +44,7 @@ class DefinedStatus(Status):
     @property
     def own(self) -> Document:
         """The status fields reported by the definition."""
-        return dict(self.__pydantic_extra__ or {})
+        return dict(self.model_extra or {})
 
 
 class Defined(ManagedResource[DefinedSpec, DefinedStatus]):

@@ -24,6 +24,7 @@ ABANDON_ANNOTATION = "rmctl/abandon-volumes"
 """Allows the deletion of a node that holds persistent volumes."""
 CopyState = Literal["current", "filling", "moved", "retired", "unclaimed", "removing"]
 Action = Literal["backup", "restore", "verify", "import", "reset", "adopt", "move"]
+VolumeState = Literal["New", "InUse", "Unused", "Filling", "Lost", "Unclaimed"]
 OperationPhase = Literal[
     "pending", "filling", "filled", "stopping", "copying", "copied", "starting", "checking", "done", "failed"
 ]
@@ -277,7 +278,7 @@ class Operation(Frozen):
 class VolumeStatus(Status):
     """The observed state of a volume."""
 
-    state: Literal["New", "InUse", "Unused", "Filling", "Lost", "Unclaimed"] = "New"
+    state: VolumeState = "New"
     """`New`: the first job to start creates an empty copy. `InUse`, `Unused`: it has a current copy. `Filling`: a new
     copy is being prepared. `Lost`: the current copy or its node is gone. `Unclaimed`: it is waiting for `adopt`."""
     persistent: bool = False

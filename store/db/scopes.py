@@ -49,7 +49,10 @@ def pinned_columns(element: Any) -> dict[str, str]:
     """Map each column whose value is fixed by a parameter to that parameter's name."""
     if element.is_select:
         return _pinned_by_query(element)
-    assigned = {getattr(key, "name", key): value for key, value in (getattr(element, "_values", None) or {}).items()}
+    if element.is_delete:
+        return _equalities(element.whereclause, element.table)
+    values = element._values or {}  # noqa: SLF001  SQLAlchemy has no public accessor
+    assigned = {getattr(key, "name", key): value for key, value in values.items()}
     if not isinstance(element, Insert):
         pins = _equalities(element.whereclause, element.table)
         return {column: name for column, name in pins.items() if column not in assigned}

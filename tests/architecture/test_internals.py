@@ -1,6 +1,6 @@
-"""The undocumented parts of psycopg and pydantic that rmctl uses still exist, and still have the expected shape.
+"""The undocumented parts of libraries that rmctl uses still exist, and still have the expected shape.
 
-`pyproject.toml` sets an upper bound for both libraries. Before you raise one, run this file with the new version.
+`pyproject.toml` sets an upper bound for each. Before you raise one, run this file with the new version.
 """
 
 from __future__ import annotations
@@ -17,39 +17,19 @@ from psycopg import generators, pq
 from psycopg.adapt import PyFormat, Transformer
 from psycopg.conninfo import conninfo_attempts
 from psycopg.errors import error_from_result
-from pydantic import BaseModel, ConfigDict, PrivateAttr
+from sqlalchemy import Column, MetaData, Table, bindparam
 
-from rmctl.resources.model import Frozen
 from rmctl.store.cluster.postgres.driver import Driver, TimedOut
+from rmctl.store.db.scopes import pinned_columns
 from tests.architecture.tree import project
 from tests.support import postgres
-
-SLOTS = ("__dict__", "__pydantic_fields_set__", "__pydantic_extra__", "__pydantic_private__")
-"""The state of a pydantic model. `Frozen.model_copy` writes each slot, and a custom kind's spec reads the third."""
-
-
-class Plain(Frozen):
-    name: str
-    size: int = 1
-
-
-class WithExtra(Plain):
-    model_config = ConfigDict(extra="allow")
-
-
-class WithPrivate(Plain):
-    _note: str = PrivateAttr("private")
-
-
-def state(model: BaseModel) -> list[Any]:
-    return [getattr(model, slot) for slot in SLOTS]
 
 
 def connect(timeout_seconds: float = 60) -> closing[Driver]:
     return closing(Driver.open({"conninfo": postgres.shared().url()}, timeout_seconds))
 
 
-@pytest.mark.parametrize("library", ["psycopg", "pydantic"])
+@pytest.mark.parametrize("library", ["psycopg", "pydantic", "sqlalchemy"])
 def test_the_upper_bound_is_the_minor_version_after_the_tested_one(library: str) -> None:
     declaration = project()["project"]
     requirements = [*declaration["dependencies"], *declaration["optional-dependencies"]["postgres"]]
@@ -58,23 +38,10 @@ def test_the_upper_bound_is_the_minor_version_after_the_tested_one(library: str)
     assert requirement.partition(",")[2] == f"<{major}.{int(minor) + 1}"
 
 
-def test_a_pydantic_model_has_exactly_the_known_slots() -> None:
-    assert BaseModel.__slots__ == SLOTS
-    assert [state(model) for model in (Plain(name="a"), WithExtra(name="a", more=2), WithPrivate(name="a"))] == [
-        [{"name": "a", "size": 1}, {"name"}, None, None],
-        [{"name": "a", "size": 1}, {"name", "more"}, {"more": 2}, None],
-        [{"name": "a", "size": 1}, {"name"}, None, {"_note": "private"}],
-    ]
-
-
-@pytest.mark.parametrize("update", [None, {"size": 2}])
-@pytest.mark.parametrize("model", [Plain(name="a"), WithExtra(name="a", more=2), WithPrivate(name="a")], ids=repr)
-def test_our_model_copy_equals_that_of_pydantic(model: Plain, update: dict[str, int] | None) -> None:
-    assert state(model.model_copy(update=update)) == state(BaseModel.model_copy(model, update=update))
-
-
-def test_model_copy_takes_the_parameters_that_we_override() -> None:
-    assert list(inspect.signature(BaseModel.model_copy).parameters) == ["self", "update", "deep"]
+def test_a_column_that_an_update_assigns_is_not_pinned() -> None:
+    jobs = Table("jobs", MetaData(), Column("uid"), Column("node"))
+    update = jobs.update().where(jobs.c.uid == bindparam("b_uid"), jobs.c.node == bindparam("b_old"))
+    assert pinned_columns(update.values(node=bindparam("b_new"))) == {"uid": "b_uid"}
 
 
 @pytest.mark.parametrize(

@@ -27,6 +27,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import latest, rfc3339, whole_milliseconds
 from rmctl.resources.kinds.alert import Alert, AlertStatus, Delivery, Destination, WatchedProblem
+from rmctl.resources.model import updated
 from rmctl.resources.reasons import meaning_of
 from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.event import Event
@@ -104,7 +105,7 @@ class AlertController:
         )
         ready = _ready(status, sending)
         return Decision(
-            status.model_copy(update={"conditions": (ready,)}),
+            updated(status, conditions=(ready,)),
             effects=tuple(effects),
             cancel=_stale_message_keys(view, deliveries),
             events=_events(resource, status, ready),
@@ -188,13 +189,13 @@ def _limit_to_incidents(delivery: Delivery, updates: AlertUpdates) -> tuple[Deli
     )
     incidents = {key(record): record.message for record in reported}
     mentioned = (key(problem) for problems in updates for problem in problems)
-    updated = list(dict.fromkeys(incidents[problem_key] for problem_key in mentioned if problem_key in incidents))[
+    touched = list(dict.fromkeys(incidents[problem_key] for problem_key in mentioned if problem_key in incidents))[
         :MAX_UPDATES
     ]
-    return delivery.model_copy(update={"reported": reported}), AlertUpdates(
-        [problem for problem in updates.fresh if key(problem) not in incidents or incidents[key(problem)] in updated],
-        [problem for problem in updates.lasting if incidents[key(problem)] in updated],
-        [record for record in updates.ended if incidents.get(key(record)) in updated],
+    return updated(delivery, reported=reported), AlertUpdates(
+        [problem for problem in updates.fresh if key(problem) not in incidents or incidents[key(problem)] in touched],
+        [problem for problem in updates.lasting if incidents[key(problem)] in touched],
+        [record for record in updates.ended if incidents.get(key(record)) in touched],
     )
 
 

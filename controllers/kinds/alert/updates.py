@@ -10,6 +10,7 @@ from rmctl.controllers.kinds.alert.messages import name_of
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.alert import Alert, AlertSpec, Delivery, ReportedProblem
+from rmctl.resources.model import updated
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.problem import ProblemCondition
 
@@ -51,14 +52,12 @@ def with_outcome(delivery: Delivery, record: EffectRecord | None) -> Delivery:
     if record is None:
         return delivery
     if record.state == "rejected":
-        undelivered = tuple(
-            problem.model_copy(update={"undelivered": True}) for problem in (*delivery.ended, *delivery.reported)
-        )
-        return delivery.model_copy(update={"reported": undelivered, "ended": (), "problem": record.error or "rejected"})
+        undelivered = tuple(updated(problem, undelivered=True) for problem in (*delivery.ended, *delivery.reported))
+        return updated(delivery, reported=undelivered, ended=(), problem=record.error or "rejected")
     if record.state == "applied":
         delivered_at = whole_milliseconds(record.completed_at or record.created_at)
-        return delivery.model_copy(update={"ended": (), "problem": "", "delivered_at": delivered_at})
-    return delivery.model_copy(update={"problem": record.error or delivery.problem})
+        return updated(delivery, ended=(), problem="", delivered_at=delivered_at)
+    return updated(delivery, problem=record.error or delivery.problem)
 
 
 def with_clearing(
@@ -81,8 +80,8 @@ def with_clearing(
         group = record.group or ("" if problem is None else failure_of(problem, spec))  # older releases stored none
         is_open = problem is not None or (group in active_groups and record.condition != OUTAGE)
         cleared_at = None if is_open else min(record.cleared_at or now, now)
-        reported.append(record.model_copy(update={"group": group, "cleared_at": cleared_at}))
-    return delivery.model_copy(update={"reported": tuple(reported)})
+        reported.append(updated(record, group=group, cleared_at=cleared_at))
+    return updated(delivery, reported=tuple(reported))
 
 
 def fold_into_groups(
@@ -111,9 +110,9 @@ def fold_into_groups(
             remaining.append(problem)
         elif (record.undelivered or _needs_reminder(record, spec, now)) and len(reported) < MAX_REPORTED:
             joined = _record(problem, spec, record.message, record.sent_at)
-            reported[key(problem)] = joined.model_copy(update={"undelivered": record.undelivered})
+            reported[key(problem)] = updated(joined, undelivered=record.undelivered)
             remaining.append(problem)
-    return delivery.model_copy(update={"reported": tuple(reported.values())}), remaining
+    return updated(delivery, reported=tuple(reported.values())), remaining
 
 
 def _needs_reminder(record: ReportedProblem, spec: AlertSpec, now: float) -> bool:
@@ -168,13 +167,12 @@ def after_message(delivery: Delivery, updates: AlertUpdates, number: int, alert:
     reported = {key(record): record for record in delivery.reported if key(record) not in ended}
     for problem in (*updates.fresh, *updates.lasting):
         first = reported.get(key(problem)) or _record(problem, alert.spec, number, now)
-        reported[key(problem)] = first.model_copy(update={"sent_at": now, "cleared_at": None, "undelivered": False})
-    return delivery.model_copy(
-        update={
-            "generation": alert.generation,
-            "message": number,
-            "sent_at": now,
-            "reported": tuple(reported.values()),
-            "ended": tuple(updates.ended),
-        }
+        reported[key(problem)] = updated(first, sent_at=now, cleared_at=None, undelivered=False)
+    return updated(
+        delivery,
+        generation=alert.generation,
+        message=number,
+        sent_at=now,
+        reported=tuple(reported.values()),
+        ended=tuple(updates.ended),
     )

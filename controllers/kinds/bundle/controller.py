@@ -216,7 +216,7 @@ def _with_cause(bundle: Bundle, view: BundleView, plan: RolloutPlan) -> RolloutP
     stalled = plan.failed and describe_halt(
         plan.failed, bundle, cause, has_held_jobs=bool(plan.held), is_condemned=plan.rollout.is_condemned
     )
-    rollout = plan.rollout if cause is None else plan.rollout.model_copy(update={"cause": cause})
+    rollout = plan.rollout if cause is None else updated(plan.rollout, cause=cause)
     return changed(plan, rollout=rollout, stalled=stalled) if cause or stalled else plan
 
 
@@ -236,7 +236,7 @@ def _status(
     job_counts = bundle_status.counts(jobs, len(missing))
     ready = bundle_status.ready_condition(bundle, jobs, job_counts, broken, plan, problem)
     if plan.surplus.jobs:
-        ready = ready.model_copy(update={"message": f"{ready.message}; {plan.surplus.describe()}"})
+        ready = updated(ready, message=f"{ready.message}; {plan.surplus.describe()}")
     if ready.status != "True":
         ready = ready.because_of(_find_cause(bundle, view, jobs, broken, plan, problem))
     candidates: tuple[Condition | None, ...] = (

@@ -18,6 +18,7 @@ from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.replica_data import ReplicaData
+from rmctl.resources.model import updated
 from rmctl.resources.names import ROLES, Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
@@ -49,11 +50,11 @@ def plan_data(bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleView,
         data = _current_data(bundle, role, desired, jobs)
         fixed = _list_fixed_nodes(jobs, view)
         if fixed and data.node not in fixed:
-            data = data.model_copy(update={"node": fixed[0]})
+            data = updated(data, node=fixed[0])
         if data.node is not None and data.node == before.node and not fixed and _is_abandoned(bundle, before, view):
             plan, data = _start_over(plan, role, data, jobs, now)
         elif data.node is not None and (data.node in view.data_nodes or before.node is None):
-            data = data.model_copy(update={"restarted_at": _last_restart(bundle, data)})
+            data = updated(data, restarted_at=_last_restart(bundle, data))
         replicas = plan.replicas if data == NO_DATA else {**plan.replicas, role: data}
         plan = changed(plan, replicas=replicas, events=(*plan.events, *_events(role, before, data)))
     return plan
@@ -72,7 +73,7 @@ def _current_data(bundle: Bundle, role: str, desired: Sequence[JobSpec], jobs: S
     if not (volumes or is_changing or storing):
         return NO_DATA
     used = (job.status.data_node for job in jobs if job.spec.job_name in storing)
-    return before.model_copy(update={"node": before.node or next(filter(None, used), None), "volumes": volumes})
+    return updated(before, node=before.node or next(filter(None, used), None), volumes=volumes)
 
 
 def _list_fixed_nodes(jobs: Sequence[Job], view: BundleView) -> list[str]:

@@ -16,7 +16,7 @@ from rmctl.controllers.messages import counted
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
 from rmctl.controllers.workloads.expansion.members import PROBES
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
-from rmctl.controllers.workloads.rollout.batches import Policy, RolloutBatch, RolloutMember, Version, next_batch
+from rmctl.controllers.workloads.rollout.batches import Policy, RolloutBatch, RolloutMember, State, Version, next_batch
 from rmctl.controllers.workloads.rollout.inputs import (
     describe_wait,
     is_exempt,
@@ -35,6 +35,7 @@ from rmctl.resources.kinds.bundle import Bundle, Rollout
 from rmctl.resources.kinds.failover import Role, other_role
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.rollout import TrafficBaseline, TrafficVerdict
+from rmctl.resources.model import updated
 from rmctl.resources.values import changed
 
 
@@ -102,7 +103,7 @@ def plan_rollout(
         )
     ended = {name for name, spec in desired.items() if spec.is_over(now)}  # they take any spec, and cannot fail it
     if ended and before.halt is not None and before.halt.job in ended:
-        before = before.model_copy(update={"halt": None})
+        before = updated(before, halt=None)
     fallback = Fallback(members, {}, frozenset())
     if before.halt is not None and before.target == version.target:
         fallback = fall_back(bundle, members, desired, view)
@@ -125,11 +126,11 @@ def plan_rollout(
             good = _good_versions(members, desired, unproven, expand_good_version(bundle, view.good_version))
             members = [changed(member, state="outdated") if member.name in good else member for member in members]
     batch = batch_of(members)
-    updated = sum(member.state == "ready" or (member.exempt and member.state == "unready") for member in members)
+    updated_count = sum(member.state == "ready" or (member.exempt and member.state == "unready") for member in members)
     rollout = Rollout.of(
         batch.progress,
         phase=_phase(batch, members, policy, first),
-        updated=updated,
+        updated=updated_count,
         total=len(members),
         first=first if batch.progress.is_active else "backup",
         traffic=verdicts,
@@ -168,12 +169,12 @@ def _with_changed_replicas(before: Rollout, expected: Sequence[ExpectedJob], ver
     primaries = [job for job in expected if job.spec.role == "primary"]
     earlier = _version(primaries if len(primaries) < len(expected) else [*primaries, *primaries])
     groups = {
-        entry: group.model_copy(update={"version": version.groups[entry]})
+        entry: updated(group, version=version.groups[entry])
         for entry, group in before.groups.items()
         if group.version == earlier.groups.get(entry)
     }
     target = version.target if before.target == earlier.target else before.target
-    return before.model_copy(update={"target": target, "groups": before.groups | groups})
+    return updated(before, target=target, groups=before.groups | groups)
 
 
 def _unproven_groups(
@@ -227,7 +228,7 @@ def _member(
         member = changed(member, blocked=hold_reason(expected_job, job, neighbours) or "")
     if not job.spec.active and not is_exempt_after_change(job, desired):
         failure = member.failure and changed(member.failure, excused=True)
-        state = "outdated" if outdated else "unready"
+        state: State = "outdated" if outdated else "unready"
         member = changed(member, state=state, starts=True, exempt=False, stopped=False, failure=failure)
     will_retry = job.status.history_generation < bundle.history_generation
     return changed(member, stuck="") if will_retry else member

@@ -106,7 +106,7 @@ class DrainController:
         entries, migrations = _entries(context)
         state = _observe_state(context, entries)
         phase = "done" if view.node is None and status.phase in DRAIN_ENDS else next_phase(status.phase, state)
-        status = report.with_phase(status.model_copy(update={"jobs": entries}), phase, view, now)
+        status = report.with_phase(updated(status, jobs=entries), phase, view, now)
         if has_targets and (ending := fixed_targets.end(resource, status, view, now)) is not None:
             return ending
         status = report.with_conditions(resource, status, view)
@@ -163,8 +163,8 @@ class _ReconcileContext:
 
 
 def _cancelled(drain: Drain, view: DrainView) -> Decision:
-    update = {"cancelled": True, "phase": "partial" if drain.status.phase not in DRAIN_ENDS else drain.status.phase}
-    status = drain.status.model_copy(update={**update, "jobs": (), "address": None, "counts": DrainCounts()})
+    phase = drain.status.phase if drain.status.phase in DRAIN_ENDS else "partial"
+    status = updated(drain.status, cancelled=True, phase=phase, jobs=(), address=None, counts=DrainCounts())
     status = report.with_conditions(drain, status, view)
     return Decision(status, events=() if drain.status.cancelled else report.events(drain, status))
 
@@ -180,15 +180,14 @@ def _with_limits(drain: Drain, now: float) -> DrainStatus:
     if status.ends_at is not None:
         is_edited = drain.generation > status.observed_generation
         ends_at = min(status.ends_at, ends_at) if is_edited else status.ends_at
-    return status.model_copy(
-        update={
-            "node_id": spec.node,
-            "started": started,
-            "ends_at": ends_at,
-            "timeout_ms": max(round((ends_at - started) * 1000), 0),
-            "force": force,
-            "cancelled": False,
-        }
+    return updated(
+        status,
+        node_id=spec.node,
+        started=started,
+        ends_at=ends_at,
+        timeout_ms=max(round((ends_at - started) * 1000), 0),
+        force=force,
+        cancelled=False,
     )
 
 
@@ -241,7 +240,7 @@ def _entries(context: _ReconcileContext) -> tuple[tuple[DrainedJob, ...], tuple[
         if isinstance(result, Apply):
             migrations.append(result)
             result = jobs.entry(observed, "migrating", "is waiting for its turn", result.ref.name)
-        entries.append(result.model_copy(update={"incoming": True}) if observed.is_incoming(node) else result)
+        entries.append(updated(result, incoming=True) if observed.is_incoming(node) else result)
     return tuple(entries), tuple(migrations)
 
 

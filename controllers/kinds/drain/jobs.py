@@ -18,6 +18,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_entry import SecretKey, WholeSecret
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER, Migration
 from rmctl.resources.kinds.node import Node
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.messages import NOT_READY
 from rmctl.resources.secret_references import describe_absence
@@ -163,14 +164,12 @@ def stuck_job(observed: ObservedJob, obstacle: ObstacleReason, reason: str, woul
     if observed.job is not None and (end := observed.job.spec.end_date_time) is not None:
         reason += f"; its endDateTime is {rfc3339(end)}"
     stuck = entry(observed, "stuck", reason, None if move is None else move.name)
-    return stuck.model_copy(
-        update={"obstacle": obstacle, "would_fit": would_fit, "start_problem": observed.start_problem or ""}
-    )
+    return updated(stuck, obstacle=obstacle, would_fit=would_fit, start_problem=observed.start_problem or "")
 
 
 def requeued_job(observed: ObservedJob) -> DrainedJob:
     """Return the entry that tells a preemptible job to give way."""
-    return entry(observed, "terminated", REQUEUED).model_copy(update={"requeued": True})
+    return updated(entry(observed, "terminated", REQUEUED), requeued=True)
 
 
 def evicted_job(observed: ObservedJob, previous: DrainedJob | None, node: Node | None) -> DrainedJob:
@@ -184,7 +183,7 @@ def evicted_job(observed: ObservedJob, previous: DrainedJob | None, node: Node |
     dropped = observed.is_dropped_by_eviction
     if not dropped and (problem := observed.start_problem):
         evicted = entry(observed, "terminated", f"{eviction}; it cannot start again, because {problem}")
-        return evicted.model_copy(update={"start_problem": problem})
+        return updated(evicted, start_problem=problem)
     outcome = (
         "will not restart because onRuntimeFailure is drop" if dropped else "will restart elsewhere without penalty"
     )

@@ -12,6 +12,7 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import Drain, DrainCounts, DrainPhase, DrainSpec, DrainStatus, StayingReservation
 from rmctl.resources.kinds.reservation import Reservation
+from rmctl.resources.model import updated
 from rmctl.resources.reasons import DrainReason
 from rmctl.resources.records.event import Event
 
@@ -31,13 +32,12 @@ def with_phase(status: DrainStatus, phase: DrainPhase, view: DrainView, now: flo
     moved = sum(job.status in DEPARTED_STATES for job in status.jobs)
     stuck = sum(job.status == "stuck" for job in status.jobs)
     since = status.terminating_since if status.phase == phase else now
-    return status.model_copy(
-        update={
-            "phase": phase,
-            "counts": DrainCounts(total=len(status.jobs), moved=moved, stuck=stuck),
-            "reservations": tuple(map(remaining_reservation, view.reservations)),
-            "terminating_since": since if phase == "terminating" else None,
-        }
+    return updated(
+        status,
+        phase=phase,
+        counts=DrainCounts(total=len(status.jobs), moved=moved, stuck=stuck),
+        reservations=tuple(map(remaining_reservation, view.reservations)),
+        terminating_since=since if phase == "terminating" else None,
     )
 
 
@@ -61,8 +61,8 @@ def with_conditions(drain: Drain, status: DrainStatus, view: DrainView, problem:
             condition("Stalled", True, reason, f"{ready.message}{remaining}. {_remedy(drain, status)}")
         )
     is_finished = status.cancelled or status.phase in ("done", "partial", "failed")
-    return status.model_copy(
-        update={"conditions": tuple(drain_conditions), "reason": ready.message if is_finished else drain.spec.reason}
+    return updated(
+        status, conditions=tuple(drain_conditions), reason=ready.message if is_finished else drain.spec.reason
     )
 
 

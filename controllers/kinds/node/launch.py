@@ -21,6 +21,7 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.node import MachineStatus, Node, NodePhase, Terminate
 from rmctl.resources.kinds.pool import PoolSpec, Tier
+from rmctl.resources.model import updated
 from rmctl.resources.reasons import NodeReason
 from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UNREACHABLE, LaunchBackoff
@@ -69,9 +70,9 @@ def assess(node: Node, view: LaunchView, now: float) -> Launch:
         return _begin(node, view, status)
     tier = tier_of(node, view.pool)
     if effect.state == "applied" and status.booting_since is None:
-        status = status.model_copy(update={"booting_since": now})
+        status = updated(status, booting_since=now)
     unreachable_since = (status.unreachable_since or now) if _is_unreachable(effect) else None
-    status = status.model_copy(update={"unreachable_since": unreachable_since})
+    status = updated(status, unreachable_since=unreachable_since)
     backoffs = () if unreachable_since is None else backoff.while_unreachable(node, view.supply, now)
     seconds = max(now - max(status.ordered_at, view.server_started_at), 0.0)  # downtime is not the provider's fault
     failure = _failure(node, effect, tier, status, now) or _too_slow_for_deadline(view, effect, tier, seconds, now)
@@ -182,7 +183,7 @@ def _waiting(phase: NodePhase, status: MachineStatus, tier: Tier, progress: str,
 
 def _with_problem(status: MachineStatus, problem: str) -> MachineStatus:
     """Record a problem unless there already is one, so that a launch fails only once."""
-    return status if status.problem else status.model_copy(update={"problem": problem})
+    return status if status.problem else updated(status, problem=problem)
 
 
 def _not_ready(reason: NodeReason, message: str) -> Condition:

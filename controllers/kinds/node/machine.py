@@ -9,6 +9,7 @@ from rmctl.controllers.cloud.effect_keys import LAUNCH_KEY, last_termination
 from rmctl.controllers.cloud.instance_description import description_of
 from rmctl.resources.kinds.node import MachineStatus, Node, Trouble
 from rmctl.resources.kinds.pool import InstanceShape, PoolSpec, Tier
+from rmctl.resources.model import updated
 from rmctl.resources.records.effect import EffectRecord
 
 Effects = Mapping[str, EffectRecord]
@@ -65,7 +66,7 @@ def with_trouble(node: Node, status: MachineStatus | None, effects: Effects) -> 
     trouble = trouble_of(effects.get(LAUNCH_KEY)) or _termination_trouble(last_termination(effects.values()))
     if status is None and trouble is None:
         return None
-    return (status or MachineStatus(ordered_at=node.created_at)).model_copy(update={"trouble": trouble})
+    return updated(status or MachineStatus(ordered_at=node.created_at), trouble=trouble)
 
 
 def trouble_of(effect: EffectRecord | None) -> Trouble | None:

@@ -51,6 +51,7 @@ from rmctl.resources.kinds.reservation import (
     name_within,
     ref_within,
 )
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.reasons import QUEUED, Reason
 from rmctl.resources.records.allocation import Allocation
@@ -153,7 +154,7 @@ class ReservationController:
         now = facts.now
         status = resource.status
         if resource.deleting:
-            released = status.model_copy(update={"phase": "released", "allocations": (), "victims": ()})
+            released = updated(status, phase="released", allocations=(), victims=())
             return Decision(released, finalizers=(), ledger_changes=_release(view.allocations))
         current = status.booked_generation == resource.generation or _match_spec(resource, view.allocations)
         current = current and bookings.has_full_duration(resource, view.allocations)
@@ -296,9 +297,7 @@ def _wait_in_queue(
         condition("Booked", False, QUEUED, message),
         *filter(None, [conditions.find(waiting.status.conditions, "Preempted")]),
     )
-    return replace(
-        waiting, status=waiting.status.model_copy(update={"conditions": queued, "queue": verdict}), events=()
-    )
+    return replace(waiting, status=updated(waiting.status, conditions=queued, queue=verdict), events=())
 
 
 def _queue_with(resource: Reservation, view: ReservationView) -> list[Reservation]:

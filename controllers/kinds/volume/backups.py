@@ -68,8 +68,9 @@ def _follow_policy(builder: VolumeDecisionBuilder, url: str) -> VolumeDecisionBu
     status, now, known = builder.status, builder.now, builder.status.repository
     unchecked, in_use = RepositoryStatus(url=url, check_at=now), RepositoryStatus(url=url, state="inUse")
     if status.backups_since is None:
-        was_restored = status.last_backup is not None and known is not None and known.url == url
-        repository = updated(in_use, damaged=known and known.damaged) if was_restored else unchecked
+        repository = unchecked
+        if status.last_backup is not None and known is not None and known.url == url:  # restored from this repository
+            repository = updated(in_use, damaged=known.damaged)
         return builder.with_status(backups_since=now, backup_failure=None, repository=repository)
     if known is None:  # the status is from 0.3.0
         builder = builder.with_status(repository=unchecked if status.last_backup is None else in_use)

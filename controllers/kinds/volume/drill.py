@@ -42,7 +42,7 @@ def advance(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     if operation is None or operation.action != "verify" or operation.error:
         return builder
     if operation.phase == "pending":
-        return builder.with_status(operation=updated(operation, drill=verify and DrillProgress()))
+        return builder.with_status(operation=updated(operation, drill=None if verify is None else DrillProgress()))
     copy = builder.status.find_copy(operation.copy_id)
     if operation.phase != "checking" or operation.drill is None or copy is None:
         return builder

@@ -12,9 +12,9 @@ from rmctl.resources import deletion
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.volume import ABORTED, Copy, Operation
+from rmctl.resources.kinds.volume import ABORTED, Copy, Operation, VolumeState
 from rmctl.resources.names import Ref, job_display_name
-from rmctl.resources.reasons import VolumeReason, meaning_of
+from rmctl.resources.reasons import meaning_of
 
 HOLDING_PHASES = ("stopping", "copying", "copied")
 NOTICE_SECONDS = 86_400.0
@@ -91,7 +91,7 @@ def _find_lost_node(builder: VolumeDecisionBuilder) -> Ref | None:
     return Ref("node", site.name) if site is not None and site.exists and site.is_lost else None
 
 
-def _state(builder: VolumeDecisionBuilder) -> tuple[VolumeReason, str]:
+def _state(builder: VolumeDecisionBuilder) -> tuple[VolumeState, str]:
     status, current = builder.status, builder.status.current
     if status.unclaimed:
         return "Unclaimed", _unclaimed(builder)
@@ -112,7 +112,7 @@ def _state(builder: VolumeDecisionBuilder) -> tuple[VolumeReason, str]:
     return "Unused", f"is on {current.node}, and no job names it"
 
 
-def _state_of_image_volume(builder: VolumeDecisionBuilder, copy: Copy) -> tuple[VolumeReason, str]:
+def _state_of_image_volume(builder: VolumeDecisionBuilder, copy: Copy) -> tuple[VolumeState, str]:
     if builder.site(copy).is_lost:
         return "Lost", f"is on {copy.node}, which is lost; on another node, its job starts without this data"
     if builder.view.users:
@@ -207,7 +207,7 @@ def _removal(builder: VolumeDecisionBuilder, copy: Copy) -> str:
     return builder.waiting or f"removing its copy from {copy.node}"
 
 
-def _needs_operator(builder: VolumeDecisionBuilder, state: VolumeReason) -> bool:
+def _needs_operator(builder: VolumeDecisionBuilder, state: VolumeState) -> bool:
     """Return True if the data is unavailable, and neither an operation nor the return of its node will change that."""
     status = builder.status
     if status.operation is not None or builder.volume.deleting:

@@ -83,7 +83,7 @@ class ExpectedJob:
         """Return the spec in `document` without validating it again, provided that it only adds `historyGeneration`."""
         if without(document, "historyGeneration") != self.document:
             return None
-        spec = self.spec.model_copy(update={"history_generation": document["historyGeneration"]})
+        spec = updated(self.spec, history_generation=document["historyGeneration"])
         run_fingerprint.put(spec, run_fingerprint(self.spec))
         return spec
 
@@ -217,7 +217,7 @@ def restarts(current: JobSpec, desired: JobSpec, run: str = "") -> bool:
 def needs_new_instance(current: JobSpec, desired: JobSpec, run: str = "") -> bool:
     """Return True if the desired spec needs a new instance. An earlier restart of the individual job is preserved."""
     restarted = latest((current.restarted_at, desired.restarted_at))
-    return run_fingerprint(desired.model_copy(update={"restarted_at": restarted})) not in (
+    return run_fingerprint(updated(desired, restarted_at=restarted)) not in (
         run_fingerprint(current),
         run,
     )
@@ -351,7 +351,7 @@ def _with_dependencies(job: ExpectedJob, jobs: Iterable[ExpectedJob]) -> Expecte
     references = (reference for other in jobs if other.spec.entry != job.spec.entry for reference in other.references)
     if not any(reference.job in names and reference.bundle in ("", bundle) for reference in references):
         return job
-    spec = job.spec.model_copy(update={"address_in_use": True})
+    spec = updated(job.spec, address_in_use=True)
     return replace(job, document={**job.document, "addressInUse": True}, spec=spec)
 
 

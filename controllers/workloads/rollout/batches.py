@@ -23,6 +23,7 @@ from rmctl.resources.kinds.rollout import (
     Suspension,
     SuspensionReason,
 )
+from rmctl.resources.model import updated
 from rmctl.resources.values import changed
 
 State = Literal["missing", "outdated", "busy", "lastReady", "unready", "ready"]
@@ -153,9 +154,9 @@ def promoted(progress: RolloutProgress) -> RolloutProgress:
     halt = progress.halt
     stuck = () if halt is None else (halt.job, *(job.name for job in progress.awaited))
     ignored = tuple(dict.fromkeys((*progress.ignored, *filter(None, stuck))))
-    groups = {name: group.model_copy(update={"retrial": None}) for name, group in progress.groups.items()}
-    progress = progress.model_copy(update={"groups": groups})
-    return progress.model_copy(update={"promoted": True, "halt": None, "retrying": "", "ignored": ignored})
+    groups = {name: updated(group, retrial=None) for name, group in progress.groups.items()}
+    progress = updated(progress, groups=groups)
+    return updated(progress, promoted=True, halt=None, retrying="", ignored=ignored)
 
 
 def required_ready_seconds(member: RolloutMember, policy: Policy, groups: Mapping[str, GroupProgress]) -> float:
@@ -216,7 +217,7 @@ class _Rollout:
         }
         for name in groups.keys() & previous.groups.keys():
             if (retrial := _find_retrial(name, members, policy, previous, now)) != groups[name].retrial:
-                groups[name] = groups[name].model_copy(update={"retrial": retrial})
+                groups[name] = updated(groups[name], retrial=retrial)
         return cls(members, policy, now, progress, groups, frozenset(ignored), frozenset(suspects), excused, postponed)
 
     def find_halt(self) -> Halt | None:
@@ -344,7 +345,7 @@ class _Rollout:
     def after_release(self, names: Iterable[str]) -> _Rollout:
         watched, released = self.watched(), set(names)
         groups = {
-            name: group.model_copy(update={"proven": self.is_proven(name, [m for m in watched if m.group == name])})
+            name: updated(group, proven=self.is_proven(name, [m for m in watched if m.group == name]))
             for name, group in self.groups.items()
         }
         skipped = {member.name for member in self.members if member.name in released and self.is_skipped(member)}
@@ -368,17 +369,16 @@ class _Rollout:
             reason = "Canary"  # the gated jobs may be waiting for the rest of that group
         elif halt is None and unready and all(member.state == "busy" for member in unready):
             reason = "Busy"
-        progress = _with_suspension(self.progress, reason, self.now).model_copy(
-            update={
-                "since": earliest(job.since for job in awaited),
-                "groups": dict(self.groups),
-                "awaited": awaited,
-                "postponed": tuple(sorted(postponed & held)),
-                "ignored": tuple(sorted(self.ignored)),
-                "excused": dict(self.excused),
-                "halt": halt,
-                "retrying": retrying,
-            }
+        progress = updated(
+            _with_suspension(self.progress, reason, self.now),
+            since=earliest(job.since for job in awaited),
+            groups=dict(self.groups),
+            awaited=awaited,
+            postponed=tuple(sorted(postponed & held)),
+            ignored=tuple(sorted(self.ignored)),
+            excused=dict(self.excused),
+            halt=halt,
+            retrying=retrying,
         )
         checks = [m.ready_since + required_ready_seconds(m, self.policy, self.groups) for m in settling]
         checks += [at for at in self.deadlines(awaited).values() if at > self.now]
@@ -550,11 +550,11 @@ def _with_blocked_releases(
     blocked = {name: changed(member, state="unready") for name, member in behind.items() if member.blocked}
     unblocked = behind.keys() - blocked.keys()
     awaited = tuple(AwaitedJob(name=job.name) if job.name in unblocked else job for job in progress.awaited)
-    return [blocked.get(member.name, member) for member in members], progress.model_copy(update={"awaited": awaited})
+    return [blocked.get(member.name, member) for member in members], updated(progress, awaited=awaited)
 
 
 def _with_suspension(progress: RolloutProgress, reason: SuspensionReason | None, now: float) -> RolloutProgress:
     if reason == (None if progress.suspended is None else progress.suspended.reason):
         return progress
     suspended = None if reason is None else Suspension(reason=reason, since=now)
-    return progress.model_copy(update={"suspended": suspended, "suspended_seconds": progress.seconds_suspended(now)})
+    return updated(progress, suspended=suspended, suspended_seconds=progress.seconds_suspended(now))

@@ -51,7 +51,7 @@ def pin_bundle(
         # A single job keeps the digest in its status, not its spec, so `rmctl restart JOB` resolves the tag again.
         # But the new run that follows a postponed end begins without that status.
         if sole is not None and not sole.status.ended and _reported_digest(slots[0], restarted_at) is not None:
-            pin = pin.model_copy(update={"digest": None})
+            pin = updated(pin, digest=None)
         pinned |= {name: with_digest(documents[name], (pin,)) for name in slots_by_name}
     return tuple(pins), pinned
 
@@ -100,15 +100,15 @@ def _pin(
     if existing is None:
         earlier = _find(restorable, pin)
         if earlier is not None:
-            pin = pin.model_copy(update={"digest": next(_surviving_digests(slots), earlier.digest)})
+            pin = updated(pin, digest=next(_surviving_digests(slots), earlier.digest))
         else:
-            pin = pin.model_copy(update={"digest": _newly_pulled_digest(desired, slots)})
+            pin = updated(pin, digest=_newly_pulled_digest(desired, slots))
     elif not _is_later(restarted_at, existing.restarted_at):
         pin = existing
     if pin.digest is not None:
         return pin
     reports = [report for slot in slots if (report := _reported_digest(slot, pin.restarted_at)) is not None]
-    return pin.model_copy(update={"digest": min(reports)[1]}) if reports else pin
+    return updated(pin, digest=min(reports)[1]) if reports else pin
 
 
 def _retried(stored: Sequence[ImagePin], sole: Job | None) -> Sequence[ImagePin]:
@@ -128,10 +128,10 @@ def _mark_exact(pin: ImagePin, current: Sequence[ImagePin], origin: RolloutOrigi
     if previous is None or pin.digest is None:
         return pin
     if previous.digest == pin.digest:
-        return pin.model_copy(update={"exact": previous.exact})
+        return updated(pin, exact=previous.exact)
     is_restored = any(each.digest == pin.digest for each in (*origin.restorable, *restored_pins(origin.trail)))
     has_moved = previous.image == pin.image and previous.digest is not None
-    return pin.model_copy(update={"exact": is_restored and (has_moved or registry_of(pin.image) not in HUB)})
+    return updated(pin, exact=is_restored and (has_moved or registry_of(pin.image) not in HUB))
 
 
 def _newly_pulled_digest(desired: JobSpec, slots: Iterable[JobPair]) -> str | None:
@@ -149,7 +149,7 @@ def _surviving_digests(slots: Iterable[JobPair]) -> Iterator[str]:
     """
     for desired, job in slots:
         if job is not None and job.status.image_digest is not None:
-            same_run = desired.model_copy(update={"restarted_at": job.spec.restarted_at, "node": job.spec.node})
+            same_run = updated(desired, restarted_at=job.spec.restarted_at, node=job.spec.node)
             if job.status.run_fingerprint == run_fingerprint(same_run):
                 yield job.status.image_digest
 
@@ -171,7 +171,7 @@ def _reported_digest(slot: JobPair, restarted_at: float | None) -> tuple[float, 
 def _version(spec: JobSpec) -> str:
     """Return the run fingerprint, ignoring a service's node and the restart time."""
     if spec.restarted_at is not None or spec.node_service:
-        spec = spec.model_copy(update={"restarted_at": None, "node": None if spec.node_service else spec.node})
+        spec = updated(spec, restarted_at=None, node=None if spec.node_service else spec.node)
     return run_fingerprint(spec)[:16]
 
 

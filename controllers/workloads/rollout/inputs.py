@@ -33,6 +33,7 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, LastExit
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.rollout import GUARDED_MIN_READY_SECONDS, RolloutCause, RolloutProgress
+from rmctl.resources.model import updated
 from rmctl.resources.reasons import PROTECTED, meaning_of
 from rmctl.resources.records.clock_jump import ClockJump
 from rmctl.resources.records.event import Event
@@ -87,7 +88,7 @@ def latest_restart(owner: Bundle | NodeService) -> float | None:
 
 
 def is_restart(current: JobSpec, desired: JobSpec) -> bool:
-    restarted = current.model_copy(update={"restarted_at": desired.restarted_at})
+    restarted = updated(current, restarted_at=desired.restarted_at)
     return current.restarted_at != desired.restarted_at and spec_version(restarted) == spec_version(desired)
 
 
@@ -98,7 +99,7 @@ def is_exempt(spec: JobSpec) -> bool:
 
 def is_exempt_after_change(job: Job, desired: JobSpec) -> bool:
     """A change to `startMode` starts or stops the job, unless `rmctl start` or `rmctl stop` has decided that."""
-    return is_exempt(desired.model_copy(update={"active": job.document.get("active", desired.active)}))
+    return is_exempt(updated(desired, active=job.document.get("active", desired.active)))
 
 
 def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool = False) -> RolloutMember:

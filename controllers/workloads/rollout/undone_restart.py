@@ -14,6 +14,7 @@ from rmctl.controllers.workloads.rollout.cause import Trail
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.model import updated
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.values import changed
 
@@ -34,12 +35,12 @@ def rewound_jobs(trail: Trail | None, jobs: Iterable[tuple[Job, JobSpec]]) -> di
         is_affected = spec.restarted_at is not None and (good or 0) < spec.restarted_at <= undone_at
         if not is_affected or not spec.active or spec.is_cron or spec.tasks is not None:
             continue
-        same_run = desired.model_copy(update={"restarted_at": run, "node": spec.node})
+        same_run = updated(desired, restarted_at=run, node=spec.node)
         has_image = digests.get(spec.bundle if spec.node_service else spec.entry) in (None, job.status.image_digest)
         keeps_run = spec.runs_to_completion or (has_image and job.status.run_fingerprint == run_fingerprint(same_run))
         restarted_at = latest((run, good)) if keeps_run else good
         if restarted_at != spec.restarted_at:
-            rewound[job.name] = changed(job, spec=spec.model_copy(update={"restarted_at": restarted_at}))
+            rewound[job.name] = changed(job, spec=updated(spec, restarted_at=restarted_at))
     return rewound
 
 

@@ -97,8 +97,8 @@ def describe_failure(record: VersionRecord) -> str:
 
 
 def _first_records(owner: Owner, jobs: Iterable[Job]) -> Iterator[VersionRecord]:
-    state = "unknown" if owner.status.versions is None else "unproven"
-    generations = {source_of(owner.ref): (owner.status.observed_generation,)}
+    state: VersionState = "unknown" if owner.status.versions is None else "unproven"
+    generations: dict[str, tuple[int, ...]] = {source_of(owner.ref): (owner.status.observed_generation,)}
     for specs in _services_by_entry(job.spec for job in jobs):
         yield updated(_new_record(specs), state=state, generations=generations)
 

@@ -1,4 +1,4 @@
-"""`changed` is equivalent to `dataclasses.replace` for every kind of dataclass, and `cache_last` to a call."""
+"""Copying and caching frozen values: `changed`, `updated` and `cache_last`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,9 @@ from functools import cached_property
 
 import pytest
 
+from rmctl import Spec
+from rmctl.resources.kinds.job import JobStatus
+from rmctl.resources.model import updated
 from rmctl.resources.values import cache_last, changed
 
 
@@ -62,3 +65,17 @@ def test_the_last_result_is_reused_only_for_the_same_objects() -> None:
     assert concatenated(left, right) is first
     assert concatenated(left, [2]) is not first
     assert concatenated(right, left) == [2, 1]
+
+
+@pytest.mark.parametrize("name", ["next_strat_at", "nextStartAt", "next_attempt"], ids=["typo", "alias", "property"])
+def test_updated_rejects_what_is_not_a_field(name: str) -> None:
+    with pytest.raises(TypeError, match=f"JobStatus has no field {name}"):
+        updated(JobStatus(), attempt=2, **{name: 5})
+
+
+def test_model_copy_of_a_users_model_accepts_any_name() -> None:
+    class SiteSpec(Spec):
+        size: int = 1
+
+    copy = SiteSpec().model_copy(update={"size": 2, "note": "mine"})
+    assert (copy.size, copy.note, copy.model_fields_set) == (2, "mine", {"size", "note"})

@@ -100,9 +100,7 @@ def with_last_exit(builder: DecisionBuilder) -> DecisionBuilder:
             (last for last in exits if (last.node, last.attempt) == (recorded.node, recorded.attempt)), None
         )
         if matching is not None:
-            return builder.with_status(
-                last_exit=matching.model_copy(update={"cause": recorded.cause, "reason": recorded.reason})
-            )
+            return builder.with_status(last_exit=updated(matching, cause=recorded.cause, reason=recorded.reason))
     newest = max(exits, key=lambda last: last.at, default=None)
     if newest is None or (recorded is not None and recorded.at >= newest.at):
         return builder

@@ -1,7 +1,7 @@
 """The only writer of the status fields that count a job's restarts and time the next one.
 
-`restart_policy` decides whether there is a restart. It is owed from the exit until the next instance is placed, and only
-then counts against the limit.
+`restart_policy` decides whether there is a restart. It is owed from the exit until the next instance is placed, and
+only then counts against the limit.
 """
 
 from __future__ import annotations
@@ -66,4 +66,4 @@ def after_clock_change(status: JobStatus, clock_set_at: float | None, now: float
     changed = whole_milliseconds(clock_set_at)
     restarts = tuple(at if changed <= at <= now else min(changed, now) for at in status.restarts.at)
     start = None if status.next_start_at is None else min(status.next_start_at, now + MAX_BACKOFF_SECONDS)
-    return updated(status, restarts=status.restarts.model_copy(update={"at": restarts}), next_start_at=start)
+    return updated(status, restarts=updated(status.restarts, at=restarts), next_start_at=start)

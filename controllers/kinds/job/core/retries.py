@@ -35,7 +35,7 @@ def try_again(builder: DecisionBuilder) -> DecisionBuilder:
         return builder.with_status(retry=updated(retry, at=at))
     # On the same node, the job keeps its address, so the jobs that refer to it are not restarted.
     return builder.transition(to_pending).with_status(
-        next_node=status.last_exit and status.last_exit.node, **NO_EXCLUSION
+        next_node=None if status.last_exit is None else status.last_exit.node, **NO_EXCLUSION
     )
 
 

@@ -123,7 +123,7 @@ def pause_timeout(builder: DecisionBuilder) -> DecisionBuilder:
     if stop is None and all(before.instance != move.source for before in builder.job.status.pending_stops):
         return builder
     deadline = move_record.step_now(builder, move.phase).deadline if stop is None else None
-    steps = (*move.steps[:-1], move.steps[-1].model_copy(update={"deadline": deadline}))
+    steps = (*move.steps[:-1], updated(move.steps[-1], deadline=deadline))
     return move_record.with_fields(builder, steps=steps, reason="" if stop is None else delisting.explain(stop))
 
 

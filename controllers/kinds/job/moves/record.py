@@ -13,6 +13,7 @@ from rmctl.controllers.workloads.move_phases import has_had_turn
 from rmctl.resources.kinds.job import Move, MovePhase, MoveStep
 from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.pool import Disruption, MigrationDeadlines
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.messages import NOT_READY
@@ -63,7 +64,7 @@ def abort_reason(builder: DecisionBuilder) -> str | None:
 def with_fields(builder: DecisionBuilder, **fields: object) -> DecisionBuilder:
     """Update fields of the job's move. If the reason changes, enqueue the migration, whose status shows it."""
     before = current_move(builder)
-    move = before.model_copy(update=fields)
+    move = updated(before, **fields)
     modified = builder.with_status(move=move)
     if move.reason == before.reason:
         return modified
@@ -82,7 +83,7 @@ def enter(builder: DecisionBuilder, phase: MovePhase, *, extra_seconds: float = 
 def restart_timeout(builder: DecisionBuilder) -> DecisionBuilder:
     """Give the current phase its whole timeout again, starting now."""
     *earlier, step = current_move(builder).steps
-    renewed = step.model_copy(update={"deadline": step_now(builder, step.name).deadline})
+    renewed = updated(step, deadline=step_now(builder, step.name).deadline)
     return _enqueue_migration(with_fields(builder, steps=(*earlier, renewed)))
 
 

@@ -24,6 +24,7 @@ from rmctl.resources.cron import latest_time, next_time
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Clock, Job, JobStatus, Run, ServedTimes, Verdict
 from rmctl.resources.kinds.job_entry import Schedule
+from rmctl.resources.model import updated
 from rmctl.resources.reasons import PROTECTED
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import exit_status
@@ -183,7 +184,7 @@ def _open_due_run(builder: DecisionBuilder, schedule: Schedule, *, is_running: b
     if served_times.find_end(_cron_status(builder), time) is not None:
         return builder
     if run is not None and is_running and schedule.overlap == "skip":
-        skipped = run.model_copy(update={"skipped": run.skipped + 1})
+        skipped = updated(run, skipped=run.skipped + 1)
         return _update_cron_status(_mark_served(builder, time), run=skipped).adding(
             events=(Event("RunSkipped", PREVIOUS_RUN_ACTIVE, "Warning"),)
         )
@@ -194,7 +195,7 @@ def _open_due_run(builder: DecisionBuilder, schedule: Schedule, *, is_running: b
             else _close_run(_update_cron_status(builder, run=Run(time=time)), "missed", SERVER_UNAVAILABLE)
         )
     if run is not None and is_running:
-        builder = _update_cron_status(builder, run=run.model_copy(update={"replaced": True}))
+        builder = _update_cron_status(builder, run=updated(run, replaced=True))
         builder = gate.end_instance(_close_run(builder, "stopped", BY_NEXT_RUN), Request("nextRun")).builder
     elif run is not None:
         failed = run.started_at is not None
@@ -232,12 +233,12 @@ def _close_run(builder: DecisionBuilder, outcome: RunOutcome, detail: str) -> De
     if cron_status.run is None:
         return builder
     ended_at = now if cron_status.run.ended_at is None else cron_status.run.ended_at
-    run = cron_status.run.model_copy(update={"outcome": outcome, "detail": detail, "ended_at": ended_at})
+    run = updated(cron_status.run, outcome=outcome, detail=detail, ended_at=ended_at)
     if cron_status.run.ended_at is None and run.started_at is not None:  # its exit has not been reported yet
-        run = run.model_copy(update={"ran_seconds": max(now - (builder.status.started_at or run.started_at), 0.0)})
+        run = updated(run, ran_seconds=max(now - (builder.status.started_at or run.started_at), 0.0))
     runs = cron_status.runs
     if outcome == "missed" and runs and runs[0].outcome == "missed":
-        run = run.model_copy(update={"skipped": run.skipped + runs[0].skipped + 1})
+        run = updated(run, skipped=run.skipped + runs[0].skipped + 1)
         runs = runs[1:]
     if outcome == "succeeded":
         builder = _update_cron_status(builder, last_success_time=run.time)
@@ -290,12 +291,18 @@ def _with_exit(run: Run, builder: DecisionBuilder) -> Run:
     """Return the run updated with its instance's exit."""
     last = builder.status.last_exit
     failed = builder.status.phase == "backoff" and builder.status.owes_restart
-    run = run.model_copy(update={"failures": run.failures + failed})
+    run = updated(run, failures=run.failures + failed)
     if last is None or last == builder.job.status.last_exit:
         return run
     started_at = last.at - last.ran_seconds if run.started_at is None else run.started_at
-    exit_fields = {"started_at": started_at, "ended_at": last.at, "ran_seconds": last.ran_seconds, "node": last.node}
-    return run.model_copy(update={**exit_fields, "detail": messages.last_exit(last)})
+    return updated(
+        run,
+        started_at=started_at,
+        ended_at=last.at,
+        ran_seconds=last.ran_seconds,
+        node=last.node,
+        detail=messages.last_exit(last),
+    )
 
 
 def _obstacle(job: Job) -> str:
@@ -318,4 +325,4 @@ def _cron_status(builder: DecisionBuilder) -> Clock:
 
 
 def _update_cron_status(builder: DecisionBuilder, **fields: Any) -> DecisionBuilder:
-    return builder.with_status(schedule=_cron_status(builder).model_copy(update=fields))
+    return builder.with_status(schedule=updated(_cron_status(builder), **fields))

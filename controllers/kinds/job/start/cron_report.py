@@ -11,6 +11,7 @@ from rmctl.resources.cron import next_time
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Clock, JobSpec, JobStatus, Run
+from rmctl.resources.model import updated
 from rmctl.resources.reasons import JobReason, meaning_of
 from rmctl.resources.records.event import Event
 
@@ -56,7 +57,7 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
         return builder
     cron_status, events = _with_start(status.schedule, status)
     upcoming = None if status.verdict or not job.spec.active else _next_time(job.spec, cron_status, now)
-    cron_status = cron_status.model_copy(update={"next_run_time": upcoming})
+    cron_status = updated(cron_status, next_run_time=upcoming)
     run_conditions = tuple(
         _ready_during_run(existing, status, cron_status) if existing.type == "Ready" else existing
         for existing in status.conditions
@@ -90,8 +91,8 @@ def _with_start(cron_status: Clock, status: JobStatus) -> tuple[Clock, tuple[Eve
         return cron_status, ()
     started_at = status.started_at if run.started_at is None else run.started_at
     events = () if run.started_at is not None else (Event("RunStarted", f"run started on {status.node}"),)
-    running = run.model_copy(update={"started_at": started_at, "ended_at": None, "node": status.node or run.node})
-    return cron_status.model_copy(update={"run": running, "last_run_time": run.time}), events
+    running = updated(run, started_at=started_at, ended_at=None, node=status.node or run.node)
+    return updated(cron_status, run=running, last_run_time=run.time), events
 
 
 def _ready_during_run(ready: Condition, status: JobStatus, cron_status: Clock) -> Condition:
