@@ -98,7 +98,7 @@ def main(output: str, cases: Sequence[str]) -> None:
     with ZipFile(output, "w", ZIP_DEFLATED, compresslevel=1) as archive:
         recorder = Recorder(archive, seeds)
         # SEEDS is collected even without seeds, because it imports every controller.
-        code = pytest.main([*OPTIONS, *map(str, files), str(SEEDS)], [recorder])
+        code = pytest.main([*OPTIONS, "--all", *map(str, files), str(SEEDS)], [recorder])
         if code == pytest.ExitCode.TESTS_FAILED:
             archive.comment = b"a case failed"  # its decisions are still compared, because they usually show why
         elif code != pytest.ExitCode.OK:
