@@ -65,3 +65,7 @@ EXITED_HINT = (
 )
 LOGIN_HINT = "a server on this machine accepts members: run `rmctl login`, or set --server or RMCTL_SERVER"
 START_HINT = "start a server with `rmctl server`, or specify its address with --server or RMCTL_SERVER"
+INSIDE_TRIAL = (
+    "rmctl.testing does not connect to your server, so that a test cannot change real resources; use ctx.get and "
+    'ctx.own, or name a test server with Trial(..., server="ADDRESS") or check_replay(..., server="ADDRESS")'
+)

@@ -12,6 +12,7 @@ from typing import Any
 EXTEND_MANAGER = "rmctl-extend"
 """The field manager whose change to a time limit does not retry failed jobs."""
 DEFAULT_POOL = "default"
+DEFAULT_POOL_SPEC = {"tiers": [{"name": "local", "kind": "local-servers", "scaleOut": "fixed"}]}
 DEFAULT_REQUIREMENTS: Mapping[str, Any] = {"requiredCapacity": 0.1, "onRuntimeFailure": "avoidSpare"}
 """The default requirements, which are written into each job's spec rather than declared on `Requirements`.
 

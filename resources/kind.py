@@ -78,6 +78,8 @@ class Kind:
     """Whether keys from a large apply go to the queue's bulk lane, behind work already in progress."""
     omits_final_revision: bool = False
     """Whether the status that drops the last finalizer appears only in the DELETED revision, which saves a write."""
+    outlives_owner: bool = False
+    """Whether its owner's deletion releases it, because only its own delete operation may remove its data."""
     one_shot: bool = False
     """Whether the resource is a one-time operation, which has no history and cannot be undone."""
     since: str = ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from rmctl.resources.names import MAX_LABEL
+from rmctl.resources.names import MAX_LABEL, Ref
 from rmctl.resources.selectors import KEY, VALUE
 
 SYSTEM = "rmctl/"
@@ -36,9 +36,16 @@ ID_LABEL = "rmctl/id"
 """The number that `metadata.generateName` gave a bundle."""
 PERSONAL_LABEL = "rmctl/personal"
 """Set on a bundle that its user created in their personal project."""
+OWNER_KIND_LABEL = "rmctl/owner-kind"
+OWNER_NAME_LABEL = "rmctl/owner-name"
+"""These two are set on the children of a custom resource."""
 COMPOSE_LABEL = "compose-project"
 """Names the bundle whose compose file created a volume that has a `name`. The client sets it."""
 VALUE_RULE = "expected letters, digits, - _ and ., starting and ending with a letter or digit"
+
+
+def owner_labels(owner: Ref) -> dict[str, str]:
+    return {OWNER_KIND_LABEL: owner.kind, OWNER_NAME_LABEL: owner.name}
 
 
 def is_volume_of(bundle: str, volume: str, labels: Mapping[str, str]) -> bool:

@@ -247,6 +247,13 @@ CustomReason = (
     Annotated[Literal["Starting", "Stopping", "Scheduled", "RollingOut", "Booting"], CHANGING]
     | Annotated[Literal["Busy", "Active", "Reloading", "Replacing"], CHANGING]
 )
+# What the server reports for a custom resource that owns others.
+OwnerReason = (
+    Annotated[Literal["ChildrenReady"], HEALTHY]
+    | Annotated[Literal["WaitingForChild"], WAITING]
+    | Annotated[Literal["ChildNotReady"], BLOCKED]
+    | Annotated[Literal["ChildOverridden", "ChildRefused"], NEEDS_OPERATOR]
+)
 
 DECLARATIONS: Mapping[str, object] = {
     "job": JobReason,
@@ -271,7 +278,7 @@ DECLARATIONS: Mapping[str, object] = {
 ReadyReason: TypeAlias = """(
     CommonReason | JobReason | BundleReason | NodeServiceReason | TemplateReason | VolumeReason | EdgeReason
     | AddressReason | RouteReason | PoolReason | SparePoolReason | NodeReason | InterruptionReason | DrainReason
-    | MigrationReason | ReservationReason | AlertReason | ScheduleReason | WebhookReason
+    | MigrationReason | ReservationReason | AlertReason | ScheduleReason | WebhookReason | OwnerReason
 )"""
 
 # The other conditions. Their status says whether there is a problem, so their reasons have no nature. They may also
@@ -349,7 +356,7 @@ _COMMON = {UNRECONCILED: CHANGING, **_index(CommonReason)}
 _JOB = _index(JobReason) | _COMMON
 _MEANINGS = {kind: _COMMON | _index(declaration) for kind, declaration in DECLARATIONS.items()}
 _MEANINGS |= {owner: _JOB | _MEANINGS[owner] for owner in ("bundle", "node-service")}
-_CUSTOM = _COMMON | _index(CustomReason)
+_CUSTOM = _COMMON | _index(CustomReason) | _index(OwnerReason)
 _POSITIONS = {name: position for position, name in enumerate(_JOB)}
 _MOST_SEVERE_FIRST: tuple[Nature, ...] = ("needsOperator", "blocked", "waiting", "changing", "ended", "healthy")
 

@@ -62,7 +62,7 @@ KINDS: tuple[Kind, ...] = (
         omits_final_revision=True,
         owner_of=bundle_of,
     ),
-    Kind.of("volume", Volume, VolumeSpec, VolumeStatus),
+    Kind.of("volume", Volume, VolumeSpec, VolumeStatus, outlives_owner=True),
     Kind.of("edge", Edge, EdgeSpec, EdgeStatus, caches_list=True),
     Kind.of("address", Address, AddressSpec, AddressStatus, head_start_seconds=120.0),
     Kind.of("route", Route, RouteSpec, RouteStatus, applied=False, caches_list=True, head_start_seconds=120.0),

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import instant, rfc3339
-from rmctl.resources.labels import BUNDLE_LABEL, EDGE_LABEL
+from rmctl.resources.labels import BUNDLE_LABEL, EDGE_LABEL, OWNER_KIND_LABEL, OWNER_NAME_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import METADATA_ANNOTATIONS, ManagedResource, Spec, Status
 
@@ -83,13 +83,13 @@ def annotation_fields(stored: Mapping[str, str]) -> Document:
 def owner_reference(kind: str, name: str, labels: Mapping[str, str], owner: str) -> Document:
     """Build an owner reference from the owned resource and the owner's uid.
 
-    A job's name starts with its bundle's name. A route and a proxy's service have their owner's name in a label.
+    A job's name starts with its bundle's name. Any other resource has its owner's name in a label.
     """
-    label = OWNER_LABELS.get(kind, "")
+    label = OWNER_LABELS.get(kind, OWNER_NAME_LABEL)
     return {
         "apiVersion": API_VERSION,
-        "kind": "edge" if label == EDGE_LABEL else "bundle",
-        "name": (label and labels.get(label)) or name.partition(".")[0],
+        "kind": "edge" if label == EDGE_LABEL else labels.get(OWNER_KIND_LABEL, "bundle"),
+        "name": labels.get(label) or name.partition(".")[0],
         "uid": owner,
         "controller": True,
     }

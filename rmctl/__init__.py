@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from rmctl.controllers.definitions.sdk.context import Cancelled, Context
     from rmctl.controllers.definitions.sdk.effects import Effect, EffectMismatch, ObserveFailed
     from rmctl.controllers.definitions.sdk.models import Definition, Metadata, Resource, Spec, Status, resource_manager
+    from rmctl.controllers.definitions.sdk.related import Object
     from rmctl.controllers.definitions.sdk.results import (
         KEEP,
         Result,
@@ -38,6 +39,7 @@ __all__ = [
     "EffectMismatch",
     "Metadata",
     "NoWorkflow",
+    "Object",
     "ObserveFailed",
     "Rejected",
     "Resource",
@@ -59,6 +61,7 @@ _EXPORTS_BY_MODULE = {
     "rmctl.controllers.definitions.sdk.child_runs": ("NoWorkflow", "Run"),
     "rmctl.controllers.definitions.sdk.workflows": ("StepFailed", "Workflow", "WorkflowContext", "workflow"),
     "rmctl.controllers.definitions.sdk.context": ("Cancelled", "Context"),
+    "rmctl.controllers.definitions.sdk.related": ("Object",),
     "rmctl.controllers.definitions.sdk.results": (
         "KEEP",
         "Result",

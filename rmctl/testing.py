@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import inspect
 import json
+import os
 import queue as queues
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -16,8 +18,19 @@ from types import TracebackType
 from typing import Any, Self
 from unittest.mock import patch
 
-from rmctl.controllers.definitions.files.loading import load, load_workflow
+from rmctl.api.http.operations import batch
+from rmctl.api.http.operations.secrets import read_value
+from rmctl.api.http.owners.write_path import ApiWritePath
+from rmctl.api.http.problems import Problem
+from rmctl.api.http.queries import WriteOptions
+from rmctl.api.http.secret_validation import name_errors
+from rmctl.api.http.services import Caller
+from rmctl.cli.client.transport.address import NO_SERVER
+from rmctl.controllers.definitions import shipped
+from rmctl.controllers.definitions.files.discovery import DIRECTORY
+from rmctl.controllers.definitions.files.loading import SUFFIX, load, load_workflow
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed
+from rmctl.controllers.definitions.ipc.masking import SecretMask
 from rmctl.controllers.definitions.runner.execution import reconcile, resolve
 from rmctl.controllers.definitions.sdk import outcomes
 from rmctl.controllers.definitions.sdk.context import Cancellation
@@ -30,20 +43,24 @@ from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources import registry
 from rmctl.resources.canonical_json import Document, canonical
-from rmctl.resources.conditions import Condition, find
+from rmctl.resources.conditions import Condition, custom_condition, find
+from rmctl.resources.defaults import DEFAULT_POOL, DEFAULT_POOL_SPEC
 from rmctl.resources.kinds.custom import status_of
-from rmctl.resources.names import Ref
+from rmctl.resources.names import Ref, display_ref, from_display_name, to_wire_name
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.workflow_run import NESTED, Completion, RunRecord, is_nested
 from rmctl.resources.validation import FieldError, Invalid
-from rmctl.resources.wire import to_wire
+from rmctl.resources.wire import API_VERSION, status_document, to_wire
 from rmctl.store import effects, events, queue, resources, workflow_runs
+from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
 from rmctl.store.store import Store
 
 START = 1_800_000_000.0
 MAX_RECONCILES = 1000
 REPLAY_DELAY_SECONDS = 400 * 86_400 + 3661
+TESTER = Caller("test")
 __all__ = ["Clock", "Invalid", "Seen", "Trial", "check_replay"]
 PROCESS_ENDED: Document = {"next": "over", "after": 0.0, "reason": "the process has exited", "unready": ""}
 
@@ -73,6 +90,11 @@ class Seen:
     conditions: tuple[Condition, ...]
 
     @property
+    def spec(self) -> Document:
+        spec: Document = self.document["spec"]
+        return spec
+
+    @property
     def status(self) -> Document:
         """The status as JSON, with camelCase keys and no null values."""
         status: Document = self.document["status"]
@@ -98,19 +120,39 @@ class Seen:
 
 
 class Trial:
-    """Runs one definition against an in-memory store. Use it as a context manager, or call `close`."""
+    """Runs one definition against an in-memory store. Use it as a context manager, or call `close`.
 
-    def __init__(self, definition: Definition | Path | str, *, project: str = "default") -> None:
-        """`definition` is a Definition or the path to its file."""
-        self.definition = definition if isinstance(definition, Definition) else load(Path(definition))
+    No other controller runs, so a child becomes ready only through `set_ready`.
+    """
+
+    def __init__(self, definition: Definition | Path | str, *, project: str = "default", server: str = "") -> None:
+        """`definition` is a Definition or the path to its file. The CLI and `rmctl.client` reach only `server`."""
+        directories = [Path(shipped.__file__).parent / DIRECTORY]
+        if not isinstance(definition, Definition):
+            directories.append(Path(definition).absolute().parent)
+            with _default_server(server):
+                definition = load(Path(definition))
+        self.definition = definition
         self.clock = Clock()
         self._project = project
-        self._store = Store.in_memory(self.clock, WATCHES)
+        self._server = server
+        self._kinds = _Kinds(definition, directories)
+        self._cleanup = ExitStack()
+        watches = copy(WATCHES)
+        watches.list_debounce_seconds = 0.0  # `run` does not advance the clock
+        self._store = Store.in_memory(self.clock, watches)
+        self._cleanup.callback(self._store.close)
+        self._store.write(lambda tx: resources.create(tx, Ref("pool", DEFAULT_POOL), DEFAULT_POOL_SPEC))
+        self._secrets = _SecretsInMemory()
+        self._write_path = ApiWritePath(self._store, self._secrets)
         self._runners = ThreadRunners(self.definition, self.clock)
-        self._reconciler = DefinitionReconciler(self._store, self.clock, self._runners, self._runners)
+        self._reconciler = DefinitionReconciler(
+            self._store, self.clock, self._runners, self._runners, write_path=self._write_path
+        )
         registry.define(registry.stored_name(self.definition.name))
 
     def __enter__(self) -> Self:
+        self._cleanup.enter_context(_default_server(self._server))
         return self
 
     def __exit__(
@@ -119,19 +161,18 @@ class Trial:
         self.close()
 
     def close(self) -> None:
-        self._store.close()
+        self._cleanup.close()
 
     def apply(self, key: str, spec: Document) -> None:
         """Like `rmctl apply`, but does not reconcile. Raises Invalid if the definition rejects the spec."""
-        (proposal,) = resolve(self.definition, [spec])["proposals"]
-        if "errors" in proposal:
-            raise Invalid([FieldError(**error) for error in proposal["errors"]])
         ref = self._ref(key)
+        with _default_server(self._server):
+            status = self._kinds.propose(ref, spec)
 
         def write(tx: Tx) -> None:
             live = resources.find(tx, ref)
             if live is None:
-                resources.create(tx, ref, spec, status=status_of(proposal["status"]))
+                resources.create(tx, ref, spec, status=status_of(status))
             else:
                 resources.replace(tx, live, document=spec)
 
@@ -151,7 +192,8 @@ class Trial:
             claims = self._store.write(lambda tx: self._reconciler.claim_keys(tx, 1))
             if not claims:
                 return number
-            self._reconciler.run(claims[0])
+            with _default_server(self._server), self._kinds.registered():
+                self._reconciler.run(claims[0])
         return passes
 
     def run_for(self, seconds: float) -> int:
@@ -167,7 +209,62 @@ class Trial:
         """Return the resource, or None if it does not exist."""
         with self._store.read() as tx:
             resource = resources.find(tx, self._ref(key))
-        return None if resource is None else Seen(to_wire(resource), resource.status.conditions)
+        return None if resource is None else _seen(resource)
+
+    def children(self, key: str) -> dict[str, Seen]:
+        """Return a resource's children by `KIND/NAME`."""
+        with self._store.read() as tx:
+            children = resources.children(tx, resources.get(tx, self._ref(key)).uid)
+        return {display_ref(child.ref.kind, child.key): _seen(child) for child in children}
+
+    def find(self, ref: str) -> Seen | None:
+        """Return any resource by `KIND/NAME`, or None if it does not exist."""
+        with self._store.read() as tx:
+            resource = resources.find(tx, self._parse_ref(ref))
+        return None if resource is None else _seen(resource)
+
+    def put(self, manifest: Document) -> None:
+        """Apply a manifest of any kind, as a person would with --force-conflicts. Raises Invalid."""
+        options = WriteOptions("rmctl", force=True, caller=TESTER)
+        with _default_server(self._server), self._kinds.registered(), _as_invalid():
+            submissions = batch.read_submissions([{"apiVersion": API_VERSION, **manifest}], self._project)
+            self._store.write(lambda tx: batch.apply(tx, submissions, options, audited=TESTER))
+
+    def set_ready(
+        self,
+        ref: str,
+        ready: bool = True,
+        *,
+        reason: str = "",
+        message: str = "",
+        stalled: bool = False,
+        status: Document | None = None,
+    ) -> None:
+        """Report on the current spec of `KIND/NAME` in place of its controller. `status` sets other status fields."""
+        reason = reason or ("Ready" if ready else "NotReady")
+        reported = [custom_condition("Ready", ready, reason, message)]
+        if stalled:
+            reported.append(custom_condition("Stalled", True, reason, message))
+        target = self._parse_ref(ref)
+
+        def write(tx: Tx) -> None:
+            live = resources.get(tx, target)
+            fields = {**status_document(live.status), **(status or {}), "conditions": reported}
+            resources.replace_status(tx, live, live.status.model_validate(fields))
+
+        self._store.write(write)
+
+    def set_secret(self, name: str, key: str, value: str) -> None:
+        """Like `rmctl secret set`. Raises Invalid."""
+        if errors := name_errors(name, key):
+            raise Invalid(errors)
+        with _as_invalid():
+            digest = self._secrets.put(self._project, name, key, read_value({"value": value}))
+        self._store.write(lambda tx: secrets.put(tx, self._project, name, key, digest.scoped))
+
+    def secret(self, name: str, key: str) -> str | None:
+        """Return a secret's value, or None if it is not set."""
+        return self._secrets.value(self._project, name, key)
 
     def effects(self, key: str) -> tuple[EffectRecord, ...]:
         """Return a resource's recorded effects, oldest first."""
@@ -223,9 +320,90 @@ class Trial:
     def _ref(self, key: str) -> Ref:
         return Ref(registry.stored_name(self.definition.name), key, self._project)
 
+    def _parse_ref(self, text: str) -> Ref:
+        word, _, name = text.partition("/")
+        with self._kinds.registered():
+            kind = registry.find_kind(word)
+        if kind is None or not name:
+            raise ValueError(f'expected KIND/NAME with a known kind, such as "bundle/web", got "{text}"')
+        stored = from_display_name(kind.name, name) if kind.name in registry.BUILT_IN else to_wire_name(name)
+        return Ref(kind.name, stored, self._project if kind.namespaced else "")
+
     def _next_due(self) -> float | None:
         with self._store.read() as tx:
             return queue.next_due(tx, queue.DEFINED)
+
+
+def _seen(resource: AnyResource) -> Seen:
+    return Seen(to_wire(resource), resource.status.conditions)
+
+
+@contextmanager
+def _as_invalid() -> Iterator[None]:
+    try:
+        yield
+    except Problem as problem:
+        errors = [FieldError(cause.field, cause.message) for cause in problem.causes]
+        raise Invalid(errors or [FieldError("", problem.message)]) from None
+
+
+@contextmanager
+def _default_server(address: str) -> Iterator[None]:
+    """Redirect the clients that name no server. The variable outranks the current context and the local socket."""
+    ambient = os.environ.get("RMCTL_SERVER")
+    os.environ["RMCTL_SERVER"] = address or NO_SERVER
+    try:
+        yield
+    finally:
+        os.environ.pop("RMCTL_SERVER", None)
+        if ambient is not None:
+            os.environ["RMCTL_SERVER"] = ambient
+
+
+class _Kinds:
+    """Validates the specs of the tested kind, and of those that are defined beside it or shipped with rmctl."""
+
+    def __init__(self, tested: Definition, directories: list[Path]) -> None:
+        paths = (path for directory in directories for path in directory.glob(f"*{SUFFIX}"))
+        self._files = {registry.stored_name(path.name.removesuffix(SUFFIX)): path for path in paths}
+        self._loaded = {registry.stored_name(tested.name): tested}
+
+    def propose(self, ref: Ref, spec: Document) -> Document:
+        if ref.kind not in self._loaded:
+            self._loaded[ref.kind] = load(self._files[ref.kind])
+        (proposal,) = resolve(self._loaded[ref.kind], [spec])["proposals"]
+        if "errors" in proposal:
+            raise Invalid([FieldError(**error) for error in proposal["errors"]])
+        return dict(proposal["status"])
+
+    @contextmanager
+    def registered(self) -> Iterator[None]:
+        """The registry is global, and another trial may define the same kinds differently."""
+        before = dict(registry.BY_NAME)
+        kinds = [registry.define(name, self.propose) for name in {*self._files, *self._loaded}]
+        try:
+            yield
+        finally:
+            for kind in kinds:
+                if kind.name in before:
+                    registry.BY_NAME[kind.name] = registry.BY_PLURAL[kind.plural] = before[kind.name]
+                else:
+                    del registry.BY_NAME[kind.name], registry.BY_PLURAL[kind.plural]
+
+
+class _SecretsInMemory(secrets.SecretFiles):
+    def __init__(self) -> None:
+        super().__init__(Path(os.devnull), str)
+        self._values: dict[tuple[str, str], dict[str, str]] = {}
+
+    def _read(self, project: str, name: str) -> dict[str, str]:
+        return dict(self._values.get((project, name), {}))
+
+    def _write(self, project: str, name: str, values: dict[str, str]) -> None:
+        self._values[project, name] = values
+
+    def _key(self) -> bytes:
+        return b"trial"
 
 
 def check_replay(
@@ -233,6 +411,7 @@ def check_replay(
     input: Document | None = None,  # noqa: A002  as in `ctx.workflows.ensure`
     *,
     checkpoints: Mapping[str, Any] | None = None,
+    server: str = "",
 ) -> Any:
     """Execute a workflow, replay it from its recorded steps, and return its result. Each step really runs, once.
 
@@ -240,12 +419,13 @@ def check_replay(
     outcome cannot be stored exactly, or if the replay has different steps, step arguments or a different result.
     """
     journal, clock = _Journal(checkpoints or {}), Clock()
-    first, first_calls = journal.execute(workflow, input or {}, clock)
+    with _default_server(server):
+        first, first_calls = journal.execute(workflow, input or {}, clock)
     if "result" not in first:
         raise AssertionError(f"the run failed: {first.get('failed') or first.get('why', first)}")
     clock.advance(REPLAY_DELAY_SECONDS)
     journal.is_replaying, now = True, time.time
-    with patch("time.time", lambda: now() + REPLAY_DELAY_SECONDS):
+    with _default_server(server), patch("time.time", lambda: now() + REPLAY_DELAY_SECONDS):
         second, second_calls = journal.execute(workflow, input or {}, clock)
     for name, arguments in second_calls.items():
         if name not in first_calls:
@@ -372,6 +552,7 @@ class _ThreadRunner:
     def __init__(self, definition: Definition, clock: Threads, crash_effect: str, on_death: Callable[[], None]) -> None:
         self.deadline = definition.deadline
         self.channel = self
+        self.mask = SecretMask()
         self._definition = definition
         self._clock = clock
         self._crash_effect = crash_effect
@@ -384,13 +565,13 @@ class _ThreadRunner:
 
     def send(self, message: Document) -> None:
         if message.get("do") != "reconcile":
-            self._responses.put(message)
+            self._responses.put(json.loads(canonical(message)))
             return
         self._thread = threading.Thread(target=self._run, args=(message,), daemon=True)
         self._thread.start()
 
     def receive(self, _timeout: float | None = None) -> Document | None:
-        message = self._messages.get()
+        message: Document = self.mask.message(self._messages.get())
         if (
             self._crash_effect
             and (message.get("ask") or {}).get("effect") == "answered"

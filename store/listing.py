@@ -11,6 +11,7 @@ from sqlalchemy import ColumnElement, Select, bindparam, case, func, or_, select
 
 from rmctl.resources import registry
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.labels import OWNER_KIND_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import KEY_ANNOTATION
 from rmctl.resources.wire import API_VERSION, OWNER_LABELS, annotation_fields, owner_reference, status_document
@@ -125,7 +126,7 @@ def text_of(row: Any) -> str:
     if row.deletion_timestamp is not None:
         optional += f',"deletionTimestamp":"{_at(row.deletion_timestamp)}"'
     if row.owner:
-        labels = json.loads(row.labels) if row.kind in OWNER_LABELS else {}
+        labels = json.loads(row.labels) if row.kind in OWNER_LABELS or OWNER_KIND_LABEL in row.labels else {}
         optional += f',"ownerReferences":[{_dumps(owner_reference(row.kind, row.name, labels, row.owner))}]'
     return (
         f'{{"apiVersion":"{API_VERSION}","kind":"{row.kind}","metadata":{{"name":{quoted(row.name)},'

@@ -24,7 +24,7 @@ from rmctl.store.resource_rows import RESOURCES
 PAUSED = "rmctl/paused"
 """The annotation of a paused resource. Its value is the reason."""
 GROUPS = {kind.name: kind.group for kind in KINDS if kind.group is not None}
-_columns = select(table.c.kind, table.c.project, table.c.name, table.c.annotations)
+_columns = select(table.c.kind, table.c.project, table.c.name, table.c.annotations, table.c.owner)
 _by_uid = prepared(_columns.where(table.c.uid == bindparam("u")), key=["uid"])
 _by_name = prepared(
     _columns.where(table.c.kind == bindparam("k"), table.c.project == "", table.c.name == bindparam("n")),
@@ -44,22 +44,27 @@ RESTORED = "restored"
 
 
 def find_pause(tx: Tx, resource: ManagedResource[Any, Any]) -> tuple[Ref, str] | None:
-    """If the resource, its owner or its group is paused, return the paused resource and the reason."""
+    """If the resource, an ancestor or its group is paused, return the paused resource and the reason."""
     if PAUSED in resource.annotations:
         return resource.ref, resource.annotations[PAUSED]
     keys: list[Ref | str] = [] if resource.owner is None else [resource.owner]
     keys += [Ref(kind, name) for kind in GROUPS if isinstance(name := getattr(resource.spec, kind, None), str)]
-    for key in keys:
+    for key in keys:  # grows while it is being read
         annotated = _annotations_of(tx, key)
-        if annotated is not None and PAUSED in annotated[1]:
-            return annotated[0], str(annotated[1][PAUSED])
+        if annotated is None:
+            continue
+        ref, annotations, owner = annotated
+        if PAUSED in annotations:
+            return ref, str(annotations[PAUSED])
+        if owner is not None and ref.project:  # in a project, only a custom resource owns an owner
+            keys.append(owner)
     return None
 
 
-def _annotations_of(tx: Tx, key: Ref | str) -> tuple[Ref, Mapping[str, Any]] | None:
-    """Read a resource's annotations by group ref or UID, ignoring the rest of the row, which may be corrupt."""
+def _annotations_of(tx: Tx, key: Ref | str) -> tuple[Ref, Mapping[str, Any], str | None] | None:
+    """Read a resource's annotations and owner by group ref or UID. The rest of the row may be corrupt."""
     if (cached := RESOURCES.peek(tx, key)) is not None:
-        return cached.ref, cached.annotations
+        return cached.ref, cached.annotations, cached.owner
     rows = (
         tx.execute(_by_name, {"k": key.kind, "n": key.name})
         if isinstance(key, Ref)
@@ -68,7 +73,8 @@ def _annotations_of(tx: Tx, key: Ref | str) -> tuple[Ref, Mapping[str, Any]] | N
     row = rows.first()
     if row is None:
         return None
-    return Ref(row.kind, row.name, row.project), json.loads(row.annotations) if PAUSED in row.annotations else {}
+    annotations = json.loads(row.annotations) if PAUSED in row.annotations else {}
+    return Ref(row.kind, row.name, row.project), annotations, row.owner
 
 
 def paused_with(tx: Tx, resource: ManagedResource[Any, Any]) -> tuple[Ref, ...]:

@@ -9,7 +9,8 @@ from typing import TypeVar
 from sqlalchemy import bindparam, exists, func, select
 
 from rmctl.resources import conditions, registry, spec_index
-from rmctl.resources.canonical_json import Document, canonical
+from rmctl.resources.canonical_json import Document, canonical, without
+from rmctl.resources.labels import OWNER_KIND_LABEL, OWNER_NAME_LABEL, owner_labels
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.registry import BUILT_IN
@@ -139,6 +140,19 @@ def indexed(tx: Tx, kind: str, label: spec_index.Label) -> tuple[AnyResource, ..
     return with_drafted(tx, kind, stored, lambda resource: spec_index.hidden_labels(resource).get(key) == value)
 
 
+def ancestors(tx: Tx, resource: AnyResource) -> list[AnyResource]:
+    """Return the resource's owner, that one's owner, and so on."""
+    owner = None if resource.owner is None else by_uid(tx, resource.owner)
+    return [] if owner is None else [owner, *ancestors(tx, owner)]
+
+
+def descendants(tx: Tx, resource: AnyResource) -> list[AnyResource]:
+    """Return what a custom resource owns at any depth, each before its own children. Built-in kinds are leaves."""
+    if resource.ref.kind in BUILT_IN:
+        return []
+    return [each for child in children(tx, resource.uid) for each in (child, *descendants(tx, child))]
+
+
 def ensure_indexed(tx: Tx) -> None:
     """Write the hidden labels of the resources that an earlier release has stored. Corrupt rows are skipped."""
     if meta.find(tx, INDEX_VERSION) != spec_index.VERSION:
@@ -239,11 +253,20 @@ def replace(
 
 
 def adopt(tx: Tx, stored: AnyResource, old: AnyResource | None) -> None:
-    """Finish a `create` or `replace` whose rows were replayed from a draft. The resource must have no owner."""
+    """Finish a `create` or `replace` whose rows were replayed from a draft."""
     RESOURCES.adopt(tx, stored, old)
     _run_watches(tx, stored, old)
     tx.notify(ResourceWritten(stored, old))
     queue.enqueue_applied(tx, stored.ref)
+
+
+def set_owner(tx: Tx, resource: AnyResource, owner: AnyResource | None) -> None:
+    """Make a resource the child of a custom resource, or release it. Raises Conflict."""
+    labels = without(dict(resource.labels), OWNER_KIND_LABEL, OWNER_NAME_LABEL)
+    if owner is None:
+        _write(tx, resource, changed(resource, owner=None, labels=labels))
+    else:
+        _write(tx, resource, changed(resource, owner=owner.uid, labels=labels | owner_labels(owner.ref)))
 
 
 def replace_status(
@@ -327,6 +350,8 @@ def _run_watches(tx: Tx, resource: AnyResource, before: AnyResource | None) -> N
     has_new_spec = before is None or resource.generation != before.generation
     if has_new_spec:
         referrers.record(tx, resource.ref, resource.document)
+    elif resource.owner is not None and OWNER_KIND_LABEL in resource.labels:
+        enqueue_by_uid(tx, resource.owner)  # unlike a new spec, this may not lead to a status write
     tx.watches.written(tx, "spec" if has_new_spec else "metadata", resource, before)
 
 
@@ -378,14 +403,30 @@ def cancel_deletion(tx: Tx, resource: AnyResource, document: Document) -> AnyRes
 def remove_if_free(tx: Tx, resource: AnyResource) -> bool:
     """Remove a resource that is being deleted, unless a finalizer, child, run or open effect remains.
 
-    Then try to remove its owner in the same way. Returns True if the resource was removed.
+    A custom resource's children are deleted here, after its finalizers, which may still need them. After a removal,
+    try to remove the owner in the same way. Returns True if the resource was removed.
     """
     if resource.deletion_timestamp is None or resource.finalizers:
         return False
+    if resource.ref.kind not in BUILT_IN and RESOURCES.has_children(tx, resource.uid):
+        _delete_children(tx, resource)
+        if find(tx, resource.ref) is None:  # removed along with its last child
+            return True
     if _has_dependents(tx, resource):
         return False
     _remove(tx, resource)
     return True
+
+
+def _delete_children(tx: Tx, owner: AnyResource) -> None:
+    for listed in children(tx, owner.uid):
+        child = find(tx, listed.ref)  # deleting a sibling may have changed it
+        if child is None or child.owner != owner.uid:
+            continue
+        if registry.stored_kind(child.ref.kind).outlives_owner:
+            set_owner(tx, child, None)
+        else:
+            request_deletion(tx, child)
 
 
 def finalize(tx: Tx, resource: AnyResource, status: Status | Unchanged | None) -> bool:
@@ -424,7 +465,8 @@ def _remove(tx: Tx, resource: AnyResource) -> None:
         owner = by_uid(tx, resource.owner)
         if owner is not None:
             queue.enqueue(tx, owner.ref)
-            remove_if_free(tx, owner)
+            if owner.deleting and not RESOURCES.has_children(tx, owner.uid):
+                remove_if_free(tx, owner)
 
 
 def drop_finalizers(tx: Tx, resource: AnyResource) -> None:

@@ -33,6 +33,8 @@ class WriteOptions:
     validation: Validation = "Strict"
     caller: Caller | None = None
     """None for the server's internal writes. Routes get their options from `endpoints.write_options`."""
+    owner: str | None = None
+    """The UID of the custom resource that owns whatever this write creates."""
     client: str = ""
     """The version of the rmctl client. Empty for any other program."""
     undo_timeout_seconds: float | None = None

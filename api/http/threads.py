@@ -168,7 +168,7 @@ class _DraftPool:
 
         began = time.thread_time()
         try:
-            return _write_resolved(on_draft, fn)
+            return write_resolved(on_draft, fn)
         finally:
             if time.thread_time() - began >= self._collect_after_seconds:
                 gc.collect()
@@ -240,7 +240,7 @@ class Threads:
             gc.disable()  # the transaction allocates enough to start several collections, and other writes would wait
             try:
                 with suppress(RehearsalOutdated):
-                    return await self.run_writing(partial(_write_resolved, self._store.write, with_read_ahead))
+                    return await self.run_writing(partial(write_resolved, self._store.write, with_read_ahead))
             finally:
                 gc.enable()
 
@@ -250,7 +250,7 @@ class Threads:
             return cast("T", await self._groups[asyncio.get_running_loop()].store(fn))
         except Unresolved as unresolved:
             await self.run_writing(unresolved.resolve)
-        return await self.run_writing(partial(_write_resolved, self._store.write, fn))
+        return await self.run_writing(partial(write_resolved, self._store.write, fn))
 
     async def _write_all(self, functions: list[Write]) -> list[object]:
         requests = await self.run_writing(partial(self._store.write_all, functions))
@@ -294,7 +294,7 @@ def _with_read_ahead(fn: Callable[[Tx], T], expected: ReadSet, tx: Tx) -> T:
     return fn(tx)
 
 
-def _write_resolved(write: Callable[[Callable[[Tx], T]], T], fn: Callable[[Tx], T]) -> T:
+def write_resolved(write: Callable[[Callable[[Tx], T]], T], fn: Callable[[Tx], T]) -> T:
     """Run a write, evaluating any custom kind definitions that it depends on.
 
     Only a custom kind's definition file can validate its spec. That happens in a subprocess and can take seconds, which

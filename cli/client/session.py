@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Self
 from rmctl.cli import messages
 from rmctl.cli.client import paths
 from rmctl.cli.client.kinds import JOB, KindName, resolve_kind
-from rmctl.cli.client.transport.address import ServerAddress, default_address, parse_addresses
+from rmctl.cli.client.transport.address import NO_SERVER, ServerAddress, default_address, parse_addresses
 from rmctl.cli.client.transport.contexts import CREDENTIAL_ENV_VARS, Context, find_context
 from rmctl.cli.errors import ApiStatusError, Stalled, UsageError, WaitTimedOut
 from rmctl.cli.flags import Flags
@@ -64,6 +64,8 @@ class Session:
         server = self.flags.server
         if server is None and self.flags.context is None:
             server = os.environ.get("RMCTL_SERVER")
+        if server == NO_SERVER:
+            raise UsageError(messages.INSIDE_TRIAL)
         server = server or self.context.server
         return parse_addresses(server) if server else [default_address()]
 

@@ -25,6 +25,7 @@ from rmctl.api.http.access import login
 from rmctl.api.http.app import build
 from rmctl.api.http.envelope import DEFAULT_PROJECT
 from rmctl.api.http.operations.undo_watcher import UndoWatcher
+from rmctl.api.http.owners.write_path import ApiWritePath
 from rmctl.api.http.protocol import PeerProtocol
 from rmctl.api.http.services import Caller, Members, ServerInfo, Services
 from rmctl.api.listeners import Listener, listener
@@ -66,6 +67,7 @@ from rmctl.controllers.runtime.housekeeping import Retention
 from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS, TIMER_SLACK_SECONDS
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
+from rmctl.resources.defaults import DEFAULT_POOL_SPEC
 from rmctl.resources.names import Ref
 from rmctl.resources.records.blobs import MIB
 from rmctl.resources.records.effect import ApplyResult
@@ -85,7 +87,6 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("rmctl.server")
 RENEWAL_SECONDS = 12 * 3600.0
-DEFAULT_POOL_SPEC = {"tiers": [{"name": "local", "kind": "local-servers", "scaleOut": "fixed"}]}
 
 
 class Uvicorn(uvicorn.Server):
@@ -192,6 +193,7 @@ class Server:
                 pass_on=definition_settings.pass_environment,
                 server=f"unix:{self.http_socket}",
             ),
+            write_path=ApiWritePath(self._store, self._secrets, self._manager.fleet.scheduling.criteria),
             workers=definition_settings.workers,
             engine=settings.workflows.engine,
             runs=settings.workflows.workers,

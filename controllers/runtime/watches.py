@@ -18,7 +18,7 @@ from typing import Any, Generic, TypeVar, get_args
 from rmctl.resources.kinds.custom import Defined
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import ManagedResource
-from rmctl.store import listing, queue, referrers, resources
+from rmctl.store import listing, queue, referrers, resources, subscriptions
 from rmctl.store.db.transaction import Tx, Write
 from rmctl.store.maintenance import removal
 
@@ -87,6 +87,9 @@ def referring(kind: str) -> Callable[[Tx, AnyResource], Iterable[Ref]]:
 class ControllerWatches:
     """The `WatchTable` built from a set of controllers' declarations."""
 
+    list_debounce_seconds = 0.25
+    """How long a custom resource that lists a kind may wait, so that one reconcile covers several writes."""
+
     def __init__(self, controllers: Iterable[Any]) -> None:
         self._hooks: dict[str, Hooks[Any]] = {}
         self._owns: dict[tuple[str, type], Owns[Any]] = {}
@@ -112,6 +115,9 @@ class ControllerWatches:
             hooks.removal(tx, resource)
         elif isinstance(resource, Defined) and resource.deleting and before is not None and not before.deleting:
             removal.cancel_runs(tx, resource)
+        if tx.cache.subscribed_kinds is None or resource.ref.kind in tx.cache.subscribed_kinds:
+            labels = resource.labels, (before or resource).labels
+            subscriptions.enqueue_readers(tx, resource.ref, *labels, list_delay_seconds=self.list_debounce_seconds)
         for watcher, watch in self._watches.get((type(resource), write), ()):
             if watch.needs_label is not None and resources.is_label_unused(tx, *watch.needs_label, "true"):
                 continue

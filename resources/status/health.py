@@ -69,6 +69,11 @@ class ResourceHealth(NamedTuple):
         return self.kind in ("job", "bundle") and self.reason == "Cancelled"
 
     @property
+    def is_stopped(self) -> bool:
+        """True for work that is Ready only because none of it is supposed to run."""
+        return self.kind in ("job", "bundle") and self.reason == "Dormant"
+
+    @property
     def is_queued(self) -> bool:
         """True if the resource is waiting its turn. Custom kinds may use the same reason for something else."""
         return self.reason == QUEUED and self.meaning.nature == "waiting"

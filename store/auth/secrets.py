@@ -15,6 +15,7 @@ from threading import Lock
 from typing import NamedTuple
 
 from rmctl.resources.names import Ref
+from rmctl.store import subscriptions
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import StateChanged
@@ -27,6 +28,7 @@ MANAGED_PREFIX = "managed-secret/"
 """Marks the keys that an apply has set. Later applies may overwrite them, and they are deleted once they are unused."""
 HISTORY_PREFIX = "secret-history/"
 """Holds the keyed digests of a key's earlier values, which tell whether a running job has the current one."""
+OWNED_PREFIX = "owned-secret/"
 MAX_HISTORY = 32
 SEALING_KEY = "sealing-key"
 """The `meta` entry that holds the encryption key's ID, if the database contains encrypted values."""
@@ -167,6 +169,16 @@ class History(NamedTuple):
         return {first, *(digest for at, digest in self.changes if earliest < at <= latest)}
 
 
+class Ownership(NamedTuple):
+    """The custom resource that owns a secret, and the digests that it has declared. See also `Declaration`."""
+
+    kind: str
+    name: str
+    digests: dict[str, str]
+    owner_generation: int
+    written_at: list[float]
+
+
 def get_history(tx: Tx, project: str, name: str, key: str) -> History:
     changes = [(float(at), str(digest)) for at, digest in meta.find(tx, _history_name(project, name, key)) or ()]
     entry = meta.find(tx, _index_name(project, name, key))
@@ -189,6 +201,7 @@ def put(tx: Tx, project: str, name: str, key: str, digest: str) -> None:
     _store_history(tx, project, name, key, get_history(tx, project, name, key).changes)
     meta.put(tx, _index_name(project, name, key), {"digest": digest, "at": tx.now})
     tx.notify(StateChanged(Ref("secret", name, project)))
+    subscriptions.enqueue_readers(tx, Ref("secret", name, project))
 
 
 def remove(tx: Tx, project: str, name: str, key: str | None = None, *, held: Collection[str] = ()) -> int:
@@ -203,7 +216,11 @@ def remove(tx: Tx, project: str, name: str, key: str | None = None, *, held: Col
             _store_history(tx, project, name, each, get_history(tx, project, name, each).changes)
         else:
             meta.remove(tx, _history_name(project, name, each))
-    return sum(meta.remove(tx, prefix + each) for each in keys)
+    removed = sum(meta.remove(tx, prefix + each) for each in keys)
+    if not list_keys(tx, project, name):
+        meta.remove(tx, _owned_name(project, name))
+    subscriptions.enqueue_readers(tx, Ref("secret", name, project))
+    return removed
 
 
 def list_all(tx: Tx, project: str | None = None) -> tuple[SecretKey, ...]:
@@ -223,6 +240,11 @@ def any_sealed(tx: Tx) -> bool:
 def list_keys(tx: Tx, project: str, name: str) -> list[str]:
     prefix = _index_name(project, name, "")
     return [entry.removeprefix(prefix) for entry in meta.list_by_prefix(tx, prefix)]
+
+
+def list_digests(tx: Tx, project: str, name: str) -> dict[str, str]:
+    prefix = _index_name(project, name, "")
+    return {entry.removeprefix(prefix): value["digest"] for entry, value in meta.list_by_prefix(tx, prefix).items()}
 
 
 def contains(tx: Tx, project: str, name: str, key: str | None) -> bool:
@@ -256,6 +278,19 @@ def list_managed(tx: Tx) -> dict[tuple[str, str, str], float]:
         _, project, name, key = entry.split("/", 3)
         managed[project, name, key] = float(at)
     return managed
+
+
+def find_ownership(tx: Tx, project: str, name: str) -> Ownership | None:
+    fields = meta.find(tx, _owned_name(project, name))
+    return None if fields is None else Ownership(**fields)
+
+
+def put_ownership(tx: Tx, project: str, name: str, ownership: Ownership) -> None:
+    meta.put(tx, _owned_name(project, name), ownership._asdict())
+
+
+def _owned_name(project: str, name: str) -> str:
+    return f"{OWNED_PREFIX}{project}/{name}"
 
 
 def _managed_name(project: str, name: str, key: str) -> str:

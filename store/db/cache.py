@@ -41,6 +41,8 @@ class Cache:
         self.results = QueryResults()
         self.numbers: dict[str, int] = {}
         """The last row number of each numbered table."""
+        self.subscribed_kinds: frozenset[str] | None = None
+        """At least the kinds that any resource subscribes to, so that a write to another kind needs no query."""
         self._has_writes = False
         self.written: list[Ref] = []
         """One entry per resource write in the open transaction."""
@@ -136,6 +138,9 @@ class Cache:
         else:
             self.numbers[table] = last
 
+    def put_subscribed_kinds(self, kinds: frozenset[str]) -> None:
+        self.subscribed_kinds = kinds
+
     def invalidate(self, table: str, scope: Scope) -> None:
         """Evict every list and query result that a write with this scope may have changed."""
         self._has_writes = True
@@ -167,6 +172,7 @@ class Cache:
         if self._has_writes:
             self.results.clear()
             self.numbers.clear()
+            self.subscribed_kinds = None
         if self._was_cleared:  # anything that was read since then may reflect a write that is now undone
             self.clear()
 
@@ -183,6 +189,7 @@ class Cache:
         self._lists.clear()
         self.results.clear()
         self.numbers.clear()
+        self.subscribed_kinds = None
         self._kinds, self._was_cleared = None, True
 
 
@@ -207,6 +214,8 @@ class NullCache(Cache):
     def put_result(self, query: Statement, parameters: Mapping[str, Any], rows: FetchedRows) -> None: ...
 
     def put_number(self, table: str, last: int | None) -> None: ...
+
+    def put_subscribed_kinds(self, kinds: frozenset[str]) -> None: ...
 
 
 NO_CACHE = NullCache()

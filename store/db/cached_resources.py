@@ -46,6 +46,7 @@ BY_LABEL = prepared(
 _kinds = select(table.c.kind).distinct().order_by(table.c.kind)
 _insert = prepared(insert(table))
 _update = prepared(update(table).where(table.c.uid == bindparam("u"), table.c.resource_version == bindparam("v")))
+_set_owner = prepared(update(table).where(table.c.uid == bindparam("u")))
 _delete = prepared(delete(table).where(table.c.uid == bindparam("u")))
 _insert_label = prepared(insert(labels))
 _delete_labels = prepared(delete(labels).where(labels.c.uid == bindparam("u")), single_row=False)
@@ -228,6 +229,8 @@ class CachedResources:
         values = {**self._serialize(new), "u": old.uid, "v": old.resource_version}
         if not tx.defer(_update, values, _identity(old), certain=tx.cache.find(old.ref) is old):
             return False
+        if new.owner != old.owner:
+            tx.write(_set_owner, {"u": old.uid, "owner": new.owner})
         if new.labels != old.labels or new.document is not old.document:
             before, after = self._stored_labels(old), self._stored_labels(new)
             if before != after:
@@ -253,7 +256,7 @@ class CachedResources:
     def adopt(self, tx: Tx, new: AnyResource, old: AnyResource | None) -> None:
         """Update the cache for a resource whose rows were written, either by this class or by a replay."""
         tx.cache.record_write(new.ref, new)
-        if old is None or new.labels != old.labels:
+        if old is None or new.labels != old.labels or new.owner != old.owner:
             before, after = () if old is None else _lists_of(old), _lists_of(new)
             for name, key in before:
                 if (name, key) not in after:

@@ -32,7 +32,7 @@ KIND_COLUMNS = (
     tables.effects.c.owner_kind,
     tables.workflow_runs.c.owner_kind,
 )
-"""Together with `queue`, `changes` and `subscriptions`, these are all the columns that hold a custom resource's kind."""
+"""With `queue`, `changes` and `subscriptions`, these are all the columns that hold a custom resource's kind."""
 
 
 def rename_shadowing_kinds(tx: Tx) -> None:

@@ -13,6 +13,7 @@ from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, canonical
+from rmctl.resources.labels import OWNER_KIND_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.origin import Origin, Revision
@@ -322,7 +323,7 @@ def retain_deleted(tx: Tx, resource: AnyResource) -> None:
     ref = resource.ref
     if (
         ref.kind in NOT_RESTORED
-        or resource.owner is not None
+        or (resource.owner is not None and OWNER_KIND_LABEL not in resource.labels)
         or resource.document.get("deleteAfterSeconds") is not None
     ):
         forget(tx, resource.uid)

@@ -10,6 +10,7 @@ from typing import Any
 
 import psutil
 
+from rmctl.api.http.owners.write_path import ApiWritePath
 from rmctl.controllers.definitions.files.discovery import SearchPath
 from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.definitions.server.host import DefinitionHost
@@ -18,6 +19,7 @@ from rmctl.resources import conditions
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import ManagedResource
 from rmctl.store import effects, events, queue, resources
+from rmctl.store.auth.secrets import SecretFiles
 from tests.support.stores import open_store
 from tests.support.waiting import until
 
@@ -68,6 +70,7 @@ class HostHarness:
             self.environment,
             SearchPath(directory / "rm", projects or {}),
             limits or RunnerLimits(load_seconds=60, grace_seconds=0.5),
+            write_path=ApiWritePath(self.store, SecretFiles(directory / "secrets", self.environment.token)),
             engine=engine,
         )
 

@@ -58,7 +58,7 @@ BOOT_SECONDS = 10
 ZONES = tuple(f"eu-central-1{letter}" for letter in "abc")
 SMALL = {"instanceType": "m5.large", "totalCapacity": 2, "totalCores": 2, "memoryMiB": 4096, "pricePerHour": 0.1}
 FIXED = {"name": "own", "kind": "local-servers", "scaleOut": "fixed"}
-PROJECT_KINDS = ("bundle", "job", "migration", "reservation", "route", "template", "volume")
+PROJECT_KINDS = ("app", "bundle", "job", "migration", "reservation", "route", "template", "volume")
 DRIVERS = (Driver("process"), Driver("batch"), Driver("container"), Driver("container-options"), *COPY_DRIVERS)
 
 

@@ -86,7 +86,7 @@ class BatchRoutes(RouteGroup):
         # transaction that may be shared with other requests' writes.
         #
         # It can run more than once: first on a draft if the batch is large, and again whenever it raises `Unresolved`
-        # because a definition file has to be evaluated (see `_write_resolved` in threads.py). It must therefore have no
+        # because a definition file has to be evaluated (see `write_resolved` in threads.py). It must therefore have no
         # side effects outside the store. If it raises, all of its writes are rolled back and the error is the response.
         def apply_and_audit(
             tx: Tx,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -99,7 +99,7 @@ def run(tx: Tx, prune: Prune | None, options: WriteOptions) -> Document:
         return {}
     assert options.caller is not None
     omitted = {resource.ref: resource for resource in _list_omitted(tx, prune, options.manager)}
-    kept = _find_kept(tx, omitted, prune)
+    kept = find_kept(tx, omitted, prune.project, prune.applied)
     volumes = {ref: _list_volumes(tx, resource) for ref, resource in omitted.items() if ref not in kept}
     if not prune.may_delete_volumes and any(volumes.values()):
         losses = (f"{ref} has volumes: {describe_volumes(lost)}" for ref, lost in volumes.items() if lost)
@@ -111,7 +111,7 @@ def run(tx: Tx, prune: Prune | None, options: WriteOptions) -> Document:
         if ref in kept:
             items.append(item | {"outcome": "kept", "usedBy": list(map(str, kept[ref]))})
             continue
-        jobs = list_jobs(tx, resource.uid)
+        jobs = [job for each in (resource, *resources.descendants(tx, resource)) for job in list_jobs(tx, each.uid)]
         writes.delete(tx, ref, options.caller)
         ends = [{"job": job_display_name(job.name)} for job in jobs if job.status.phase in RUNNING_PHASES]
         lost = [volume.to_document() for volume in volumes[ref]]
@@ -137,27 +137,40 @@ def _list_omitted(tx: Tx, prune: Prune, manager: str) -> Iterator[AnyResource]:
                     yield resource
 
 
-def _find_kept(tx: Tx, omitted: Mapping[Ref, AnyResource], prune: Prune) -> dict[Ref, list[Ref]]:
-    """Return each omitted resource that a remaining one uses, with those users. A kept resource also remains."""
-    users = _find_users(tx, omitted, prune) if omitted else {}
+def find_kept(
+    tx: Tx, omitted: Mapping[Ref, AnyResource], project: str, applied: Collection[Ref]
+) -> dict[Ref, list[Ref]]:
+    """Return each omitted resource that a remaining one uses, with those users. A kept resource also remains.
+
+    An owner and its descendants count as one resource.
+    """
+    if not omitted:
+        return {}
+    family = [(each, ref) for ref, root in omitted.items() for each in (root, *resources.descendants(tx, root))]
+    root_of = {member.ref: root for member, root in family}
+    users: dict[Ref, set[Ref]] = {ref: set() for ref in omitted}
+    for ref, using in _find_users(tx, {member.ref: member for member, _ in family}, project, applied).items():
+        users[root_of[ref]] |= {root_of.get(user, user) for user in using} - {root_of[ref]}
     pruned = set(omitted)
     while used := {ref for ref in pruned if users[ref] - pruned}:
         pruned -= used
     return {ref: sorted(users[ref] - pruned, key=str) for ref in omitted if ref not in pruned}
 
 
-def _find_users(tx: Tx, omitted: Mapping[Ref, AnyResource], prune: Prune) -> dict[Ref, set[Ref]]:
+def _find_users(
+    tx: Tx, omitted: Mapping[Ref, AnyResource], project: str, applied: Collection[Ref]
+) -> dict[Ref, set[Ref]]:
     """Return the users of each resource, according to both the new specs and the jobs that still have older ones."""
     users = {ref: {user for user in referrers.find(tx, ref) if _still_refers(tx, user, ref)} for ref in omitted}
     by_label: dict[tuple[str, str], list[Ref]] = {}
     for ref in omitted:
         for label in _labels_of_users(ref):
             by_label.setdefault(label, []).append(ref)
-    for owner, labels in _list_job_labels(tx, prune):
+    for owner, labels in _list_job_labels(tx, project, applied):
         for ref in (ref for label in labels.items() for ref in by_label.get(label, ())):
             users[ref].add(owner)
     reservations = {resource.uid: ref for ref, resource in omitted.items() if ref.kind == "reservation"}
-    for job in resources.list_all(tx, "job", prune.project) if reservations else ():
+    for job in resources.list_all(tx, "job", project) if reservations else ():
         if not job.deleting and (taken := job.status.reservation) and taken.uid in reservations:
             users[reservations[taken.uid]].add(_owner(job))
     return {ref: found - {ref} for ref, found in users.items()}
@@ -181,22 +194,22 @@ def _labels_of_users(ref: Ref) -> list[tuple[str, str]]:
     return [(TEMPLATE_LABEL, ref.name)] if ref.kind == "template" else []
 
 
-def _list_job_labels(tx: Tx, prune: Prune) -> Iterator[tuple[Ref, Mapping[str, str]]]:
+def _list_job_labels(tx: Tx, project: str, applied: Collection[Ref]) -> Iterator[tuple[Ref, Mapping[str, str]]]:
     """Yield the owner and labels of the project's jobs, and of those that the batch's bundles are about to get."""
-    for job in resources.list_all(tx, "job", prune.project):
+    for job in resources.list_all(tx, "job", project):
         if not job.deleting:
             yield _owner(job), job.labels
     lookups = References(tx, {})
-    for ref in prune.applied:
+    for ref in applied:
         if isinstance(bundle := resources.find(tx, ref), Bundle):
             with suppress(Invalid):  # an unchanged spec is not validated again
                 yield from ((ref, job.labels) for job in expected_jobs(ref, bundle.spec, lookups))
 
 
 def _list_volumes(tx: Tx, resource: AnyResource) -> list[LostVolume]:
-    """Return a bundle's volumes, including those that have no data yet, since a job may be about to write some."""
+    """Return a bundle's or an owner's volumes, even those without data, since a job may be about to write some."""
     if not isinstance(resource, Bundle):
-        return []
+        return [volume for child in resources.children(tx, resource.uid) for volume in _list_volumes(tx, child)]
     volumes = {volume._replace(node=""): volume for volume in lost_volumes(tx, resource)}
     for job in list_jobs(tx, resource.uid):
         spec = job.spec

@@ -11,10 +11,12 @@ from rmctl.api.http.access import audit
 from rmctl.api.http.access.roles import action_paths
 from rmctl.api.http.resources import writes
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
+from rmctl.api.http.services import Caller
 from rmctl.api.http.write_rules.hooks import hooks_of
 from rmctl.api.http.write_rules.volumes import warn_of_lost_volumes
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
+from rmctl.resources.registry import stored_kind
 from rmctl.store import effects, nodes, resource_rows, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
@@ -33,13 +35,13 @@ class RemovalRoutes(RouteGroup):
         body = await messages.unvalidated_document(request)
         reason = audit.read_reason(body)
         uid = body.get("uid")
-        by = messages.caller(request).name
-        result, warnings = await self._threads.write(lambda tx: _remove(tx, ref, uid, reason, by))
+        caller = messages.caller(request)
+        result, warnings = await self._threads.write(lambda tx: _remove(tx, ref, uid, reason, caller))
         return messages.json_response(result, warnings=warnings)
 
 
-def _remove(tx: Tx, ref: Ref, uid: object, reason: str, by: str) -> tuple[Document, tuple[str, ...]]:
-    """Remove the resource's children, then the resource itself. Return the response body and any warnings.
+def _remove(tx: Tx, ref: Ref, uid: object, reason: str, caller: Caller) -> tuple[Document, tuple[str, ...]]:
+    """Remove the resource's descendants, then the resource itself. Return the response body and any warnings.
 
     Raises NotFound, a conflict if the uid does not match, or any problem that a regular deletion raises.
     """
@@ -47,11 +49,17 @@ def _remove(tx: Tx, ref: Ref, uid: object, reason: str, by: str) -> tuple[Docume
     live = writes.get_live(tx, ref, uid)
     if not live.deleting or live.ref.kind == "node":  # a node that is being deleted may still have jobs
         hooks_of(ref.kind).validate_deletion(tx, live, True)
-    warnings = tuple(warn_of_lost_volumes(tx, live))
-    leftovers: list[Document] = []
-    for resource in (*resources.children(tx, live.uid), live):
-        leftovers += _remove_one(tx, resource, reason, by)
+    warnings = (*warn_of_lost_volumes(tx, live), *writes.check_cascade(tx, live, caller))
+    leftovers = _remove_tree(tx, live, reason, caller.name)
     return {"kind": "Removal", "apiVersion": "rmctl/v1", "for": str(ref), "uid": live.uid, "left": leftovers}, warnings
+
+
+def _remove_tree(tx: Tx, resource: AnyResource, reason: str, by: str) -> list[Document]:
+    leftovers: list[Document] = []
+    for child in resources.children(tx, resource.uid):
+        if not stored_kind(child.ref.kind).outlives_owner:
+            leftovers += _remove_tree(tx, child, reason, by)
+    return leftovers + _remove_one(tx, resource, reason, by)
 
 
 def _remove_one(tx: Tx, resource: AnyResource, reason: str, by: str) -> list[Document]:

@@ -21,6 +21,7 @@ from rmctl.resources.deletion import MAX_DELETIONS_PER_REQUEST
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import FieldError
 from rmctl.resources.wire import API_VERSION
+from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 
 PRECONDITIONS = ("uid", "resourceVersion")
@@ -76,6 +77,8 @@ def _delete(tx: Tx, deletion: DeletionRequest, caller: Caller, client: str) -> D
     """Delete one resource, and return its item in the response."""
     ref = deletion.ref
     item: Document = {"kind": ref.kind, "name": ref.name, **({"project": ref.project} if ref.project else {})}
+    live = resources.find(tx, ref)
+    descendants = [] if live is None else resources.descendants(tx, live)
     try:
         deleted = writes.delete(
             tx,
@@ -91,6 +94,8 @@ def _delete(tx: Tx, deletion: DeletionRequest, caller: Caller, client: str) -> D
             raise
         return item | {"outcome": "skipped", "error": problem.status()}
     item |= {"uid": deleted.before.uid, "outcome": "deleted" if deleted.after is None else "deleting"}
-    if volumes := lost_volumes(tx, deleted.before):
+    if descendants:
+        item["descendants"] = [{"kind": each.ref.kind, "name": each.name} for each in descendants]
+    if volumes := [volume for each in (deleted.before, *descendants) for volume in lost_volumes(tx, each)]:
         item["deletesVolumes"] = [volume.to_document() for volume in volumes]
     return item | {"warnings": list(deleted.warnings)} if deleted.warnings else item

@@ -52,7 +52,7 @@ from rmctl.controllers.runtime.outcomes import FAILING_REASON
 from rmctl.controllers.runtime.pausing import describe_pause
 from rmctl.resources import canonical_json, conditions, merge
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.commands import command
+from rmctl.resources.commands import command, quoted
 from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.durations import format_age
 from rmctl.resources.kind import Undefined
@@ -61,7 +61,7 @@ from rmctl.resources.kinds.manifest_rules import new_value_errors
 from rmctl.resources.labels import ID_LABEL, PERSONAL_LABEL, SYSTEM
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.messages import shortened
-from rmctl.resources.registry import BUILT_IN, BY_NAME
+from rmctl.resources.registry import BUILT_IN, BY_NAME, stored_kind
 from rmctl.resources.resource import USER_ANNOTATION, Spec, Status
 from rmctl.resources.validation import FieldError, Invalid
 from rmctl.store import queue, resources
@@ -302,13 +302,30 @@ def delete(
         raise stale(ref, resource_version, live.resource_version)
     hooks = hooks_of(ref.kind)
     hooks.validate_deletion(tx, live, False)
+    cascade_warnings = check_cascade(tx, live, caller, with_volumes)
     after = resources.request_deletion(tx, live)
     if not live.deleting:
         audit.record_write(tx, caller, live, "deleted")
     elif isinstance(live, Defined):  # nothing else retries a custom resource's stalled cleanup
         queue.enqueue(tx, ref)
     lost_volumes = () if after is None else tuple(warn_of_lost_volumes(tx, after, with_volumes))
-    return Deletion(live, after, (*lost_volumes, *hooks.deletion_warnings(tx, live, caller)))
+    return Deletion(live, after, (*lost_volumes, *hooks.deletion_warnings(tx, live, caller), *cascade_warnings))
+
+
+def check_cascade(tx: Tx, owner: AnyResource, caller: Caller, with_volumes: frozenset[str] = frozenset()) -> list[str]:
+    """Raise the problem, or return the warnings, that deleting each of an owner's descendants by name would."""
+    warnings = []
+    for resource in resources.descendants(tx, owner):
+        if not stored_kind(resource.ref.kind).outlives_owner:
+            hooks = hooks_of(resource.ref.kind)
+            hooks.validate_deletion(tx, resource, False)
+            warnings += [
+                *warn_of_lost_volumes(tx, resource, with_volumes),
+                *hooks.deletion_warnings(tx, resource, caller),
+            ]
+        elif resource.name not in with_volumes:
+            warnings.append(f"{owner.ref}: keeping {resource.ref}; to delete it, run {quoted('delete', resource.ref)}")
+    return warnings
 
 
 def get_live(tx: Tx, ref: Ref, uid: object) -> AnyResource:
@@ -409,6 +426,7 @@ def _store(
             labels=labels,
             annotations=annotations,
             finalizers=system.finalizers,
+            owner=options.owner,
             status=checked.status,
             generation=generation,
             spec=checked.parsed,
@@ -474,7 +492,7 @@ def _check_spec(
 def _propose_status(ref: Ref, spec: Document) -> Status | None:
     """Return a custom resource's initial status from its definition file, or None for a built-in kind.
 
-    Raises Invalid, or Unresolved if the file has not been evaluated yet (see `_write_resolved` in threads.py).
+    Raises Invalid, or Unresolved if the file has not been evaluated yet (see `write_resolved` in threads.py).
     """
     propose = BY_NAME[ref.kind].propose
     if propose is not None:

@@ -12,6 +12,8 @@ from rmctl.cli.errors import UsageError
 
 MAX_SOCKET_PATH_BYTES = 107
 LOOPBACK = ("localhost", "127.0.0.1", "[::1]", "::1")
+NO_SERVER = "unix:/dev/null/rmctl.testing"
+"""The `RMCTL_SERVER` inside a `Trial`. No release of the client can connect to it."""
 HOST_PORT = r"(\[[0-9a-fA-F:.]+\]|[A-Za-z0-9][-A-Za-z0-9.]*):([0-9]{1,5})/?"
 
 

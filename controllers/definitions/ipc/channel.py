@@ -2,33 +2,21 @@
 
 from __future__ import annotations
 
-import base64
 import json
 import os
-import re
 import socket
 import struct
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any
-from urllib.parse import quote, quote_plus
+from collections.abc import Callable, Iterable
 
+from rmctl.controllers.definitions.ipc.masking import SecretMask
 from rmctl.resources.canonical_json import Document, canonical
 
 MAX_LINE_BYTES = 8 * 1024 * 1024
+MAX_SERVER_LINE_BYTES = 256 * 1024 * 1024
+"""Applies to the server's messages, which include the results of `ctx.list`."""
 READ_SIZE_BYTES = 65536
 LOCATION_PREFIX = "rmctl: interrupted at "
 """An interrupted runner prints this prefix, followed by the file and line that it was executing."""
-MASK = "***"
-MIN_SECRET_LENGTH = 6
-PROTOCOL_KEYWORDS = frozenset(
-    """
-    Normal Unknown Warning absent answered applied cancel cancelled checkpoint conditions deadline deferred
-    description effect ensure errors events failed finalizers input lastTransitionTime loaded manual message
-    observed observedGeneration proposals reason rejected request reserve result schema schemas severity status
-    unknown unobserved unusable workflow
-    """.split()
-)
-"""A string that is exactly a protocol keyword is never masked, even if it matches a secret."""
 
 
 class ConnectionClosed(Exception):
@@ -46,14 +34,21 @@ class SendTimeout(ConnectionClosed):
 class MessageChannel:
     """A blocking message channel over a socket."""
 
-    def __init__(self, end: socket.socket, *, secrets: Iterable[str] = (), send_timeout: float = 0.0) -> None:
+    def __init__(
+        self,
+        end: socket.socket,
+        *,
+        secrets: Iterable[str] = (),
+        send_timeout: float = 0.0,
+        max_bytes: int = MAX_LINE_BYTES,
+    ) -> None:
         """`secrets` are masked in received messages. `send_timeout` is in seconds, and 0 disables it."""
         self._socket = end
         if send_timeout:
             seconds = struct.pack("@ll", int(send_timeout), int(send_timeout % 1 * 1e6))
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, seconds)
-        secrets = tuple(secrets)
-        self._mask = mask(secrets) if secrets else None
+        self.mask = SecretMask(secrets)
+        self._max_bytes = max_bytes
         self._buffer = bytearray()
 
     def send(self, message: Document) -> None:
@@ -69,8 +64,8 @@ class MessageChannel:
     def receive(self, timeout: float | None = None) -> Document | None:
         """Return the next message, or None on timeout. Raises ConnectionClosed."""
         while (end := self._buffer.find(b"\n")) < 0:
-            if len(self._buffer) > MAX_LINE_BYTES:
-                raise MalformedMessage(f"a message larger than {MAX_LINE_BYTES} bytes")
+            if len(self._buffer) > self._max_bytes:
+                raise MalformedMessage(f"a message larger than {self._max_bytes} bytes")
             try:
                 self._socket.settimeout(timeout)
                 chunk = self._socket.recv(READ_SIZE_BYTES)
@@ -83,7 +78,7 @@ class MessageChannel:
             self._buffer += chunk
         line = bytes(self._buffer[:end])
         del self._buffer[: end + 1]
-        return _parse_message(line, self._mask)
+        return _parse_message(line, self.mask)
 
     @property
     def is_idle(self) -> bool:
@@ -109,48 +104,11 @@ class MessageChannel:
         self._socket.close()
 
 
-def _parse_message(line: bytes, hide: Callable[[str], str] | None) -> Document:
+def _parse_message(line: bytes, mask: SecretMask) -> Document:
     try:
-        message: Any = json.loads(line)
-        if hide is not None:
-            message = masked(message, hide)
+        message = mask.message(json.loads(line))
     except (ValueError, RecursionError) as error:
         raise MalformedMessage("a message that is not valid JSON") from error
     if not isinstance(message, dict):
         raise MalformedMessage("a message that is not a JSON object")
     return message
-
-
-def mask(secrets: Iterable[str]) -> Callable[[str], str]:
-    """Return a function that masks secrets in a string. Secrets shorter than MIN_SECRET_LENGTH are not masked."""
-    forms = {form for secret in secrets if len(secret) >= MIN_SECRET_LENGTH for form in _forms(secret)}
-    if not forms:
-        return str
-    pattern = re.compile("|".join(map(re.escape, sorted(forms, key=lambda form: (-len(form), form)))))
-    return lambda text: pattern.sub(MASK, text)
-
-
-def masked(value: Any, hide: Callable[[str], str]) -> Any:
-    """Apply `hide` to every string and key in a JSON value."""
-    match value:
-        case str():
-            return value if value in PROTOCOL_KEYWORDS else hide(value)
-        case list():
-            return [masked(item, hide) for item in value]
-        case dict():
-            return {masked(key, hide): masked(item, hide) for key, item in value.items()}
-        case _:
-            return value
-
-
-def _forms(secret: str) -> Iterator[str]:
-    """Yield the secret and its common quoted, escaped and encoded forms."""
-    raw = os.fsencode(secret)
-    yield from (secret, repr(secret)[1:-1], ascii(secret)[1:-1], repr(raw)[2:-1])
-    yield repr(secret + "'\"")[1:-4]  # as it appears in a string that contains both kinds of quotes
-    yield from (json.dumps(secret)[1:-1], json.dumps(secret, ensure_ascii=False)[1:-1])
-    yield from (quote(raw), quote(raw, safe=""), quote_plus(raw))
-    for offset in range(3):  # the base64 encoding depends on the secret's byte offset
-        for encode in (base64.b64encode, base64.urlsafe_b64encode):
-            text = encode(bytes(offset) + raw).decode()
-            yield text[(offset * 8 + 5) // 6 : (offset + len(raw)) * 8 // 6]

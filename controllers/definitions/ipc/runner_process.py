@@ -14,7 +14,7 @@ from typing import IO
 
 from rmctl import resources
 from rmctl.controllers.definitions.ipc import guard
-from rmctl.controllers.definitions.ipc.channel import LOCATION_PREFIX, ConnectionClosed, MessageChannel, mask
+from rmctl.controllers.definitions.ipc.channel import LOCATION_PREFIX, ConnectionClosed, MessageChannel
 from rmctl.controllers.definitions.ipc.child import ChildProcess
 from rmctl.controllers.definitions.ipc.leftovers import RunnerMark, find_lease_file, kill_marked
 from rmctl.resources.canonical_json import Document
@@ -74,7 +74,6 @@ class RunnerProcess(ChildProcess):
         self.deadline = 0.0
         self.interrupted = False
         self._limits = limits
-        self._mask = mask(limits.secrets)
         self._tail = bytearray()
         self._stop_lock = threading.Lock()
         self._guard_report: Document = {}
@@ -107,7 +106,7 @@ class RunnerProcess(ChildProcess):
     @property
     def tail(self) -> str:
         """The most recent output, with secrets masked."""
-        return self._mask(bytes(self._tail).decode(errors="replace"))
+        return self.channel.mask.text(bytes(self._tail).decode(errors="replace"))
 
     def load(self) -> Document:
         """Wait for the file to load. Return a `loaded` message with its deadline, or `unusable` with the reason."""

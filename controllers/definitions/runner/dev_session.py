@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import socket
 import struct
+import threading
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
 from rmctl.controllers.definitions.files.loading import InvalidDefinition, load
-from rmctl.controllers.definitions.ipc.channel import ConnectionClosed, MessageChannel
+from rmctl.controllers.definitions.ipc.channel import MAX_SERVER_LINE_BYTES, ConnectionClosed, MessageChannel
 from rmctl.controllers.definitions.runner.execution import reconcile, resolve, schema
 from rmctl.controllers.definitions.sdk.context import Cancellation, TimeSource
 from rmctl.resources.canonical_json import Document
@@ -61,11 +62,13 @@ def serve(
 
     `report` is called with each request and its response, and `set_environment` with the definition's environment.
     """
-    channel = MessageChannel(connection)
+    channel = MessageChannel(connection, max_bytes=MAX_SERVER_LINE_BYTES)
+    request_lock = threading.Lock()  # concurrent tasks must not receive each other's responses
 
     def ask(message: Document) -> Document:
-        channel.send({"ask": message})
-        response = channel.receive()
+        with request_lock:
+            channel.send({"ask": message})
+            response = channel.receive()
         assert response is not None
         return response
 

@@ -79,6 +79,7 @@ def reconcile(
         return {
             "after": end.after,
             "reason": str(end),
+            "partial": True,
             "events": ctx.events,
             "conditions": _to_json(unready),
             **triggers,

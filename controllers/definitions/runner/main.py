@@ -14,7 +14,7 @@ from pathlib import Path
 from types import FrameType
 
 from rmctl.controllers.definitions.files.loading import WORKFLOW_SUFFIX, InvalidDefinition, load, load_workflow
-from rmctl.controllers.definitions.ipc.channel import LOCATION_PREFIX, MessageChannel
+from rmctl.controllers.definitions.ipc.channel import LOCATION_PREFIX, MAX_SERVER_LINE_BYTES, MessageChannel
 from rmctl.controllers.definitions.ipc.child import connect_to_parent
 from rmctl.controllers.definitions.ipc.errors import locate
 from rmctl.controllers.definitions.ipc.guard import is_alive
@@ -131,7 +131,7 @@ def _locate_await() -> str:
 def main(argv: list[str]) -> None:
     connection, (digest, path) = connect_to_parent(argv)
     os.environ.pop("PYTHONHASHSEED", None)  # not for the author's subprocesses
-    DefinitionRunner(MessageChannel(connection)).run(Path(path), digest)
+    DefinitionRunner(MessageChannel(connection, max_bytes=MAX_SERVER_LINE_BYTES)).run(Path(path), digest)
 
 
 if __name__ == "__main__":

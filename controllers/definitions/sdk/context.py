@@ -9,6 +9,7 @@ from typing import Literal, Protocol
 from rmctl.controllers.definitions.sdk import results
 from rmctl.controllers.definitions.sdk.child_runs import Workflows
 from rmctl.controllers.definitions.sdk.effects import Ask, Effects, PendingAwaits
+from rmctl.controllers.definitions.sdk.related import RelatedResources
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import TYPE
 
@@ -48,8 +49,8 @@ class Cancellation:
             raise Cancelled("the reconcile was cancelled")
 
 
-class Context:
-    """Gives `reconcile` access to results, effects, child runs, conditions and events."""
+class Context(RelatedResources):
+    """Gives `reconcile` access to other resources, results, effects, child runs, conditions and events."""
 
     settled = staticmethod(results.settled)
     requeue_after = staticmethod(results.requeue_after)
@@ -67,6 +68,7 @@ class Context:
         unsettled: Iterable[str] = (),
         active_runs: Iterable[str] = (),
     ) -> None:
+        super().__init__(ask)
         self.clock = clock
         self.cancellation = cancellation
         self.pending = PendingAwaits(ask, is_async=is_async)

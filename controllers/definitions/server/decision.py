@@ -18,12 +18,13 @@ from rmctl.resources.commands import command
 from rmctl.resources.conditions import Condition, condition, custom_condition
 from rmctl.resources.kinds.custom import RESERVED, DefinedStatus, WorkflowRun, status_of
 from rmctl.resources.model import Frozen, Number, Text
-from rmctl.resources.names import TYPE
-from rmctl.resources.reasons import CommonReason
+from rmctl.resources.names import TYPE, display_ref
+from rmctl.resources.reasons import ReadyReason
 from rmctl.resources.records.effect import EFFECTS_FINALIZER
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.workflow_run import RunRecord
 from rmctl.resources.resource import ManagedResource
+from rmctl.resources.status.health import health_of
 
 MAX_CONDITIONS = 100
 MAX_EVENTS = 100
@@ -31,6 +32,7 @@ MAX_EVENT_BYTES = 64 * 1024
 MAX_FILES = 100
 JITTER = (0.8, 1.2)
 MAX_REQUEUE_SECONDS = 365 * 86_400.0
+NOT_REPORTED = condition("Ready", None, "NotReported", "the definition did not report this condition")
 
 
 class ReportedEvent(Frozen):
@@ -48,6 +50,8 @@ class ReconcileResponse(Frozen):
     finalizers: tuple[Text, ...] | None = None
     events: tuple[ReportedEvent, ...] = ()
     reason: Text = ""
+    partial: bool = False
+    """Whether an effect or a child run ended the reconcile before the definition returned."""
     busy: bool = False
     every: Annotated[Number, Field(ge=1)] | None = None
     at: Number | None = None
@@ -76,7 +80,7 @@ def decision_of(
 ) -> Decision:
     """Build the decision for a response. If `again` is true, the resource is requeued even if it has settled."""
     own = resource.status.own if response.status is None else response.status
-    merged = merge_conditions(resource, tuple(map(_shorten, response.conditions)))
+    merged = merge_conditions(resource, tuple(map(_as_new, response.conditions)))
     after = 0.0 if again and response.after is None else _earliest_timer(response, now, random)
     return Decision(
         status_of(own, conditions=merged, workflow_run=_summarize(run) or resource.status.workflow_run),
@@ -126,14 +130,27 @@ def _earliest_timer(response: ReconcileResponse, now: float, random: RandomSourc
     return min(times, default=None)
 
 
-def stalled(resource: ManagedResource[Any, Any], reason: CommonReason, message: str, *, after: float) -> Decision:
-    """Return the decision for a resource whose definition is missing or cannot be loaded."""
+def stalled(resource: ManagedResource[Any, Any], reason: ReadyReason, message: str, *, after: float) -> Decision:
+    """Return the decision for a resource whose definition cannot be loaded, or whose result was refused."""
     new = (condition("Ready", False, reason, message), condition("Stalled", True, reason, message))
     run = resource.status.workflow_run
     return Decision(
         status_of(resource.status.own, conditions=merge_conditions(resource, new), workflow_run=run),
         requeue_after=after,
     )
+
+
+def awaiting_children(resource: ManagedResource[Any, Any], children: Sequence[ManagedResource[Any, Any]]) -> Decision:
+    """Return the decision for a deleted resource that remains only until its children are gone."""
+    child = max(children, key=lambda each: health_of(each).stalled)
+    health = health_of(child)
+    detail = health.message.removeprefix(deletion.DELETING_PREFIX).lstrip(": ")
+    waiting = f"waiting for {display_ref(child.ref.kind, child.key)}"
+    message = deletion.progress(f"{waiting}: {detail}" if detail else waiting)
+    new: tuple[Condition, ...] = (condition("Ready", False, "Deleting", message).because_of(child.ref),)
+    if health.stalled:
+        new += (condition("Stalled", True, "ChildNotReady", message),)
+    return Decision(resource.status.model_copy(update={"conditions": merge_conditions(resource, new)}))
 
 
 def merge_conditions(resource: ManagedResource[Any, Any], new: tuple[Condition, ...]) -> tuple[Condition, ...]:
@@ -143,12 +160,12 @@ def merge_conditions(resource: ManagedResource[Any, Any], new: tuple[Condition, 
     retained = tuple(entry if entry.observed_generation == resource.generation else _outdated(entry) for entry in old)
     merged = (*new, *retained)
     if conditions.find(merged, "Ready") is None:
-        return (condition("Ready", None, "NotReported", "the definition did not report this condition"), *merged)
+        return (NOT_REPORTED, *merged)
     return merged
 
 
-def _shorten(reported: Condition) -> Condition:
-    return reported.model_copy(update={"message": bounded(reported.message)})
+def _as_new(reported: Condition) -> Condition:
+    return reported.model_copy(update={"message": bounded(reported.message), "observed_generation": 0})
 
 
 def _outdated(old: Condition) -> Condition:

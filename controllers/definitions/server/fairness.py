@@ -19,6 +19,11 @@ MAX_IMMEDIATE_REQUEUES = 200
 IMMEDIATE_SECONDS = 0.1
 LONG_SECONDS = 5.0
 MAX_LATE_KEYS = 1000
+MAX_WAKE_UPS = 200
+"""After this many back-to-back reconciles that each change something, a reader polls until it settles."""
+BACK_TO_BACK_SECONDS = 0.5
+POLL_SECONDS = 5.0
+MAX_TRACKED_READERS = 10_000
 
 
 class RunnerQuota:
@@ -115,6 +120,39 @@ class RunnerQuota:
             queue.DEFINED: Skip(full, skipped),
             queue.RETRY: Skip(full | _reached(retries, self._max_retries_per_kind), skipped),
         }
+
+
+class WakeUps:
+    """Counts each reader's back-to-back reconciles, to detect resources that keep triggering each other."""
+
+    def __init__(self) -> None:
+        self._streaks: dict[Ref, tuple[int, float]] = {}
+        """Each streak's length, and when its last reconcile ended."""
+
+    def count(self, ref: Ref, started_at: float) -> int:
+        """Return the position in its streak of the reconcile that started at this time."""
+        length, ended_at = self._streaks.get(ref, (0, started_at))
+        delay = POLL_SECONDS if length > MAX_WAKE_UPS else 0.0
+        return length + 1 if started_at - ended_at <= delay + BACK_TO_BACK_SECONDS else 1
+
+    def record(self, ref: Ref, length: int, ended_at: float) -> None:
+        if len(self._streaks) >= MAX_TRACKED_READERS:  # nothing else removes the deleted ones
+            self._streaks.clear()
+        if length:
+            self._streaks[ref] = length, ended_at
+        else:
+            self._streaks.pop(ref, None)
+
+
+def poll_instead(decision: Decision, wake_ups: int) -> Decision:
+    """Give a timer to a reader whose subscriptions are suspended."""
+    message = (
+        f"{MAX_WAKE_UPS} back-to-back reconciles each made a change, so what they read is being polled every "
+        f"{POLL_SECONDS:g} s: check that resources which read each other eventually settle"
+    )
+    warning = (Event("ReconcileSpinning", message, "Warning"),) if wake_ups == MAX_WAKE_UPS + 1 else ()
+    after = POLL_SECONDS if decision.requeue_after is None else min(decision.requeue_after, POLL_SECONDS)
+    return replace(decision, requeue_after=after, events=(*decision.events, *warning))
 
 
 def _count_kinds(refs: Iterable[Ref]) -> Counter[str]:

@@ -12,6 +12,7 @@ from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.definitions.runner_pool import DevSessionRejected, RunnerPool
 from rmctl.controllers.definitions.server.definitions import Definitions, SchemaCache
 from rmctl.controllers.definitions.server.reconciler import DefinitionReconciler
+from rmctl.controllers.definitions.server.relations import WritePath
 from rmctl.controllers.definitions.workflows.dbos_engine import RUNNER_DIRECTORY, DbosEngine
 from rmctl.controllers.definitions.workflows.scheduler import WORKERS, RunScheduler
 from rmctl.controllers.definitions.workflows.store_engine import StoreEngine, WorkflowEngine
@@ -37,6 +38,7 @@ class DefinitionHost:
         directories: SearchPath,
         limits: RunnerLimits,
         *,
+        write_path: WritePath,
         workers: int = 4,
         engine: str = "store",
         runs: int = WORKERS,
@@ -67,7 +69,13 @@ class DefinitionHost:
         }
         self.engine = self.engines[engine]
         self.reconciler = DefinitionReconciler(
-            store, environment, self.definitions, self._pool, workers=workers, has_workflow=self.engine.has
+            store,
+            environment,
+            self.definitions,
+            self._pool,
+            write_path=write_path,
+            workers=workers,
+            has_workflow=self.engine.has,
         )
         self._watch = FileWatch(store, environment, directories, self.reconciler.watched)
 

@@ -13,9 +13,11 @@ import structlog
 from rmctl.controllers.definitions.files.loading import InvalidDefinition
 from rmctl.controllers.definitions.files.watching import Watched, baseline
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed, MalformedMessage, SendTimeout
+from rmctl.controllers.definitions.ipc.masking import SecretMask
 from rmctl.controllers.definitions.runner.dev_session import DevRunner
 from rmctl.controllers.definitions.server.decision import (
     ReconcileResponse,
+    awaiting_children,
     decision_of,
     explain_blocked_deletion,
     parse_response,
@@ -23,7 +25,8 @@ from rmctl.controllers.definitions.server.decision import (
 )
 from rmctl.controllers.definitions.server.definitions import DefinitionFile
 from rmctl.controllers.definitions.server.effects import EffectBroker
-from rmctl.controllers.definitions.server.fairness import RunnerQuota
+from rmctl.controllers.definitions.server.fairness import MAX_WAKE_UPS, RunnerQuota, WakeUps, poll_instead
+from rmctl.controllers.definitions.server.relations import Relations, WritePath
 from rmctl.controllers.runtime import pausing
 from rmctl.controllers.runtime.commit import commit
 from rmctl.controllers.runtime.decision import Decision
@@ -35,7 +38,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.reasons import CommonReason
 from rmctl.resources.records.event import Event
 from rmctl.resources.resource import ManagedResource
-from rmctl.store import effects, events, queue, resources, workflow_runs
+from rmctl.store import effects, events, queue, resources, subscriptions, workflow_runs
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
 from rmctl.store.errors import ClaimLost
@@ -57,9 +60,19 @@ class Unfinished(NamedTuple):
     runs: list[str]
 
 
+class Decided(NamedTuple):
+    """`is_retry` means that the next reconcile retries an effect, and `is_complete` that the definition returned."""
+
+    decision: Decision
+    is_retry: bool = False
+    is_complete: bool = False
+
+
 class RunnerChannel(Protocol):
     """The subset of `Channel` that a reconcile uses."""
 
+    @property
+    def mask(self) -> SecretMask: ...
     def send(self, message: Document) -> None: ...
     def receive(self, timeout: float | None = ..., /) -> Document | None: ...
 
@@ -106,6 +119,7 @@ class DefinitionReconciler:
         definitions: DefinitionSource,
         pool: RunnerSource,
         *,
+        write_path: WritePath,
         workers: int = 4,
         lease: float = queue.LEASE_SECONDS,
         has_workflow: Callable[[str, str], bool] = lambda _name, _project: True,
@@ -114,6 +128,7 @@ class DefinitionReconciler:
         self._environment = environment
         self._definitions = definitions
         self._pool = pool
+        self._write_path = write_path
         self._lease = lease
         self._has_workflow = has_workflow
         self._stopping = False
@@ -131,6 +146,7 @@ class DefinitionReconciler:
         )
         self._outcomes = Outcomes(environment, self._workers.writer)
         self._quota = RunnerQuota(workers, self._outcomes.backoff, environment.monotonic)
+        self._wake_ups = WakeUps()
 
     def start(self) -> None:
         self._workers.start()
@@ -159,50 +175,79 @@ class DefinitionReconciler:
     def _reconcile(self, claim: QueueClaim, fields: LogFields) -> str:
         with self._store.read() as tx:
             resource = resources.find(tx, claim.ref)
-            paused = None if resource is None else pausing.decide_paused(tx, resource)
             unfinished = Unfinished([], []) if resource is None else _find_unfinished(tx, resource)
+            decision = None if resource is None else _decide_without_definition(tx, resource, unfinished)
         if resource is None:
             self.watched.pop(claim.ref, None)
             self._quota.clear_missed_deadline(claim.ref)
             self._store.write(partial(queue.settle, claim=claim))
             return "gone"
         fields["generation"] = resource.generation
-        result, is_retry = (paused, False) if paused else self._decide(claim, resource, unfinished, fields)
-        if not isinstance(result, Decision):
-            raise result
-        decision = result if paused else self._quota.slow_down(claim.ref, result)
-        self._store.write(partial(_commit, claim=claim, resource=resource, decision=decision, is_retry=is_retry))
+        if pausing.was_paused(resource) and (decision is None or not decision.is_frozen):
+            self._store.write(partial(_resume_children, owner=resource))
+        if decision is None:
+            decision = self._decide_and_commit(claim, resource, unfinished, fields)
+        else:
+            self._store.write(partial(_commit, claim=claim, resource=resource, decision=decision, is_retry=False))
         if decision.requeue_after is None:
             return "settled"
         fields["requeue_after"] = decision.requeue_after
         return "requeued"
 
-    def _decide(
+    def _decide_and_commit(
         self, claim: QueueClaim, resource: ManagedResource[Any, Any], unfinished: Unfinished, fields: LogFields
-    ) -> tuple[Decision | Failure, bool]:
-        """Return the result, and whether the next reconcile retries an effect."""
+    ) -> Decision:
+        relations = self._write_path.relations_of(resource)
+        started_at = self._environment.monotonic()
+        result = self._decide(claim, resource, unfinished, relations, fields)
+        if not isinstance(result, Decided):
+            if isinstance(result, ExpectedFailure) and relations.has_reads:
+                self._store.write(partial(_subscribe, claim=claim, relations=relations))
+            raise result
+        decision = self._quota.slow_down(claim.ref, result.decision)
+        wake_ups = self._wake_ups.count(claim.ref, started_at) if relations.has_reads else 0
+
+        def store_decision(tx: Tx, final: Decision) -> None:
+            if wake_ups > MAX_WAKE_UPS:
+                subscriptions.replace(tx, resource.uid, set())
+                final = poll_instead(final, wake_ups)
+            _commit(tx, claim, resource, final, is_retry=result.is_retry)
+
+        has_changed = relations.commit(decision, store_decision, is_complete=result.is_complete)
+        self._wake_ups.record(claim.ref, wake_ups if has_changed else 0, self._environment.monotonic())
+        return decision
+
+    def _decide(
+        self,
+        claim: QueueClaim,
+        resource: ManagedResource[Any, Any],
+        unfinished: Unfinished,
+        relations: Relations,
+        fields: LogFields,
+    ) -> Decided | Failure:
         try:
             source, runner = self._take_runner(resource.ref)
         except (Undefined, InvalidDefinition) as error:
             if self._stopping:  # closing the pool interrupts any load in progress
-                return Stopped(), False
+                return Stopped()
             reason: CommonReason = "NoDefinition" if isinstance(error, Undefined) else "DefinitionUnusable"
-            return stalled(resource, reason, str(error), after=RETRY_UNUSABLE_SECONDS), False
+            return Decided(stalled(resource, reason, str(error), after=RETRY_UNUSABLE_SECONDS))
         fields["digest"], fields["runner"] = source.digest[:12], runner.pid
         if isinstance(runner, DevRunner):
             message = f"sent to the --dev terminal (pid {runner.pid}), which runs one reconcile at a time"
             self._store.write(lambda tx: events.add(tx, resource.ref, resource.uid, Event("DevSession", message)))
         lease = runner.deadline + self._lease
         broker = EffectBroker(self._store, self._environment, claim, resource, lease, self._has_workflow)
-        response = self._run_definition(runner, claim, broker, reconcile_message(resource, unfinished))
+        response = self._run_definition(runner, claim, broker, relations, reconcile_message(resource, unfinished))
         if not isinstance(response, ReconcileResponse):
-            return response, False
+            return response
         fields["reason"] = response.reason
         self._watch_files(resource.ref, response)
         now, random = self._environment.now(), self._environment.random()
         decision = decision_of(resource, response, again=broker.applied_effect, run=broker.run, now=now, random=random)
         abandoned = [key for key in unfinished.effects if key not in broker.requested_keys]
-        return explain_blocked_deletion(resource, decision, abandoned), broker.awaits_retry
+        decision = explain_blocked_deletion(resource, decision, abandoned)
+        return Decided(decision, is_retry=broker.awaits_retry, is_complete=not response.partial)
 
     def _take_runner(self, ref: Ref) -> tuple[DefinitionFile, Any]:
         """Acquire a runner for the definition file, retrying if the file changes while it is being loaded.
@@ -220,11 +265,11 @@ class DefinitionReconciler:
                 source = latest
 
     def _run_definition(
-        self, runner: ReconcileRunner, claim: QueueClaim, broker: EffectBroker, message: Document
+        self, runner: ReconcileRunner, claim: QueueClaim, broker: EffectBroker, relations: Relations, message: Document
     ) -> ReconcileResponse | Failure:
         """Run the definition and return its validated result. Retires the runner on a protocol error or timeout."""
         try:
-            reply = self._serve_requests(runner, claim, broker, message)
+            reply = self._serve_requests(runner, claim, broker, relations, message)
             self._quota.clear_missed_deadline(claim.ref)
             result = self._failure(runner, reply) if "failed" in reply else parse_response(reply)
         except ConnectionClosed as error:
@@ -244,7 +289,7 @@ class DefinitionReconciler:
                 broker.release_unresolved()
 
     def _serve_requests(
-        self, runner: ReconcileRunner, claim: QueueClaim, broker: EffectBroker, message: Document
+        self, runner: ReconcileRunner, claim: QueueClaim, broker: EffectBroker, relations: Relations, message: Document
     ) -> Document:
         """Serve the runner's requests, renewing the claim as needed, until it sends its result.
 
@@ -265,10 +310,12 @@ class DefinitionReconciler:
             if reply is None:
                 self._store.write(partial(queue.renew, claim=claim, lease=self._lease))
                 renewed_at = clock()
-            elif isinstance(reply.get("ask"), dict):
-                runner.channel.send(broker.handle(reply["ask"]))
-            else:
+            elif not isinstance(request := reply.get("ask"), dict):
                 return reply
+            elif "related" in request:
+                runner.channel.send(relations.handle(request["related"], runner.channel.mask))
+            else:
+                runner.channel.send(broker.handle(request))
 
     def _failure(self, runner: ReconcileRunner, reply: Document) -> Failure:
         if reply.get("trace"):
@@ -302,6 +349,13 @@ def _find_unfinished(tx: Tx, resource: ManagedResource[Any, Any]) -> Unfinished:
     return Unfinished(open_effects, workflow_runs.active_keys(tx, resource.uid))
 
 
+def _decide_without_definition(tx: Tx, resource: ManagedResource[Any, Any], unfinished: Unfinished) -> Decision | None:
+    is_finalized = resource.deleting and not resource.finalizers and not unfinished.effects
+    if is_finalized and (children := resources.children(tx, resource.uid)):
+        return awaiting_children(resource, children)
+    return pausing.decide_paused(tx, resource)
+
+
 def reconcile_message(resource: ManagedResource[Any, Any], unfinished: Unfinished) -> Document:
     metadata = {
         "uid": resource.uid,
@@ -322,6 +376,17 @@ def reconcile_message(resource: ManagedResource[Any, Any], unfinished: Unfinishe
         "conditions": [condition.model_dump(mode="json", by_alias=True) for condition in resource.status.conditions],
     }
     return {"do": "reconcile", "resource": document, "open": unfinished.effects, "runs": unfinished.runs}
+
+
+def _resume_children(tx: Tx, owner: ManagedResource[Any, Any]) -> None:
+    """This is not part of the decision, because the children must resume even if the definition fails."""
+    for ref in pausing.released(tx, owner):
+        queue.enqueue(tx, ref)
+
+
+def _subscribe(tx: Tx, claim: QueueClaim, relations: Relations) -> None:
+    queue.check_claim(tx, claim)
+    relations.subscribe(tx)
 
 
 def _commit(

@@ -674,7 +674,7 @@ class ConcurrentlySavedRunners(ThreadRunners):
 def test_file_saved_during_a_reconcile_is_not_reported_as_unusable() -> None:
     with gadget(returning(Result(conditions=(condition_true("Ready", "Fine"),)))) as trial:
         runners = ConcurrentlySavedRunners(trial.definition, trial.clock)
-        reconciler = DefinitionReconciler(trial._store, trial.clock, runners, runners)
+        reconciler = DefinitionReconciler(trial._store, trial.clock, runners, runners, write_path=trial._write_path)
         (claim,) = trial._store.write(lambda tx: reconciler.claim_keys(tx, 1))
         reconciler.run(claim)
         stored = trial.get("g")

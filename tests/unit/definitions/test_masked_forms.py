@@ -10,7 +10,8 @@ from urllib.parse import quote, quote_plus, urlencode
 
 import pytest
 
-from rmctl.controllers.definitions.ipc.channel import MessageChannel, mask
+from rmctl.controllers.definitions.ipc.channel import MessageChannel
+from rmctl.controllers.definitions.ipc.masking import mask
 from rmctl.resources.canonical_json import Document
 
 PLAIN = "correct-horse"

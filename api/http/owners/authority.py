@@ -1,0 +1,70 @@
+"""The identity under which an owner writes: an operator that is named after it, and limited to its project."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+from rmctl.api.http import envelope
+from rmctl.api.http.envelope import Submission
+from rmctl.api.http.operations import batch
+from rmctl.api.http.problems import bad_request
+from rmctl.api.http.queries import WriteOptions
+from rmctl.api.http.resources.writes import WriteResult
+from rmctl.api.http.services import Caller
+from rmctl.api.http.write_rules import request_size
+from rmctl.resources import registry
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.kind import Kind
+from rmctl.resources.labels import owner_labels
+from rmctl.resources.quoting import quoted
+from rmctl.resources.suggestions import closest, did_you_mean
+from rmctl.resources.wire import API_VERSION
+from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
+
+
+@dataclass(frozen=True)
+class Authority:
+    """Whoever may apply the owner has these rights already, so a definition's input cannot gain any."""
+
+    owner: AnyResource
+    criteria: Sequence[str]
+
+    @cached_property
+    def caller(self) -> Caller:
+        return Caller(str(self.owner.ref), "operator", frozenset({self.owner.project}))
+
+    def options(self, manager: str = "") -> WriteOptions:
+        return WriteOptions(manager or self.caller.name, force=True, caller=self.caller, owner=self.owner.uid)
+
+    def manifest(self, kind: str, name: str, spec: Document, labels: Document) -> Submission:
+        """Build a child's manifest, without validating its spec. Raises Problem or Invalid."""
+        metadata = {"name": name, "project": self.owner.project, "labels": labels}
+        known = get_ownable_kind(kind)
+        document = {"apiVersion": API_VERSION, "kind": known.name, "metadata": metadata, "spec": spec}
+        return replace(envelope.read(document, kind=known), system_labels=owner_labels(self.owner.ref))
+
+    def apply(self, tx: Tx, manifests: Sequence[Submission]) -> list[WriteResult]:
+        """Raises Problem or Unresolved."""
+        request_size.check({manifest.ref: manifest.spec for manifest in manifests}, planned=False)
+        return batch.apply(tx, manifests, self.options(), self.criteria, audited=self.caller)
+
+
+def get_kind(name: str) -> Kind:
+    kind = registry.kind_named(registry.resolve(name))
+    if kind is None:
+        raise bad_request(f"unknown kind {quoted(name)}{did_you_mean(closest(name, registry.BY_NAME))}")
+    return kind
+
+
+def get_ownable_kind(name: str) -> Kind:
+    kind = get_kind(name)
+    if not kind.namespaced:
+        raise bad_request(f"{kind.plural} are cluster-scoped, and a child must be in its owner's project")
+    if not kind.applied:
+        raise bad_request(f"{kind.plural} belong to their bundle", hint="own the bundle instead")
+    if kind.one_shot:
+        raise bad_request(f"{kind.plural} cannot be owned, because recreating one would repeat its operation")
+    return kind

@@ -1,0 +1,84 @@
+"""The calls of `ctx` methods that a runner sends, and the validation of their arguments."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+
+from rmctl.api.http.problems import bad_request
+from rmctl.resources.canonical_json import MAX_DEPTH, depth
+from rmctl.resources.names import MAX_KEY
+from rmctl.resources.quoting import describe_type, quoted
+
+Name = Annotated[str, Field(min_length=1, max_length=MAX_KEY)]
+
+
+class _Arguments(BaseModel):
+    model_config = ConfigDict(frozen=True, strict=True, defer_build=True)
+
+
+class Get(_Arguments):
+    kind: Name
+    name: Name
+
+
+class List(_Arguments):
+    kind: Name
+    labels: dict[str, str]
+
+
+class Secret(_Arguments):
+    name: Name
+    key: Name
+
+
+class Own(_Arguments):
+    kind: Name
+    name: Name
+    spec: dict[str, Any]
+    labels: dict[str, str]
+    force: bool
+
+
+class Prune(_Arguments):
+    kind: Name
+    with_data: bool
+
+
+class Scale(_Arguments):
+    entry: Name
+    count: Annotated[int, Field(ge=1)]
+
+
+class Restart(_Arguments):
+    bundle: Name
+
+
+Call = Get | List | Secret | Own | Prune | Scale | Restart
+BY_METHOD: dict[str, type[Call]] = {
+    "get": Get,
+    "list": List,
+    "secret": Secret,
+    "own": Own,
+    "prune": Prune,
+    "scale": Scale,
+    "restart": Restart,
+}
+
+
+def parse(request: object) -> Call:
+    """Raises Problem, which quotes no string, because it may be a secret."""
+    model = BY_METHOD.get(str(request.get("method"))) if isinstance(request, dict) else None
+    if model is None:
+        raise bad_request("this server does not have that method")
+    if depth(request) > MAX_DEPTH:
+        raise bad_request(f"the arguments are nested more than {MAX_DEPTH} levels deep")
+    try:
+        return model.model_validate(request)
+    except ValidationError as error:
+        first = error.errors()[0]
+        value = first["input"]
+        given = quoted(value) if isinstance(value, int | float) or value == "" else describe_type(value)
+        expected = first["msg"].partition(" ")[2]
+        raise bad_request(f"{'.'.join(map(str, first['loc']))}: {expected}, got {given}") from None

@@ -1,0 +1,111 @@
+"""Derives an owner's Ready and Stalled conditions from its children."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from rmctl.api.http.owners.children import Current, Edited, State, Undone
+from rmctl.controllers.definitions.server.decision import NOT_REPORTED
+from rmctl.controllers.runtime.decision import Decision
+from rmctl.resources import conditions
+from rmctl.resources.commands import quoted
+from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.custom import DefinedStatus
+from rmctl.resources.names import Ref, display_ref
+from rmctl.resources.reasons import OwnerReason, rows_of
+from rmctl.resources.status.health import health_of
+from rmctl.store.resource_rows import AnyResource
+
+DERIVED_REASONS = frozenset(name for names, _ in rows_of(OwnerReason) for name in names)
+
+
+class Obstacle(NamedTuple):
+    """Why a child keeps its owner from being ready."""
+
+    reason: OwnerReason
+    message: str
+    cause: Ref | None = None
+    stalled: bool = False
+
+    def conditions(self) -> list[Condition]:
+        ready = condition("Ready", False, self.reason, self.message).because_of(self.cause)
+        return [ready, condition("Stalled", True, self.reason, self.message)] if self.stalled else [ready]
+
+
+def find_obstacle(state: State) -> Obstacle | None:
+    match state:
+        case Undone(live, declared, problem):
+            cause = f" ({problem})" if problem else ""
+            change = f"was rolled back from generation {declared.generation}{cause}"
+            return overridden(f"{_name(live)} {change}; to try again, change its manifest or its owner's spec")
+        case Edited(live, by):
+            change = f"was changed by {by}" if by else "was changed"
+            return overridden(f"{_name(live)} {change}, which holds until it is reverted or its manifest changes")
+        case Current(live):
+            return _find_unready(live)
+        case _:
+            raise AssertionError(f"a child is {type(state).__name__} after it was written")
+
+
+def overridden(message: str) -> Obstacle:
+    return Obstacle("ChildOverridden", message, stalled=True)
+
+
+def _find_unready(child: AnyResource) -> Obstacle | None:
+    health = health_of(child)
+    if health.is_stopped and isinstance(child, Bundle) and any(job.start_mode == "auto" for job in child.spec.jobs):
+        return Obstacle("ChildNotReady", f"{child.ref} is stopped; run {quoted('start', child.ref)}", child.ref)
+    if health.status == "True" and not health.stalled:
+        return None
+    stall = conditions.find(child.status.conditions, "Stalled")
+    detail = stall.message if stall is not None and health.status == "True" else health.message
+    state = "is being deleted" if child.deleting else "is not ready yet"
+    message = f"{_name(child)}: {detail}" if detail else f"{_name(child)} {state}"
+    if health.nature in ("changing", "waiting"):
+        return Obstacle("WaitingForChild", message, child.ref)
+    return Obstacle("ChildNotReady", message, child.ref, health.stalled)
+
+
+def _name(child: AnyResource) -> str:
+    return display_ref(child.ref.kind, child.key)
+
+
+def with_obstacles(decision: Decision, obstacles: Sequence[Obstacle]) -> Decision:
+    """Report the worst obstacle. A problem that the definition has reported itself takes precedence."""
+    worst = max(obstacles, key=lambda obstacle: (obstacle.stalled, obstacle.reason != "WaitingForChild"))
+    if len(obstacles) > 1:
+        worst = worst._replace(message=f"{len(obstacles)} children are not ready, including {worst.message}")
+    reported = {(each.type, each.status) for each in _status(decision).conditions if _is_reported(each)}
+    return with_conditions(decision, [each for each in worst.conditions() if (each.type, each.status) not in reported])
+
+
+def without_obstacles(decision: Decision, child_count: int | None) -> Decision:
+    """Fill in Ready unless the definition has reported it. `child_count` is None without any `own` or `prune`."""
+    ready = conditions.find(_status(decision).conditions, "Ready")
+    if ready is None or _is_reported(ready):
+        return decision
+    if child_count is not None:
+        message = f"{child_count} of {child_count} children ready" if child_count else "has no children"
+        return with_conditions(decision, [condition("Ready", True, "ChildrenReady", message)])
+    if ready.reason in DERIVED_REASONS:  # nothing would keep it current
+        return with_conditions(decision, [NOT_REPORTED])
+    return decision
+
+
+def with_conditions(decision: Decision, new: Sequence[Condition]) -> Decision:
+    status = _status(decision)
+    by_type = {each.type: each for each in (*status.conditions, *new)}
+    return replace(decision, status=status.model_copy(update={"conditions": tuple(by_type.values())}))
+
+
+def _is_reported(merged: Condition) -> bool:
+    """Return True if this reconcile returned the condition. Only stored conditions have a generation."""
+    return not merged.observed_generation and merged.reason != NOT_REPORTED.reason
+
+
+def _status(decision: Decision) -> DefinedStatus:
+    assert isinstance(decision.status, DefinedStatus)
+    return decision.status

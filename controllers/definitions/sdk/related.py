@@ -1,0 +1,93 @@
+"""The methods of `ctx` that read and write other resources."""
+
+from __future__ import annotations
+
+import builtins
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from rmctl.controllers.definitions.sdk.effects import Ask
+from rmctl.resources.canonical_json import Document, canonical
+
+
+@dataclass(frozen=True)
+class Object:
+    """Another resource. `spec` and `status` are JSON, as in `rmctl get -o json`."""
+
+    kind: str
+    name: str
+    labels: Mapping[str, str]
+    spec: Document
+    status: Document
+    ready: bool
+    """Never true for an earlier spec, or while the resource is stopped, stalled or being deleted."""
+    deleting: bool
+    owned: bool
+    """Whether it is a child of the resource that is being reconciled."""
+
+
+class RelatedResources:
+    """A change to anything that was read triggers a reconcile. Writes are stored together with the result.
+
+    These methods are never awaited. They raise ValueError for an invalid argument.
+    """
+
+    def __init__(self, ask: Ask) -> None:
+        self._ask = ask
+
+    def get(self, kind: str, name: str) -> Object | None:
+        """Return a resource of this project, a node or a pool, or None if it does not exist."""
+        fields = self._call("get", kind=kind, name=name)
+        return None if fields is None else Object(**fields)
+
+    def list(self, kind: str, labels: Mapping[str, str] | None = None) -> builtins.list[Object]:
+        """Return the resources that have all of these labels, ordered by name."""
+        return [Object(**fields) for fields in self._call("list", kind=kind, labels=labels or {})]
+
+    def secret(self, name: str, key: str) -> str | None:
+        """Return a value from one of this project's secrets, or None if it is not set."""
+        value: str | None = self._call("secret", name=name, key=key)
+        return value
+
+    def own(
+        self,
+        kind: str,
+        name: str,
+        spec: Mapping[str, Any],
+        *,
+        labels: Mapping[str, str] | None = None,
+        force: bool = False,
+    ) -> Object:
+        """Create or update a child, and return it. For the kind `secret`, `spec` maps keys to values.
+
+        `force` adopts an existing resource that has no owner, and reverts other people's edits, but never an undo.
+        """
+        return Object(**self._call("own", kind=kind, name=name, spec=spec, labels=labels or {}, force=force))
+
+    def prune(self, kind: str, *, with_data: bool = False) -> None:
+        """Delete the children of this kind that this reconcile does not `own`.
+
+        Without `with_data`, a reconcile that would remove a volume from such a child is refused.
+        """
+        self._call("prune", kind=kind, with_data=with_data)
+
+    def scale(self, entry: str, count: int) -> None:
+        """Like `rmctl scale`. `entry` is `BUNDLE/JOB`, or `BUNDLE` if it has only one entry."""
+        self._call("scale", entry=entry, count=count)
+
+    def restart(self, bundle: str) -> None:
+        """Like `rmctl restart`. Every reconcile that calls this restarts it, so record the cause in the status."""
+        self._call("restart", bundle=bundle)
+
+    def _call(self, method: str, **arguments: Any) -> Any:
+        request = {name: dict(value) if isinstance(value, Mapping) else value for name, value in arguments.items()}
+        try:
+            request = json.loads(canonical(request))
+        except ValueError as error:
+            raise ValueError(f"ctx.{method}: the arguments must be JSON values: {error}") from None
+        response = self._ask({"related": {"method": method, **request}})
+        if "error" in response:
+            raise ValueError(f"ctx.{method}: {response['error']}")
+        return response["value"]

@@ -1,0 +1,50 @@
+"""The interface through which definitions read and write other resources.
+
+The API implements it, so that a child passes the same admission, limits, history and audit as `rmctl apply`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import NamedTuple, Protocol
+
+from rmctl.controllers.definitions.ipc.masking import SecretMask
+from rmctl.controllers.runtime.decision import Decision
+from rmctl.resources.canonical_json import Document
+from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
+
+StoreDecision = Callable[[Tx, Decision], None]
+
+
+class Refusal(NamedTuple):
+    message: str
+
+
+class Relations(Protocol):
+    """One reconcile's reads and pending writes."""
+
+    @property
+    def has_reads(self) -> bool: ...
+
+    def handle(self, request: object, mask: SecretMask) -> Document:
+        """Answer a call of a `ctx` method, and add any secret values that it involves to the runner's mask."""
+
+    def subscribe(self, tx: Tx) -> None:
+        """Store only the reads, for a reconcile that has failed."""
+
+    def commit(self, decision: Decision, store_decision: StoreDecision, *, is_complete: bool) -> bool:
+        """Store the reads, the writes and the decision in one transaction. Returns True if a resource changed.
+
+        If a write is refused, only the reads and the refusal are stored. `is_complete` is False if the definition was
+        cut short before it returned. Raises Conflict if the writes depend on a spec or secret that has since changed.
+        """
+
+
+class WritePath(Protocol):
+    def relations_of(self, owner: AnyResource) -> Relations: ...
+
+    def create_child(
+        self, tx: Tx, owner: AnyResource, kind: str, name: str, spec: Document, system_labels: Mapping[str, str]
+    ) -> Refusal | None:
+        """Create a child of a built-in kind, which pruning and the owner's readiness ignore."""

@@ -1,0 +1,43 @@
+"""The last manifest that an owner wrote to each of its children.
+
+An undo restores a child's last applied document, but not its declaration. That is how an owner tells a manifest that
+was rolled back from one that it has yet to write.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import NamedTuple
+
+from sqlalchemy import bindparam, select
+from sqlalchemy.dialects.sqlite import insert
+
+from rmctl.resources.canonical_json import canonical
+from rmctl.store.db.statements import prepared
+from rmctl.store.db.tables import declarations as table
+from rmctl.store.db.transaction import Tx
+
+
+class Declaration(NamedTuple):
+    digest: str
+    generation: int
+    """The child's generation after the write."""
+    owner_generation: int
+    written_at: list[float]
+    """The times of the latest writes under `owner_generation`."""
+    undone_under: int | None = None
+    """The owner's generation when it first noticed that the write was undone."""
+
+
+_find = prepared(select(table.c.document).where(table.c.uid == bindparam("u")), key=["uid"])
+_insert = insert(table)
+_upsert = prepared(_insert.on_conflict_do_update(index_elements=["uid"], set_={"document": _insert.excluded.document}))
+
+
+def find(tx: Tx, uid: str) -> Declaration | None:
+    text = tx.execute(_find, {"u": uid}).scalar_one_or_none()
+    return None if text is None else Declaration(**json.loads(text))
+
+
+def put(tx: Tx, uid: str, declaration: Declaration) -> None:
+    tx.defer(_upsert, {"uid": uid, "document": canonical(declaration._asdict())})
