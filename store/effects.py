@@ -55,6 +55,8 @@ UNREADABLE_RETRY_SECONDS = 60.0
 """How long an effect with an unreadable row waits before it is retried."""
 AGENTS = "agents"
 """The provider whose effects are commands to agents."""
+DEFINITION = "definition"
+"""The provider of the effects of custom resources."""
 _owned_by_other_server = exists().where(streams.c.node == table.c.target, streams.c.server != bindparam("me"))
 _ours = or_(table.c.provider != AGENTS, ~_owned_by_other_server)
 """A command is handled by the server that owns its node's stream."""
@@ -62,8 +64,10 @@ _insert = prepared(insert(table).on_conflict_do_nothing())
 _find = prepared(select(table).where(table.c.uid == bindparam("u"), table.c.key == bindparam("k")))
 _forget = prepared(delete(table).where(table.c.uid == bindparam("u"), table.c.key == bindparam("k")))
 _of_owner = select(table).where(table.c.uid == bindparam("u")).order_by(table.c.created_at, table.c.key)
-_list_open = prepared(_of_owner.where(OPEN))
-_any_open = prepared(select(exists().where(table.c.uid == bindparam("u"), OPEN)))
+_unfinished = table.c.completed_at.is_(None)
+"""Follows from OPEN, and selects the index that skips a resource's finished effects."""
+_list_open = prepared(_of_owner.where(OPEN, _unfinished))
+_any_open = prepared(select(exists().where(table.c.uid == bindparam("u"), OPEN, _unfinished)))
 _all = select(table).order_by(table.c.created_at.desc(), table.c.uid, table.c.key)
 _due = prepared(
     select(table)

@@ -12,6 +12,7 @@ from rmctl.controllers.workloads.rollout.spec_fields import changed_fields, entr
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.template import Template
+from rmctl.store.specs.generations import RETAINED_GENERATIONS
 
 
 def observe_change(owner: Owner, templates: Sequence[Template], reader: FleetReader) -> RolloutOrigin:
@@ -23,7 +24,8 @@ def observe_change(owner: Owner, templates: Sequence[Template], reader: FleetRea
     restorable = tuple(reader.pinned_images(owner.uid, restored)) if undo else ()
     trail = read_trail(owner, templates, reader.revisions)
     unproven = _find_unproven(owner, templates, trail, reader) if undo else frozenset()
-    return RolloutOrigin(any(origin.guarded for origin in origins), undo, restorable, trail, unproven)
+    retained = reader.retained_generations(owner.uid) if owner.generation > RETAINED_GENERATIONS else frozenset()
+    return RolloutOrigin(any(origin.guarded for origin in origins), undo, restorable, trail, unproven, retained)
 
 
 def _find_unproven(

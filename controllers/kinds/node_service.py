@@ -266,7 +266,7 @@ def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob
     children: tuple[Apply | Delete, ...] = (*applied, *copies, *_leaving(view, nodes))
     owned = view.jobs.values()
     versions = track_versions(
-        service, [expected], owned, status.templates, now, is_undo=view.change.undo, writes_jobs=bool(children)
+        service, [expected], owned, status.templates, now, origin=view.change, writes_jobs=bool(children)
     )
     status = updated(
         status, versions=versions.records, conditions=with_probe_trials(status.conditions, service, owned, children)

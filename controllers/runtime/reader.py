@@ -61,6 +61,9 @@ class Reader:
         """Return a resource's specs from generation `since` to the current one."""
         return generations.since(self._tx, resource, since)
 
+    def retained_generations(self, uid: str) -> frozenset[int]:
+        return generations.list_numbers(self._tx, uid)
+
     def effects(self, uid: str) -> Sequence[EffectRecord]:
         return effects.list_of(self._tx, uid)
 

@@ -102,6 +102,7 @@ generations = Table(
     Column("guard", Text),
     Column("images", Text),
     Column("reason", Text),
+    Column("release_digest", Text),
 )
 undo_guards = Table(
     "undo_guards",
@@ -200,6 +201,7 @@ effects = Table(
     Column("server", Text),
     Index("ix_effects_provider_state_available_at", "provider", "state", "available_at"),
     Index("ix_effects_target_state", "target", "state"),
+    Index("ix_effects_unfinished", "uid", "completed_at", "created_at", sqlite_where=text("completed_at IS NULL")),
 )
 TIMED = "kind <> 'job' OR inside IS NOT NULL OR ends_at IS NOT NULL"
 """SQL condition that matches time-windowed allocations."""
@@ -574,6 +576,7 @@ workflow_runs = Table(
     UniqueConstraint("uid", "request_key", "attempt"),
     Index("ix_workflow_runs_state", "state"),
 )
+OPEN_JOB_STEP = text("job IS NOT NULL AND ended_at IS NULL")
 workflow_steps = Table(
     "workflow_steps",
     metadata,
@@ -586,6 +589,8 @@ workflow_steps = Table(
     Column("error", Text),
     Column("started_at", Double, nullable=False),
     Column("ended_at", Double),
+    Column("job", Text),
+    Index("ix_workflow_steps_jobs", "ended_at", sqlite_where=OPEN_JOB_STEP),
 )
 servers = Table(
     "servers",

@@ -10,10 +10,10 @@ from sqlalchemy import ColumnElement, Table, delete, func, or_, select, tuple_, 
 from rmctl.store.db import meta
 from rmctl.store.db.tables import credentials, effects, events, labels, queue, resources
 from rmctl.store.db.transaction import Tx
-from rmctl.store.effects import OPEN
+from rmctl.store.effects import DEFINITION, OPEN
 
 RETAINED_EFFECTS = 20
-"""Effects retained per kind for each existing owner, regardless of age, because the owner's reconciles read them."""
+"""Effects retained per kind for each existing built-in owner, regardless of age, because its reconciles read them."""
 NAME = "swept"
 Keys = Sequence[tuple[Any, ...]]
 
@@ -21,10 +21,14 @@ Keys = Sequence[tuple[Any, ...]]
 def old_effects(tx: Tx, before: float) -> Keys:
     """Return the keys of effects that finished before the cutoff time `before`.
 
-    The newest `RETAINED_EFFECTS` effects of each kind are excluded for as long as their owner exists.
+    The newest `RETAINED_EFFECTS` effects of each kind are excluded for as long as their owner exists. So are all
+    of a custom resource's effects, because its definition may ask for any key again.
     """
     rank = func.row_number().over(partition_by=(effects.c.uid, effects.c.kind), order_by=effects.c.created_at.desc())
-    ranked = select(effects.c.uid, effects.c.key, effects.c.completed_at, rank.label("rank")).subquery()
+    may_expire = or_(effects.c.provider != DEFINITION, ~_exists(effects.c.uid))
+    ranked = (
+        select(effects.c.uid, effects.c.key, effects.c.completed_at, rank.label("rank")).where(may_expire).subquery()
+    )
     old = select(ranked.c.uid, ranked.c.key).where(
         ranked.c.completed_at < before, or_(ranked.c.rank > RETAINED_EFFECTS, ~_exists(ranked.c.uid))
     )
@@ -49,6 +53,11 @@ def old_effects_of(tx: Tx, kind: str, label: str, before: float) -> Keys:
 
 def drop_effects(tx: Tx, keys: Keys) -> None:
     tx.write(delete(effects).where(tuple_(effects.c.uid, effects.c.key).in_(keys), ~OPEN))
+
+
+def may_have_lost_effects(tx: Tx, uid: str, kind: str) -> bool:
+    """Return True if a release before 0.6.0 may have deleted some of a custom resource's effects of this kind."""
+    return meta.find(tx, f"trimmed-effects/{uid}/{kind}") is not None
 
 
 def old_events(tx: Tx, before: float) -> Keys:

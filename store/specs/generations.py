@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from sqlalchemy import bindparam, delete, exists, func, select, update
+from sqlalchemy import bindparam, case, delete, exists, func, select, update
 from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources import conditions
-from rmctl.resources.canonical_json import Document, canonical
+from rmctl.resources.canonical_json import Document, canonical, fingerprint, without
 from rmctl.resources.labels import OWNER_KIND_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.image_pin import ImagePin
@@ -27,7 +27,10 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import managed_fields
 
 RETAINED_GENERATIONS = 10
-"""Generations retained per resource, including the current one. A rollout's last good version is retained too."""
+"""Generations retained per resource, including the current one.
+
+A rollout's last good version is retained too, and so are this many releases of a bundle that has been scaled.
+"""
 MAX_PINS_PER_ENTRY = RETAINED_GENERATIONS
 DELETED_RETENTION_SECONDS = 86_400.0
 OPERATIONS = frozenset(kind.name for kind in KINDS if kind.one_shot)
@@ -83,14 +86,32 @@ _close = prepared(
         },
     )
 )
-_trim = prepared(
-    delete(table).where(
-        table.c.uid == bindparam("b_uid"),
-        table.c.generation > bindparam("b_after"),
-        table.c.generation < bindparam("b_before"),
+_delete_between = delete(table).where(
+    table.c.uid == bindparam("b_uid"),
+    table.c.generation > bindparam("b_after"),
+    table.c.generation < bindparam("b_before"),
+)
+_trim = prepared(_delete_between, single_row=False)
+_peer = table.alias()
+_recent_releases = (
+    select()
+    .where(_peer.c.uid == bindparam("b_uid"))
+    .group_by(func.coalesce(_peer.c.release_digest, _peer.c.spec))
+    .order_by(func.max(_peer.c.generation).desc())
+    .limit(RETAINED_GENERATIONS)
+)
+_if_good = case((_peer.c.ready_at.is_not(None) & _peer.c.undone_at.is_(None), _peer.c.generation), else_=0)
+_trim_bundle = prepared(
+    _delete_between.where(
+        table.c.generation.not_in(_recent_releases.add_columns(func.min(_peer.c.generation))),
+        table.c.generation.not_in(_recent_releases.add_columns(func.max(_if_good))),
     ),
     single_row=False,
 )
+"""Spares each recent release's first generation, and the one that an undo would restore.
+
+The choice is made in SQL, because a read would flush a large apply's buffered writes once per bundle.
+"""
 _of_uid = prepared(select(table).where(table.c.uid == bindparam("u")).order_by(table.c.generation.desc()))
 _since = prepared(
     select(table.c.generation, table.c.spec, table.c.at, table.c.repeats, table.c.ready_at)
@@ -117,6 +138,7 @@ _origin = prepared(
 _images = prepared(
     select(table.c.generation, table.c.images).where(table.c.uid == bindparam("u")).order_by(table.c.generation.desc())
 )
+_numbers = prepared(select(table.c.generation).where(table.c.uid == bindparam("u")))
 _set = prepared(update(table).where(table.c.uid == bindparam("b_uid"), table.c.generation == bindparam("b_number")))
 _undo = update(table).where(table.c.uid == bindparam("b_uid"), table.c.undone_at.is_(None))
 _undo_newer = prepared(_undo.where(table.c.generation > bindparam("b_target")))
@@ -143,13 +165,20 @@ def record(tx: Tx, resource: AnyResource, by: str, repeats: int | None = None, n
     if resource.ref.kind in WITHOUT_HISTORY:
         return
     values = {**_row(resource), "applied": "{}", "written_by": by, "at": tx.now, "repeats": repeats}
-    tx.defer(_insert, values)
+    is_bundle = resource.ref.kind == "bundle"
+    tx.defer(_insert, {**values, "release_digest": _release_digest(resource.document) if is_bundle else None})
     if resource.generation > RETAINED_GENERATIONS:
         first_recent = resource.generation - RETAINED_GENERATIONS + 1
         restored = repeats or 0  # the owner has yet to read the image digests that it pinned
         retained = sorted({0, first_recent, *(number for number in (restored, *needed) if number < first_recent)})
         for after, before in pairwise(retained):
-            tx.defer(_trim, {"b_uid": resource.uid, "b_after": after, "b_before": before})
+            gap = {"b_uid": resource.uid, "b_after": after, "b_before": before}
+            tx.defer(_trim_bundle if is_bundle else _trim, gap)
+
+
+def _release_digest(bundle: Document) -> str:
+    """Specs that differ only in their counts belong to one release."""
+    return fingerprint({**bundle, "jobs": [without(entry, "count") for entry in bundle["jobs"]]})
 
 
 def keep_only(tx: Tx, resource: AnyResource) -> None:
@@ -252,6 +281,10 @@ def _row(resource: AnyResource) -> dict[str, Any]:
 def of(tx: Tx, uid: str) -> tuple[Generation, ...]:
     """Return a resource's recorded generations, newest first."""
     return tuple(_read(tx.execute(_of_uid, {"u": uid})))
+
+
+def list_numbers(tx: Tx, uid: str) -> frozenset[int]:
+    return frozenset(row.generation for row in tx.execute(_numbers, {"u": uid}))
 
 
 def since(tx: Tx, resource: AnyResource, number: int) -> tuple[Revision, ...]:

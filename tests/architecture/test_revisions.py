@@ -35,6 +35,7 @@ CHECKSUMS = {
     "0020_task_memory.py": "29610081660018df",
     "0021_document_fields.py": "e88dada5fcc2be14",
     "0022_owners.py": "879cbdde306af292",
+    "0023_steps.py": "79558d1f74ff487d",
 }
 
 

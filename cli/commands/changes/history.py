@@ -30,7 +30,7 @@ def history(
     context: typer.Context,
     what: Annotated[list[str], typer.Argument(metavar="KIND NAME", help="KIND NAME, KIND/NAME or BUNDLE")],
 ) -> int:
-    """List a resource's last ten specs, newest first. Use -o json or -o yaml to print them in full."""
+    """List a resource's recent specs, newest first. Use -o json or -o yaml to print them in full."""
     session: Session = context.obj
     output_format = session.output("json", "yaml", "jsonpath")
     target = find_target(session, what, may_be_absent=True)

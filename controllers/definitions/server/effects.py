@@ -20,10 +20,10 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.effects import EffectClaim, claim_one, truncate_error
 from rmctl.store.environment import Environment
 from rmctl.store.errors import EffectMismatch
+from rmctl.store.maintenance.retention import may_have_lost_effects
 from rmctl.store.queue import QueueClaim
 from rmctl.store.store import Store
 
-PROVIDER = "definition"
 MAX_KEY_LENGTH = 512
 PAUSED_REQUEUE_SECONDS = 30.0
 MAX_BACKOFF_SECONDS = 60.0
@@ -74,7 +74,7 @@ class EffectBroker:
                 problem = _find_problem(key, kind, request)
                 if problem:
                     return {"next": "mismatch", "reason": problem}
-                return self._store.write(lambda tx: self._reserve(tx, Effect(kind, key, PROVIDER, request)))
+                return self._store.write(lambda tx: self._reserve(tx, Effect(kind, key, effects.DEFINITION, request)))
             case {"effect": ("observed" | "unobserved" | "answered") as step, "key": str() as key} if key in self._open:
                 return self._store.write(lambda tx: self._record_result(tx, step, self._open[key], message))
             case {"workflow": "ensure", "key": str() as key, "name": str() as name, "input": run_input}:
@@ -111,6 +111,8 @@ class EffectBroker:
             return _final_result(record)
         claim = claim_one(tx, record, token=self._environment.token, lease=self._lease)
         self._open[effect.key] = claim
+        if existing is None and may_have_lost_effects(tx, record.uid, effect.kind):
+            return {"next": "observe"}
         return {"next": "apply" if claim.record.attempts == 1 else "observe"}
 
     def _ensure_run(self, tx: Tx, request: RunRequest) -> Document:

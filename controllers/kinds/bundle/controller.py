@@ -132,7 +132,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     held = bundle.status.held if problem else tuple(sorted(map(job_display_name, plan.held | addressing.held)))
     delete_at = None if children or view.is_awaited else bundle_status.deletion_time(bundle, view.jobs, now)
     versions = track_versions(
-        bundle, requested, view.jobs, status.templates, now, is_undo=view.change.undo, writes_jobs=bool(children)
+        bundle, requested, view.jobs, status.templates, now, origin=view.change, writes_jobs=bool(children)
     )
     if versions.records:
         status = updated(status, conditions=with_probe_trials(status.conditions, bundle, view.jobs, children))

@@ -282,6 +282,8 @@ class RolloutOrigin:
     """The specs written since the last good version. None unless a rollout is in progress or may begin."""
     unproven: frozenset[str] = frozenset()
     """For an undo, the entries whose version has never been good. Not every undo goes back."""
+    retained: frozenset[int] = frozenset()
+    """The generations in the owner's history. Empty until the history has first been trimmed."""
 
     @property
     def is_rollback(self) -> bool:

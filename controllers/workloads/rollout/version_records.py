@@ -12,7 +12,7 @@ from typing import NamedTuple
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.controllers.workloads.rollout.cause import Owner, entry_of
-from rmctl.controllers.workloads.rollout.inputs import describe_exit
+from rmctl.controllers.workloads.rollout.inputs import RolloutOrigin, describe_exit
 from rmctl.controllers.workloads.rollout.proof import (
     has_proven,
     is_crash_looping,
@@ -53,20 +53,20 @@ def track_versions(
     templates: Mapping[str, int],
     now: float,
     *,
-    is_undo: bool,
+    origin: RolloutOrigin,
     writes_jobs: bool,
 ) -> Versions:
     """Return the records to store. `templates` has the generation of each template that `desired` is based on."""
     status, records = owner.status, owner.status.versions
     if not status.observed_generation:
-        return UNRECORDED if is_undo else UNCHANGED
+        return UNRECORDED if origin.undo else UNCHANGED
     is_changed = (status.observed_generation, status.templates) != (owner.generation, templates)
     if not (records or is_changed or [job for job in jobs if job.status.consecutive_failures > 1]):
         return UNRECORDED if records is None else UNCHANGED
     if not records:
         records = tuple(_first_records(owner, jobs))
     if is_changed:
-        records = _with_current(owner, records, desired, templates, "unknown" if is_undo else "unproven")
+        records = _with_current(owner, records, desired, templates, "unknown" if origin.undo else "unproven")
     by_version: dict[tuple[str, str], list[Job]] = {}
     for job in filter(runs_its_spec, jobs):
         by_version.setdefault((entry_of(job.spec), job_version(job.spec)), []).append(job)
@@ -81,7 +81,8 @@ def track_versions(
             if before.state != "failed":
                 events.append(Event("VersionFailed", describe_failure(record), "Warning"))
     if is_changed:
-        judged = list(_retained(judged, _generations(owner, owner.generation, templates)))
+        history = {source_of(owner.ref): origin.retained}
+        judged = list(_retained(judged, _generations(owner, owner.generation, templates), history))
     return Versions(tuple(judged), tuple(events), earliest(proof_times))
 
 
@@ -140,7 +141,7 @@ def _with_current(
             record = updated(record, deployed_by=deployed_by, probe_failing=False)
         generations = dict(record.generations)
         for source in sorted(numbers.keys() & {*generations, *record.deployed_by}):
-            generations[source] = tuple(sorted({*generations.get(source, ()), numbers[source]})[-RETAINED_GENERATIONS:])
+            generations[source] = tuple(sorted({*generations.get(source, ()), numbers[source]}))
         current.append(updated(record, current=True, generations=generations, job_versions=new.job_versions))
     return (*current, *(_superseded(record, numbers) for record in earlier.values()))
 
@@ -158,20 +159,30 @@ def _superseded(record: VersionRecord, current: Mapping[str, int]) -> VersionRec
     return updated(record, current=False, generations=generations)
 
 
-def _retained(records: Sequence[VersionRecord], numbers: Mapping[str, int]) -> Iterator[VersionRecord]:
+def _retained(
+    records: Sequence[VersionRecord], numbers: Mapping[str, int], history: Mapping[str, frozenset[int]]
+) -> Iterator[VersionRecord]:
     """Yield the records that the history refers to, and each entry's latest proof, which its retries depend on."""
     lacking_proof = {record.entry for record in records if record.current}
     for record in records:
-        ages = (
-            numbers[source] - number
+        is_in_history = any(
+            numbers[source] - number < RETAINED_GENERATIONS or number in history.get(source, ())
             for source in numbers.keys() & record.generations.keys()
             for number in record.generations[source]
         )
         is_latest_proof = record.state == "proven" and record.entry in lacking_proof
-        if record.current or is_latest_proof or any(age < RETAINED_GENERATIONS for age in ages):
-            yield record
+        if record.current or is_latest_proof or is_in_history:
+            yield _trimmed(record, history)
         if record.state == "proven":
             lacking_proof.discard(record.entry)
+
+
+def _trimmed(record: VersionRecord, history: Mapping[str, frozenset[int]]) -> VersionRecord:
+    generations = {
+        source: tuple(each for each in numbers if each in (*numbers[-RETAINED_GENERATIONS:], *history.get(source, ())))
+        for source, numbers in record.generations.items()
+    }
+    return updated(record, generations=generations)
 
 
 def _judged(record: VersionRecord, members: Sequence[Job], now: float, *, may_end: bool) -> VersionRecord:

@@ -232,6 +232,36 @@ def test_ten_generations_are_retained(fleet: Store) -> None:
         run_undo(fleet, SITE, to=3)
 
 
+def release(fleet: Store, version: int, counts: range, *, ready: bool = True) -> None:
+    for count in counts:
+        apply(fleet, SITE, a_bundle(a_job_entry(command=["serve", str(version)], count=count)))
+        if ready:
+            set_ready(fleet, SITE)
+
+
+def test_scaling_does_not_use_up_the_history_and_is_still_undone_first(fleet: Store) -> None:
+    release(fleet, 1, range(1, 2))
+    release(fleet, 2, range(1, 14))
+    assert run_undo(fleet, SITE)[0] == 13
+    assert run_undo(fleet, SITE, to=1)[1].resource.document["jobs"][0]["command"] == ["serve", "1"]
+
+
+def test_an_undo_after_many_unready_counts_stays_in_the_release(fleet: Store) -> None:
+    release(fleet, 1, range(1, 2))
+    release(fleet, 2, range(1, 2), ready=False)
+    release(fleet, 2, range(2, 4))
+    release(fleet, 2, range(4, 16), ready=False)
+    assert run_undo(fleet, SITE)[0] == 4
+
+
+def test_ten_releases_are_retained(fleet: Store) -> None:
+    for version in range(12):
+        release(fleet, version, range(1, 4), ready=False)
+    with fleet.read() as tx:
+        retained = generations.of(tx, resources.get(tx, SITE).uid)
+    assert [generation.number for generation in retained] == [*range(36, 26, -1), *range(25, 6, -3)]
+
+
 def test_an_undo_retains_the_generation_with_the_digests_that_it_restores(fleet: Store) -> None:
     apply_generations(fleet, SITE, 10)
     run_undo(fleet, SITE, to=1)

@@ -167,3 +167,17 @@ def test_the_records_are_limited_to_the_history_and_the_latest_proof(fleet):
     for version in range(13):
         deploy(fleet, service(version), seconds=60 if version < 2 else 0)
     assert [record.state for record in fleet.get(SHOP).status.versions] == ["unproven"] * 10 + ["proven"]
+
+
+def scale_often(fleet):
+    for count in (2, 1) * 6:
+        ApiUser(fleet).scale(SHOP, "web", count)
+        fleet.advance(1)
+
+
+def test_a_release_keeps_its_mark_while_scaling_follows_it(fleet):
+    deploy_late_crash(fleet)
+    scale_often(fleet)
+    deploy(fleet, service(3))
+    scale_often(fleet)
+    assert undo(fleet, to=2) == (2, [f"generation 2 is marked as failed: {FAILURE}"])
