@@ -189,12 +189,20 @@ class Trial:
     def run(self, passes: int = MAX_RECONCILES) -> int:
         """Reconcile until no key is ready, up to `passes` times. Return the number of reconciles."""
         for number in range(passes):
-            claims = self._store.write(lambda tx: self._reconciler.claim_keys(tx, 1))
-            if not claims:
+            claim = self._store.write(self._claim)
+            if claim is None:
                 return number
             with _default_server(self._server), self._kinds.registered():
-                self._reconciler.run(claims[0])
+                self._reconciler.run(claim)
         return passes
+
+    def _claim(self, tx: Tx) -> queue.QueueClaim | None:
+        """Claim the next key of the tested kind, and drop those of the other custom kinds."""
+        while claims := self._reconciler.claim_keys(tx, 1):
+            if claims[0].ref.kind == registry.stored_name(self.definition.name):
+                return claims[0]
+            queue.settle(tx, claims[0])
+        return None
 
     def run_for(self, seconds: float) -> int:
         """Like `run`, but also advance the clock by `seconds`, reconciling each resource as it becomes due."""

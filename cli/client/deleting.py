@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.kinds import BUNDLE
+from rmctl.cli.client.kinds import BUNDLE, find_kind
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.transport.http import error_from_status
@@ -17,6 +17,7 @@ from rmctl.resources.deletion import MAX_DELETIONS_PER_REQUEST
 
 NOT_FOUND, CONFLICT, SERVER_ERROR = 404, 409, 500
 WITH_VOLUMES_SINCE = "0.4.0"
+OWNERS_SINCE = "0.6.0"
 
 
 def request_deletions(
@@ -47,6 +48,19 @@ def preview_deletions(session: Session, targets: Sequence[Target]) -> list[dict[
     return [item for batch in batches for item in _post_batch(session, batch, (), dry_run=True)]
 
 
+def list_owned_bundles(session: Session, targets: Sequence[Target]) -> list[Target]:
+    """Return the bundles that are deleted along with the custom resources among `targets`."""
+    owners = [target for target in targets if find_kind(target.kind.name) is None]
+    if not owners or session.client.server.predates(OWNERS_SINCE):
+        return []
+    return [
+        Target(BUNDLE, owned["name"], owner.project)
+        for owner, item in zip(owners, preview_deletions(session, owners), strict=True)
+        for owned in item.get("descendants", ())
+        if owned["kind"] == BUNDLE.name
+    ]
+
+
 def _post_batch(
     session: Session, targets: Sequence[Target], volumes: Sequence[Target], *, dry_run: bool
 ) -> list[dict[str, Any]]:
@@ -59,12 +73,19 @@ def _post_batch(
 
 
 def _with_volumes(session: Session, target: Target, volumes: Sequence[Target]) -> dict[str, Any]:
-    """Name those of `volumes` that a bundle may mount: its own, and its project's."""
-    if not volumes or target.kind.name != BUNDLE.name or session.client.server.predates(WITH_VOLUMES_SINCE):
+    """Name those of `volumes` that a bundle may mount: its own, and its project's. An owner may have any of them."""
+    is_owner = find_kind(target.kind.name) is None
+    if (
+        not volumes
+        or not (is_owner or target.kind.name == BUNDLE.name)
+        or session.client.server.predates(WITH_VOLUMES_SINCE)
+    ):
         return {}
     project = target.project or session.project
     names = (volume.name for volume in volumes if (volume.project or session.project) == project)
-    return {"withVolumes": [name for name in names if "." not in name or name.startswith(f"{target.name}.")]}
+    return {
+        "withVolumes": [name for name in names if is_owner or "." not in name or name.startswith(f"{target.name}.")]
+    }
 
 
 def _delete_batch(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -18,7 +19,7 @@ from rmctl.api.http.presentation import as_shown, with_live_status
 from rmctl.api.http.presenters.base import Sources
 from rmctl.api.http.presenters.node_selectors import mismatch_section
 from rmctl.api.http.presenters.registry import present
-from rmctl.api.http.presenters.report import Report, Section
+from rmctl.api.http.presenters.report import Report, Section, truncated
 from rmctl.api.http.presenters.versions import pending_section, with_failed_deploys
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
 from rmctl.api.http.sandboxes import copy_fleet, explain_instance, preview_drain
@@ -29,6 +30,7 @@ from rmctl.resources.commands import command
 from rmctl.resources.conditions import Condition
 from rmctl.resources.durations import format_age, format_duration
 from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.custom import Defined
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import job_display_name
 from rmctl.resources.records.event import LIFECYCLE_EVENTS
@@ -40,6 +42,7 @@ from rmctl.store import effects, events, resources
 from rmctl.store.db.transaction import Tx
 
 MAX_EVENTS = 5
+MAX_CHILDREN = 10
 STORE_ONLY = Sources()
 
 
@@ -77,6 +80,8 @@ def build_report(tx: Tx, resource: ManagedResource[Any, Any], sources: Sources =
     sections = (
         *findings.sections,
         *([_conditions(resource, headline, findings.omitted_conditions)] if presenter.lists_conditions else ()),
+        _unready_children(owned if isinstance(resource, Defined) else (), tx.now),
+        _owners(tx, resource),
         old_secrets_section(tx, jobs),
         mismatch_section(tx, jobs),
         _fallback_directories(tx, jobs),
@@ -120,6 +125,19 @@ def _conditions(resource: ManagedResource[Any, Any], headline: str, omitted: tup
 
 def _without_reason(condition: Condition) -> str:
     return condition.message.removeprefix(f"{condition.reason}: ")
+
+
+def _unready_children(owned: Sequence[ManagedResource[Any, Any]], now: float) -> Section:
+    children = (present(child, now) for child in owned)
+    unready = [child for child in children if child.ready.status != "True" or child.is_stalled]
+    rows = [child.status_row() for child in sorted(unready, key=lambda child: not child.is_stalled)]
+    return Section("children", "Children that are not ready", truncated(rows, MAX_CHILDREN))
+
+
+def _owners(tx: Tx, resource: ManagedResource[Any, Any]) -> Section:
+    """List the custom resources above this one, nearest first. Their messages would only repeat its own."""
+    owners = (owner for owner in resources.ancestors(tx, resource) if isinstance(owner, Defined))
+    return Section("owners", "Owned by", tuple(present(owner, tx.now).status_row()[:3] for owner in owners))
 
 
 def _fallback_directories(tx: Tx, jobs: list[Job]) -> Section:

@@ -38,13 +38,16 @@ from rmctl.controllers.planning.loss_preview import Loss
 from rmctl.controllers.scheduling.current_catalogs import Catalogs
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.custom import Defined
 from rmctl.resources.kinds.pool import Pool
-from rmctl.resources.names import label_problem
+from rmctl.resources.names import display_ref, label_problem
+from rmctl.resources.records.messages import abridged
 from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft
 
 CATALOG_TIMEOUT_SECONDS = 20.0
 AFTER_APPLY_SECONDS = 0.2
+MAX_NAMED_OWNERS = 3
 
 
 class CatalogPreviews:
@@ -132,7 +135,7 @@ class PlanRoutes(RouteGroup):
             given = {text for result in results for text in result.warnings}
             texts = (f"{job['job']} {text}" for job in placements for text in job.get("warnings", ()))
             warnings += [text for text in texts if text not in given]
-            warnings += admission.warnings
+            warnings += [*admission.warnings, *_warn_of_children(results)]
             if summaries := catalog_summaries(pools, catalogs):
                 plan["catalogs"] = summaries
                 warnings += catalog_warnings(summaries)
@@ -193,6 +196,14 @@ class PlanRoutes(RouteGroup):
 
 def _without_plan_hint(result: writes.WriteResult) -> writes.WriteResult:
     return replace(result, warnings=tuple(text for text in result.warnings if text != PLAN_HINT))
+
+
+def _warn_of_children(results: Sequence[writes.WriteResult]) -> Iterator[str]:
+    """Only its reconcile knows what a resource owns, and that may change the world, so a plan cannot run it."""
+    written = (result.resource for result in results if result.outcome != "unchanged")
+    if names := [display_ref(each.ref.kind, each.key) for each in written if isinstance(each, Defined)]:
+        owners = abridged(names, MAX_NAMED_OWNERS)
+        yield f"a plan runs no custom reconciles, so it does not preview any children of {owners}"
 
 
 def _read_losses(texts: Sequence[str], caller: Caller) -> list[Loss]:

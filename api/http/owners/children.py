@@ -8,12 +8,14 @@ from functools import cached_property
 from typing import Any
 
 from rmctl.api.http.envelope import Submission
+from rmctl.api.http.operations.batch import prefix_warning
 from rmctl.api.http.owners import safeguards
 from rmctl.api.http.owners.authority import Authority
 from rmctl.api.http.problems import conflict
 from rmctl.resources import merge
 from rmctl.resources.canonical_json import Document, fingerprint
-from rmctl.store import resources
+from rmctl.resources.records.event import Event
+from rmctl.store import events, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
 from rmctl.store.specs import declarations, generations, managed_fields
@@ -71,11 +73,11 @@ class Edited:
 
 @dataclass(frozen=True)
 class Undone:
-    """`problem` is why the undone generation was not ready, if that is known."""
+    """`reason` is why the undone generation was not ready, if that is known."""
 
     live: AnyResource
     declared: Declaration
-    problem: str
+    reason: str
 
 
 State = Missing | Foreign | Current | Outdated | Edited | Undone
@@ -114,7 +116,7 @@ def _find_override(
             history = generations.of(tx, live.uid)
             written = next((each for each in history if each.number == declared.generation), None)
             if is_restored or (written is not None and written.undone_at is not None):
-                return Undone(live, declared, written.problem if written else "")
+                return Undone(live, declared, written.reason if written else "")
             return Edited(live, history[0].written_by if history else "")
     return None if child.manifest.labels.items() <= live.labels.items() else Edited(live, "")
 
@@ -159,6 +161,8 @@ def write(tx: Tx, authority: Authority, children: Iterable[Child], with_data: Co
             tx, stored.uid, Declaration(child.digest, stored.generation, owner.generation, [*recent, tx.now])
         )
         states[stored.ref] = Current(stored)
+        for warning in result.warnings:
+            events.add(tx, owner.ref, owner.uid, Event("ChildWarning", prefix_warning(stored.ref, warning), "Warning"))
     return list(states.values())
 
 

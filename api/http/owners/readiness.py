@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rmctl.api.http.owners.children import Current, Edited, State, Undone
+from rmctl.api.http.presenters.registry import present
 from rmctl.controllers.definitions.server.decision import NOT_REPORTED
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources import conditions
@@ -37,21 +38,25 @@ class Obstacle(NamedTuple):
 
 def find_obstacle(state: State) -> Obstacle | None:
     match state:
-        case Undone(live, declared, problem):
-            cause = f" ({problem})" if problem else ""
+        case Undone(live, declared, reason):
+            cause = f" ({reason})" if reason else ""
             change = f"was rolled back from generation {declared.generation}{cause}"
-            return overridden(f"{_name(live)} {change}; to try again, change its manifest or its owner's spec")
+            return overridden(
+                f"{_name(live)} {change}; to try again, change its manifest or its owner's spec", live.ref
+            )
         case Edited(live, by):
             change = f"was changed by {by}" if by else "was changed"
-            return overridden(f"{_name(live)} {change}, which holds until it is reverted or its manifest changes")
+            return overridden(
+                f"{_name(live)} {change}, which holds until it is reverted or its manifest changes", live.ref
+            )
         case Current(live):
             return _find_unready(live)
         case _:
             raise AssertionError(f"a child is {type(state).__name__} after it was written")
 
 
-def overridden(message: str) -> Obstacle:
-    return Obstacle("ChildOverridden", message, stalled=True)
+def overridden(message: str, child: Ref | None = None) -> Obstacle:
+    return Obstacle("ChildOverridden", message, child, stalled=True)
 
 
 def _find_unready(child: AnyResource) -> Obstacle | None:
@@ -63,7 +68,8 @@ def _find_unready(child: AnyResource) -> Obstacle | None:
     stall = conditions.find(child.status.conditions, "Stalled")
     detail = stall.message if stall is not None and health.status == "True" else health.message
     state = "is being deleted" if child.deleting else "is not ready yet"
-    message = f"{_name(child)}: {detail}" if detail else f"{_name(child)} {state}"
+    colon = ":" if present(child, 0.0).has_subject() else ""
+    message = f"{_name(child)}{colon} {detail}" if detail else f"{_name(child)} {state}"
     if health.nature in ("changing", "waiting"):
         return Obstacle("WaitingForChild", message, child.ref)
     return Obstacle("ChildNotReady", message, child.ref, health.stalled)
@@ -77,7 +83,7 @@ def with_obstacles(decision: Decision, obstacles: Sequence[Obstacle]) -> Decisio
     """Report the worst obstacle. A problem that the definition has reported itself takes precedence."""
     worst = max(obstacles, key=lambda obstacle: (obstacle.stalled, obstacle.reason != "WaitingForChild"))
     if len(obstacles) > 1:
-        worst = worst._replace(message=f"{len(obstacles)} children are not ready, including {worst.message}")
+        worst = worst._replace(message=f"{len(obstacles)} children are not ready; {worst.message}")
     reported = {(each.type, each.status) for each in _status(decision).conditions if _is_reported(each)}
     return with_conditions(decision, [each for each in worst.conditions() if (each.type, each.status) not in reported])
 

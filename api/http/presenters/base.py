@@ -149,7 +149,10 @@ class Presenter(Generic[R]):
         steps = workflow_runs.resume_commands(tx, self.resource.uid)
         if failed is not None and failed.error == self.ready.message:  # otherwise it may belong to an older spec
             steps += (command("runs fork", failed.run_id[:8], "--reason", "WHY"),)
-        if isinstance(self.resource, Defined) and self.is_stalled and not self.resource.deleting:
+        ready = conditions.find(self.resource.status.conditions, "Ready")
+        if isinstance(self.resource, Defined) and ready is not None and ready.cause is not None:
+            steps += (command("history" if ready.reason == "ChildOverridden" else "why", ready.cause.ref),)
+        elif isinstance(self.resource, Defined) and self.is_stalled and not self.resource.deleting:
             steps += (self.command("reconcile"),)  # nothing else tells the definition that an external cause is fixed
         return Findings([runs], (*steps, self.command("describe")))
 

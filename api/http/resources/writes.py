@@ -67,7 +67,7 @@ from rmctl.resources.validation import FieldError, Invalid
 from rmctl.store import queue, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
-from rmctl.store.specs import generations, managed_fields
+from rmctl.store.specs import declarations, generations, managed_fields
 
 Outcome = Literal["created", "configured", "unchanged"]
 Patch = Callable[[Tx, AnyResource], tuple[Submission, Document]]
@@ -302,14 +302,14 @@ def delete(
         raise stale(ref, resource_version, live.resource_version)
     hooks = hooks_of(ref.kind)
     hooks.validate_deletion(tx, live, False)
-    cascade_warnings = check_cascade(tx, live, caller, with_volumes)
+    tree_warnings = [*_warn_of_owner(tx, live), *check_cascade(tx, live, caller, with_volumes)]
     after = resources.request_deletion(tx, live)
     if not live.deleting:
         audit.record_write(tx, caller, live, "deleted")
     elif isinstance(live, Defined):  # nothing else retries a custom resource's stalled cleanup
         queue.enqueue(tx, ref)
     lost_volumes = () if after is None else tuple(warn_of_lost_volumes(tx, after, with_volumes))
-    return Deletion(live, after, (*lost_volumes, *hooks.deletion_warnings(tx, live, caller), *cascade_warnings))
+    return Deletion(live, after, (*lost_volumes, *hooks.deletion_warnings(tx, live, caller), *tree_warnings))
 
 
 def check_cascade(tx: Tx, owner: AnyResource, caller: Caller, with_volumes: frozenset[str] = frozenset()) -> list[str]:
@@ -534,6 +534,15 @@ def _result(
     return WriteResult(
         written, "configured", all_warnings, interrupted, changes=changes, spec_changed=spec_changed, before=before
     )
+
+
+def _warn_of_owner(tx: Tx, deleted: AnyResource) -> list[str]:
+    owner = None if deleted.owner is None else resources.by_uid(tx, deleted.owner)
+    if owner is None or owner.deleting or declarations.find(tx, deleted.uid) is None:
+        return []
+    return [
+        f"{deleted.ref} belongs to {display_ref(owner.ref.kind, owner.key)}, which recreates it if it still declares it"
+    ]
 
 
 def _warn_of_pause(tx: Tx, written: AnyResource) -> list[str]:

@@ -9,7 +9,7 @@ import typer
 
 from rmctl.cli.client import paths, volumes
 from rmctl.cli.client.compose_bundles import load_manifests, refuse_data_loss
-from rmctl.cli.client.deleting import CONFLICT, NOT_FOUND, preview_deletions, request_deletions
+from rmctl.cli.client.deleting import CONFLICT, NOT_FOUND, list_owned_bundles, preview_deletions, request_deletions
 from rmctl.cli.client.fetching import has_bundle, select_targets
 from rmctl.cli.client.kinds import NODE, VOLUME
 from rmctl.cli.client.members import named_servers
@@ -105,7 +105,11 @@ def delete(
         ignore_not_found = True  # another client may delete a selected resource first
     if copy is not None:
         return _delete_copy(session, targets, copy, is_plain=not (dry_run or force or uid or output_format), yes=yes)
-    if delete_volumes and not force and (owned := volumes.owned_by(session, targets)):
+    if (
+        delete_volumes
+        and not force
+        and (owned := volumes.owned_by(session, (*targets, *list_owned_bundles(session, targets))))
+    ):
         targets, ignore_not_found = list(dict.fromkeys((*targets, *owned))), True  # they may have outlived the bundle
     if uid and len(targets) != 1:
         raise UsageError("--uid requires exactly one resource")

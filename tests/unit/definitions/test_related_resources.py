@@ -418,6 +418,23 @@ def test_a_trial_validates_a_shipped_kind_and_a_persons_manifest(start):
         put(trial, "bundle/b", {})
 
 
+def test_a_trial_owns_a_kind_from_the_same_directory_without_reconciling_it(tmp_path):
+    for kind in ("shelf", "book"):
+        (tmp_path / f"{kind}.resource_manager.py").write_text(
+            "from rmctl import Spec, resource_manager\n"
+            "class Empty(Spec): ...\n"
+            f"@resource_manager('{kind}', spec=Empty)\n"
+            "def reconcile(ctx, _): return ctx.own('book', 'Dune #1', {}) and ctx.settled()\n"
+        )
+    with Trial(tmp_path / "shelf.resource_manager.py") as trial:
+        apply(trial)
+        assert trial.children("a")["book/Dune #1"].conditions == ()
+        trial.set_ready("book/Dune #1", status={"pages": 412})
+        trial.run()
+        assert trial.get("a").ready
+        assert trial.find("book/Dune #1").status["pages"] == 412
+
+
 def test_a_trial_hides_the_ambient_server(monkeypatch, tmp_path):
     monkeypatch.setenv("RMCTL_SERVER", f"unix:{tmp_path}/s")
     with Trial(an_app()), pytest.raises(Error, match=r"name a test server with Trial\(\.\.\., server="):
