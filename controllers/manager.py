@@ -104,7 +104,7 @@ class Manager:
         """Take over from previous servers, if not already done, and start all components."""
         self.take_over()
         self.fleet.hydrate()
-        self.reconciler.start()  # first, since effects are claimed in the transaction that records them
+        self.reconciler.start()
         for workers in self.effects:
             workers.start()
         self.silence_detector.start()

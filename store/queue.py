@@ -16,6 +16,7 @@ import hashlib
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from sqlalchemy import Double, Integer, Row, bindparam, case, delete, func, literal_column, or_, select, tuple_, update
@@ -275,9 +276,16 @@ def _query_lanes(tx: Tx, query: Statement, values: dict[str, Any], skip: Skips |
 def _excluding(query: Statement, skip: Skip | None) -> Any:
     if skip is None or not any(skip):
         return query
-    narrowed = query.element.where(table.c.kind.not_in(sorted(skip.kinds)))  # type: ignore[attr-defined]
+    narrowed = _without_kinds(query, frozenset(skip.kinds))
     keys = [(ref.kind, ref.project, ref.name) for ref in skip.refs]
-    return narrowed.where(tuple_(table.c.kind, table.c.project, table.c.name).not_in(keys)) if keys else narrowed
+    if not keys:
+        return narrowed
+    return narrowed.element.where(tuple_(table.c.kind, table.c.project, table.c.name).not_in(keys))  # type: ignore[attr-defined]
+
+
+@lru_cache(64)
+def _without_kinds(query: Statement, kinds: frozenset[str]) -> Statement:
+    return prepared(query.element.where(*(table.c.kind != kind for kind in sorted(kinds))))  # type: ignore[attr-defined]
 
 
 def _grant_lease(tx: Tx, held: QueueClaim, lease: Lease) -> QueueClaim:

@@ -138,9 +138,9 @@ class Store:
         """Run several independent writes with a single commit. See `Writer.write_all`."""
         return self.writer.write_all(functions, background=background)
 
-    def add_commit_hook(self, hook: CommitHook) -> None:
+    def add_commit_hook(self, hook: CommitHook, *, first: bool = False) -> None:
         """Register a hook for all future transactions. See `CommitHook`."""
-        self.writer.add_hook(hook)
+        self.writer.add_hook(hook, first=first)
 
     def add_follower(self, follower: Follower) -> None:
         """Notify `follower` of each change before it is committed. The caller must hold `publishing`."""

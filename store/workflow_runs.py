@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Any
 
-from sqlalchemy import delete, func, insert, select, update
+from sqlalchemy import bindparam, delete, func, insert, or_, select, update
 
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.names import Ref
@@ -18,6 +18,7 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.workflow_run import ACTIVE, FINAL, Completion, RunRecord, RunRequest, RunState
 from rmctl.resources.resource import ManagedResource
 from rmctl.store import events, pauses, queue, resources
+from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import resources as resources_table
 from rmctl.store.db.tables import servers, workflow_steps
 from rmctl.store.db.tables import workflow_runs as table
@@ -27,6 +28,11 @@ from rmctl.store.errors import EffectMismatch
 from rmctl.store.notifications import RunCancelled, RunDue
 
 DEFAULT_LIST_LIMIT = 1000
+_active_keys = prepared(
+    select(table.c.request_key)
+    .where(table.c.uid == bindparam("u"), or_(*(table.c.state == state for state in sorted(ACTIVE))))
+    .order_by(table.c.request_key)
+)
 
 
 def ensure(tx: Tx, owner: ManagedResource[Any, Any], request: RunRequest) -> RunRecord:
@@ -160,9 +166,7 @@ def list_of(tx: Tx, uid: str) -> tuple[RunRecord, ...]:
 
 def active_keys(tx: Tx, uid: str) -> list[str]:
     """Return the request keys of a resource's active runs."""
-    active = table.c.state.in_(sorted(ACTIVE))
-    statement = select(table.c.request_key).where(table.c.uid == uid, active).order_by(table.c.request_key)
-    return [row.request_key for row in tx.execute(statement)]
+    return [row.request_key for row in tx.execute(_active_keys, {"u": uid})]
 
 
 def any_exist(tx: Tx, projects: Collection[str] | None = None) -> bool:

@@ -107,7 +107,7 @@ class ReconcileLoop:
         """The reconcile count at which the bulk lane next takes priority."""
 
     def start(self) -> None:
-        self._store.add_commit_hook(self)
+        self._store.add_commit_hook(self, first=True)  # the worker pools claim what its reconciles make ready
         self._task = self._environment.spawn("passes", self._dispatch)
 
     def stop(self, timeout: float = 5.0) -> None:

@@ -32,6 +32,8 @@ class ClaimSource(Generic[C]):
     next_due: Callable[[Tx], float | None]
     soonest: Callable[[Sequence[object]], float | None]
     """Returns the earliest ready time in a transaction's notifications."""
+    is_unblocked: Callable[[], bool] = lambda: False
+    """Returns True if `claim` may now accept ready items that it has skipped."""
 
 
 class WorkerPool(Generic[C]):
@@ -174,6 +176,8 @@ class WorkerPool(Generic[C]):
             elif at < self._next_due_at:
                 self._next_due_at = at
                 self._dispatcher_signal.set()
+        if self._source.is_unblocked():
+            self._more_due = True
         return self._more_due and self.free_slots > 0 and not self.stopping
 
     def run(self, tx: Tx) -> tuple[Sequence[C], bool, float | None]:

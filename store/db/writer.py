@@ -415,9 +415,9 @@ class Writer:
     def add_follower(self, follower: Follower) -> None:
         self._followers.append(follower)
 
-    def add_hook(self, hook: CommitHook) -> None:
-        """Register a hook for all future transactions."""
-        self._hooks.append(hook)
+    def add_hook(self, hook: CommitHook, *, first: bool = False) -> None:
+        """Register a hook for all future transactions. A hook sees the notifications only of those before it."""
+        self._hooks = [hook, *self._hooks] if first else [*self._hooks, hook]
 
     def run(self) -> None:
         """Run the writer task, which commits the batches that accumulate during other commits. Drains on `stop`."""

@@ -137,6 +137,8 @@ class ResourceRoutes(RouteGroup):
         options = write_options(request)
         submission = await messages.document(request, partial(envelope.read, kind=kind, project=project))
         projects.check_refs(messages.caller(request), [submission.ref])
+        if submission.kind.propose is not None and not messages.caller(request).is_personal(submission.ref.project):
+            await self._threads.run_writing(partial(writes.resolve_ahead, submission))
         return await self._write(
             request, options, lambda tx: writes.create(tx, submission, options, self._references(tx))
         )

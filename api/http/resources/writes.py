@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from dataclasses import replace as replace_with
 from functools import partial
@@ -55,7 +56,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command, quoted
 from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.durations import format_age
-from rmctl.resources.kind import Undefined
+from rmctl.resources.kind import Undefined, Unresolved
 from rmctl.resources.kinds.custom import Defined, status_of
 from rmctl.resources.kinds.manifest_rules import new_value_errors
 from rmctl.resources.labels import ID_LABEL, PERSONAL_LABEL, SYSTEM
@@ -149,6 +150,16 @@ def create(tx: Tx, submission: Submission, options: WriteOptions, lookups: Refer
     managed_fields.put(tx, written.uid, options.manager, owners[options.manager])
     warnings += hooks_of(written.ref.kind).creation_warnings(tx, written)
     return WriteResult(written, "created", (*warnings, *store_warnings, *_warn_of_pause(tx, written)))
+
+
+def resolve_ahead(submission: Submission) -> None:
+    """Have a new custom resource's spec validated now. Raising Unresolved would rerun a whole shared transaction."""
+    with suppress(Problem, Invalid, Undefined):  # the write reports them
+        _check_size(submission.ref, submission.spec)
+        try:
+            _propose_status(submission.ref, merge.without_nulls(submission.spec))
+        except Unresolved as unresolved:
+            unresolved.resolve()
 
 
 def replace(tx: Tx, submission: Submission, options: WriteOptions, lookups: References) -> WriteResult:

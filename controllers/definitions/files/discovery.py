@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -57,6 +58,14 @@ class SearchPath:
                 except InvalidDefinition as error:
                     rejected[path] = str(error)
         return DiscoveredFiles(files, rejected)
+
+    def find_file(self, project: str, kind: str) -> Path | None:
+        """Return a kind's entry in `find_files`. Every reconcile asks, so try the likeliest file before listing any."""
+        likeliest = Path(self._project_directory(project) or self.user, self.directory, kind + SUFFIX)
+        with suppress(InvalidDefinition, OSError):
+            if likeliest.exists() and _kind(likeliest) == kind:
+                return likeliest
+        return self.find_files(project).files.get(kind)
 
     def editable_directories(self) -> tuple[Path, ...]:
         """Return the directories where users can add files, project directories first."""

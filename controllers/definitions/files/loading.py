@@ -63,15 +63,15 @@ def source(path: Path) -> Code:
 def _read(path: Path) -> bytes:
     """Read a source file. Raises InvalidDefinition if it is unreadable or too large."""
     try:
-        if not stat.S_ISREG(path.stat().st_mode):
+        status = path.stat()
+        if not stat.S_ISREG(status.st_mode):
             raise InvalidDefinition(f"{path}: not a regular file")
-        with path.open("rb") as file:
-            text = file.read(MAX_SOURCE_BYTES + 1)
+        if status.st_size > MAX_SOURCE_BYTES:
+            raise InvalidDefinition(f"{path}: exceeds the limit of {MAX_SOURCE_BYTES} bytes")
+        with path.open("rb", buffering=0) as file:
+            return file.readall()
     except OSError as error:
         raise InvalidDefinition(f"{path}: {error.strerror or error}") from error
-    if len(text) > MAX_SOURCE_BYTES:
-        raise InvalidDefinition(f"{path}: exceeds the limit of {MAX_SOURCE_BYTES} bytes")
-    return text
 
 
 def load(path: Path, digest: str | None = None) -> Definition:

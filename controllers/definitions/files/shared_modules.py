@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Mapping, Sequence
 from importlib.abc import MetaPathFinder, SourceLoader
@@ -13,7 +14,11 @@ from types import ModuleType
 
 def find_modules(directory: Path) -> list[Path]:
     """Return a directory's `NAME.py` files, sorted. Definitions and workflows have dotted names and are excluded."""
-    return sorted(path for path in directory.glob("*.py") if path.stem.isidentifier())
+    try:
+        names = os.listdir(directory)  # noqa: PTH208  several times faster, and every reconcile calls this
+    except OSError:
+        return []
+    return [directory / name for name in sorted(names) if name.endswith(".py") and name[:-3].isidentifier()]
 
 
 class SharedModules(MetaPathFinder):

@@ -18,7 +18,9 @@ from rmctl.resources.kind import KindSchema, Undefined, Unresolved
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import FieldError, Invalid
 
-MAX_CACHED_PROPOSALS = 1024
+MAX_CACHED_PROPOSALS = 8192
+"""A batch can only be stored while the proposals for all of its documents are cached."""
+TURN_TIMEOUT_SECONDS = 2.0
 Key = tuple[Path, str, str]
 MAX_CACHED_SCHEMAS = 256
 MAX_CONCURRENT_SCHEMA_LOADS = 4
@@ -41,6 +43,7 @@ class Definitions:
         self._directories = directories
         self._pool = pool
         self._lock = threading.Lock()
+        self._turns: dict[Path, threading.Lock] = {}
         self._cache: OrderedDict[Key, Document] = OrderedDict()
 
     def refresh(self) -> None:
@@ -53,9 +56,9 @@ class Definitions:
 
     def find(self, ref: Ref) -> DefinitionFile:
         """Return the file that defines a resource's kind in its project. Raises Undefined."""
-        discovered = self._directories.find_files(ref.project)
-        path = discovered.files.get(ref.kind)
+        path = self._directories.find_file(ref.project, ref.kind)
         if path is None:
+            discovered = self._directories.find_files(ref.project)
             hint = f"define the kind in the project's .rm/resource-managers/{ref.kind}.resource_manager.py"
             rejection = next(
                 (reason for file, reason in discovered.rejected.items() if file.name.startswith(f"{ref.kind}.")), ""
@@ -83,12 +86,18 @@ class Definitions:
 
         A failure is ignored if the file changed in the meantime.
         """
+        # Starting a runner costs as much as a thousand validations, so they take turns unless one hangs.
+        turn = self._turns.setdefault(file.path, threading.Lock())
+        has_turn = turn.acquire(timeout=TURN_TIMEOUT_SECONDS)
         try:
             response = self.query(ref, file, {"do": "resolve", "specs": [spec]})
         except Undefined:
             if self.find(ref) != file:
                 return
             raise
+        finally:
+            if has_turn:
+                turn.release()
         proposal = _proposal(response)
         if proposal is None:
             raise Undefined(ref, f"{file.path}: returned an invalid response while validating the spec")

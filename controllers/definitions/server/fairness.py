@@ -45,6 +45,9 @@ class RunnerQuota:
         self._clock = clock
         self._running: dict[QueueClaim, float] = {}
         """The start time of each reconcile."""
+        self._committing: set[QueueClaim] = set()
+        self.has_freed = False
+        """Whether a runner has become free since the last `claim`, which may have skipped keys for lack of one."""
         self._late: dict[Ref, None] = {}
         self._immediate_requeues: dict[Ref, int] = {}
 
@@ -54,7 +57,18 @@ class RunnerQuota:
         try:
             yield
         finally:
-            del self._running[claim]
+            self.free_runner(claim)
+            self._committing.discard(claim)
+
+    def free_runner(self, claim: QueueClaim) -> None:
+        """Call this before storing a reconcile's outcome, so that the same transaction can claim the next key."""
+        if self._running.pop(claim, None) is not None:
+            self._committing.add(claim)
+            self.has_freed = True
+
+    def extra_claims(self) -> int:
+        """Return the number of reconciles that do not count against `workers`."""
+        return min(len(self.long_running()) + len(self._committing), self._workers)
 
     def long_running(self) -> tuple[Ref, ...]:
         threshold = self._clock() - LONG_SECONDS
@@ -70,6 +84,7 @@ class RunnerQuota:
 
     def claim(self, tx: Tx, limit: int, waiting: Iterable[QueueClaim], lease: Lease) -> list[QueueClaim]:
         """Claim up to `limit` keys. `waiting` are earlier claims whose reconciles have not started yet."""
+        self.has_freed = False
         active = self._active(waiting)
         claims: list[QueueClaim] = []
         while len(claims) < limit:

@@ -138,11 +138,16 @@ class DefinitionReconciler:
             store,
             environment,
             "definition",
-            ClaimSource(self.claim_keys, lambda tx: self._quota.next_due(tx, self._workers.ready), _next_due),
+            ClaimSource(
+                self.claim_keys,
+                lambda tx: self._quota.next_due(tx, self._workers.ready),
+                _next_due,
+                lambda: self._quota.has_freed,
+            ),
             self._work,
             workers=2 * workers,
             max_claims=workers,
-            extra_claims=lambda: min(len(self._quota.long_running()), workers),
+            extra_claims=lambda: self._quota.extra_claims(),  # noqa: PLW0108  it is created below
         )
         self._outcomes = Outcomes(environment, self._workers.writer)
         self._quota = RunnerQuota(workers, self._outcomes.backoff, environment.monotonic)
@@ -177,6 +182,8 @@ class DefinitionReconciler:
             resource = resources.find(tx, claim.ref)
             unfinished = Unfinished([], []) if resource is None else _find_unfinished(tx, resource)
             decision = None if resource is None else _decide_without_definition(tx, resource, unfinished)
+        if resource is None or decision is not None:
+            self._quota.free_runner(claim)
         if resource is None:
             self.watched.pop(claim.ref, None)
             self._quota.clear_missed_deadline(claim.ref)
@@ -200,6 +207,7 @@ class DefinitionReconciler:
         relations = self._write_path.relations_of(resource)
         started_at = self._environment.monotonic()
         result = self._decide(claim, resource, unfinished, relations, fields)
+        self._quota.free_runner(claim)
         if not isinstance(result, Decided):
             if isinstance(result, ExpectedFailure) and relations.has_reads:
                 self._store.write(partial(_subscribe, claim=claim, relations=relations))
