@@ -69,3 +69,24 @@ class AppUser(ApiUser):
         result = self.fleet.store.write(work)
         self.advance(4)
         return result
+
+
+APP_FILE = """
+import asyncio
+from rmctl import Spec, condition_false, resource_manager
+
+class AppSpec(Spec):
+    own: dict = {}
+    reads: str = ""
+
+@resource_manager("app", spec=AppSpec)
+async def reconcile(ctx, app):
+    await asyncio.gather(*(asyncio.to_thread(ctx.own, *ref.split("/"), spec) for ref, spec in app.spec.own.items()))
+    ctx.prune("bundle")
+    if name := app.spec.reads:
+        template, value = ctx.get("template", name), ctx.secret(name, "key")
+        seen = f"{template and template.spec} {value} {len(value or '')}"
+        return ctx.settled(conditions=[condition_false("Ready", "Saw", seen)])
+    return ctx.settled()
+"""
+"""A similar kind for real servers. It has no timer, so only a subscription or a child wakes it."""
