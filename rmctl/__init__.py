@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from rmctl.controllers.definitions.sdk.child_runs import NoWorkflow, Run
     from rmctl.controllers.definitions.sdk.context import Cancelled, Context
     from rmctl.controllers.definitions.sdk.effects import Effect, EffectMismatch, ObserveFailed
+    from rmctl.controllers.definitions.sdk.jobs import JobResult
     from rmctl.controllers.definitions.sdk.models import Definition, Metadata, Resource, Spec, Status, resource_manager
     from rmctl.controllers.definitions.sdk.related import Object
     from rmctl.controllers.definitions.sdk.results import (
@@ -37,6 +38,7 @@ __all__ = [
     "Definition",
     "Effect",
     "EffectMismatch",
+    "JobResult",
     "Metadata",
     "NoWorkflow",
     "Object",
@@ -78,6 +80,7 @@ _EXPORTS_BY_MODULE = {
         "resource_manager",
     ),
     "rmctl.controllers.definitions.sdk.effects": ("Effect", "EffectMismatch", "ObserveFailed"),
+    "rmctl.controllers.definitions.sdk.jobs": ("JobResult",),
     "rmctl.resources.conditions": ("Condition",),
     "rmctl.resources.records.effect": ("Absent", "Applied", "Deferred", "Rejected", "Unknown"),
 }

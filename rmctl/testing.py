@@ -8,7 +8,7 @@ import os
 import queue as queues
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass, replace
@@ -26,6 +26,8 @@ from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.secret_validation import name_errors
 from rmctl.api.http.services import Caller
 from rmctl.cli.client.transport.address import NO_SERVER
+from rmctl.cli.server.settings import Blobs
+from rmctl.cli.server.step_uploads import upload_directory
 from rmctl.controllers.definitions import shipped
 from rmctl.controllers.definitions.files.discovery import DIRECTORY
 from rmctl.controllers.definitions.files.loading import SUFFIX, load, load_workflow
@@ -35,12 +37,24 @@ from rmctl.controllers.definitions.runner.execution import reconcile, resolve
 from rmctl.controllers.definitions.sdk import outcomes
 from rmctl.controllers.definitions.sdk.context import Cancellation
 from rmctl.controllers.definitions.sdk.effects import EndReconcile
+from rmctl.controllers.definitions.sdk.jobs import MAX_OUTPUT_BYTES, JobResult
 from rmctl.controllers.definitions.sdk.models import Definition
 from rmctl.controllers.definitions.sdk.workflows import Workflow, execute
 from rmctl.controllers.definitions.server.definitions import DefinitionFile
 from rmctl.controllers.definitions.server.reconciler import DefinitionReconciler
+from rmctl.controllers.definitions.workflows.jobs import (
+    JobFailed,
+    JobSubmitter,
+    JobUnwanted,
+    find_verdict,
+    finish,
+    stored_failure,
+)
+from rmctl.controllers.definitions.workflows.scheduler import record_outcome
+from rmctl.controllers.definitions.workflows.store_engine import StoreEngine, serve_request
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
+from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources import registry
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.conditions import Condition, custom_condition, find
@@ -51,7 +65,7 @@ from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.workflow_run import NESTED, Completion, RunRecord, is_nested
 from rmctl.resources.validation import FieldError, Invalid
 from rmctl.resources.wire import API_VERSION, status_document, to_wire
-from rmctl.store import effects, events, queue, resources, workflow_runs
+from rmctl.store import effects, events, job_steps, queue, resources, workflow_runs
 from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
@@ -59,6 +73,8 @@ from rmctl.store.store import Store
 
 START = 1_800_000_000.0
 MAX_RECONCILES = 1000
+STEP_SECONDS = 0.001
+"""A run's history is ordered by time, so the clock advances this much with each of a workflow's requests."""
 REPLAY_DELAY_SECONDS = 400 * 86_400 + 3661
 TESTER = Caller("test")
 __all__ = ["Clock", "Invalid", "Seen", "Trial", "check_replay"]
@@ -125,8 +141,20 @@ class Trial:
     No other controller runs, so a child becomes ready only through `set_ready`.
     """
 
-    def __init__(self, definition: Definition | Path | str, *, project: str = "default", server: str = "") -> None:
-        """`definition` is a Definition or the path to its file. The CLI and `rmctl.client` reach only `server`."""
+    def __init__(
+        self,
+        definition: Definition | Path | str,
+        *,
+        project: str = "default",
+        server: str = "",
+        workflows: Iterable[Workflow | Path | str] = (),
+    ) -> None:
+        """`definition` is a Definition or the path to its file. The CLI and `rmctl.client` reach only `server`.
+
+        Runs of `workflows` really execute, except for their jobs, which end only through `finish_job` or `fail_job`.
+        """
+        with _default_server(server):
+            loaded = [each if isinstance(each, Workflow) else load_workflow(Path(each)) for each in workflows]
         directories = [Path(shipped.__file__).parent / DIRECTORY]
         if not isinstance(definition, Definition):
             directories.append(Path(definition).absolute().parent)
@@ -145,6 +173,8 @@ class Trial:
         self._store.write(lambda tx: resources.create(tx, Ref("pool", DEFAULT_POOL), DEFAULT_POOL_SPEC))
         self._secrets = _SecretsInMemory()
         self._write_path = ApiWritePath(self._store, self._secrets)
+        jobs = JobSubmitter(self._write_path.create_child, partial(upload_directory, self._store, Blobs()))
+        self._workflows = _Workflows(loaded, self._store, self.clock, jobs)
         self._runners = ThreadRunners(self.definition, self.clock)
         self._reconciler = DefinitionReconciler(
             self._store, self.clock, self._runners, self._runners, write_path=self._write_path
@@ -189,6 +219,8 @@ class Trial:
     def run(self, passes: int = MAX_RECONCILES) -> int:
         """Reconcile until no key is ready, up to `passes` times. Return the number of reconciles."""
         for number in range(passes):
+            with _default_server(self._server):
+                self._workflows.execute_due()
             claim = self._store.write(self._claim)
             if claim is None:
                 return number
@@ -285,7 +317,7 @@ class Trial:
             return tuple(f"{event.type}: {event.message}" for event in events.list_for(tx, self._ref(key)))
 
     def runs(self, key: str) -> tuple[RunRecord, ...]:
-        """Return a resource's child runs, oldest first. They do not execute: end them with `finish` or `fail`."""
+        """Return a resource's child runs, oldest first. End those that do not execute with `finish` or `fail`."""
         with self._store.read() as tx:
             return workflow_runs.list_of(tx, resources.get(tx, self._ref(key)).uid)
 
@@ -310,6 +342,30 @@ class Trial:
         rejection = self._store.write(lambda tx: workflow_runs.complete(tx, completion))
         if rejection:
             raise ValueError(f"{request}: {rejection}")
+
+    def jobs(self, key: str) -> dict[str, Seen]:
+        """Return the bundles of a resource's unfinished `ctx.job` steps, by step name."""
+        steps = self._job_steps(key)
+        return {name: seen for name, step in steps.items() if (seen := self.find(f"bundle/{step.job.bundle}"))}
+
+    def finish_job(self, key: str, step: str, output: bytes | None = None) -> None:
+        """Let a step's job succeed. `output` is the file to fetch; without it, a step with `fetch` fails."""
+        found = self._get_job_step(key, step)
+        self._store.write(partial(finish, step=found, outcome=_fetched(found.job.fetch, output)))
+
+    def fail_job(self, key: str, step: str, error: str) -> None:
+        self._store.write(partial(finish, step=self._get_job_step(key, step), outcome=JobFailed(error)))
+
+    def _get_job_step(self, key: str, name: str) -> job_steps.JobStep:
+        steps = self._job_steps(key)
+        if name not in steps:
+            raise ValueError(f'{key} has no unfinished job step "{name}"; it has: {", ".join(steps) or "none"}')
+        return steps[name]
+
+    def _job_steps(self, key: str) -> dict[str, job_steps.JobStep]:
+        runs = self.runs(key)
+        with self._store.read() as tx:
+            return {step.name: step for run in runs for step in job_steps.list_running(tx, run.run_id)}
 
     @contextmanager
     def crash_after(self, effect: str) -> Iterator[None]:
@@ -399,6 +455,44 @@ class _Kinds:
                     del registry.BY_NAME[kind.name], registry.BY_PLURAL[kind.plural]
 
 
+class _Workflows:
+    """Executes runs in the test's thread, in place of the run scheduler and its processes."""
+
+    def __init__(self, workflows: Iterable[Workflow], store: Store, clock: Clock, jobs: JobSubmitter) -> None:
+        self._workflows = {each.name: each for each in workflows}
+        self._writer = RetryingWriter(store, clock)
+        self._clock = clock
+        self._jobs = jobs
+
+    def execute_due(self) -> None:
+        while self._workflows and (run := self._writer.write(self._begin_next)):
+            ask = partial(self._ask, run)
+            message = {"input": run.input, "history": ask({"step": "history"})}
+            outcome = execute(self._workflows[run.workflow], message, ask, self._clock, Cancellation())
+            self._writer.write(partial(record_outcome, run=run, outcome=outcome))
+
+    def _begin_next(self, tx: Tx) -> RunRecord | None:
+        for step in job_steps.list_running(tx):
+            if isinstance(verdict := find_verdict(tx, step), JobFailed | JobUnwanted):
+                finish(tx, step, verdict)
+        for run_id in workflow_runs.due(tx):
+            if (run := workflow_runs.by_id(tx, run_id)) and run.workflow in self._workflows:
+                return workflow_runs.begin(tx, run_id, StoreEngine.name)
+        return None
+
+    def _ask(self, run: RunRecord, request: Document) -> Document:
+        self._clock.advance(STEP_SECONDS)
+        return serve_request(self._writer, self._jobs, run, json.loads(canonical(request)))
+
+
+def _fetched(path: str | None, output: bytes | None) -> bytes | JobFailed:
+    if path is None:
+        return b""
+    if output is None or len(output) > MAX_OUTPUT_BYTES:
+        return JobFailed(f'cannot fetch "{path}": the test has given no output of at most {MAX_OUTPUT_BYTES} bytes')
+    return output
+
+
 class _SecretsInMemory(secrets.SecretFiles):
     def __init__(self) -> None:
         super().__init__(Path(os.devnull), str)
@@ -419,14 +513,17 @@ def check_replay(
     input: Document | None = None,  # noqa: A002  as in `ctx.workflows.ensure`
     *,
     checkpoints: Mapping[str, Any] | None = None,
+    outputs: Mapping[str, bytes] | None = None,
     server: str = "",
 ) -> Any:
     """Execute a workflow, replay it from its recorded steps, and return its result. Each step really runs, once.
 
     `checkpoints` maps names to resume values, which default to None. Raises AssertionError if the run fails, if an
     outcome cannot be stored exactly, or if the replay has different steps, step arguments or a different result.
+
+    Jobs do not run. Each succeeds, and `outputs` has the files to fetch, by step name.
     """
-    journal, clock = _Journal(checkpoints or {}), Clock()
+    journal, clock = _Journal(checkpoints or {}, outputs or {}), Clock()
     with _default_server(server):
         first, first_calls = journal.execute(workflow, input or {}, clock)
     if "result" not in first:
@@ -451,7 +548,8 @@ def check_replay(
 class _Journal:
     """Records a run's steps in memory, and resumes its checkpoints immediately."""
 
-    def __init__(self, checkpoints: Mapping[str, Any]) -> None:
+    def __init__(self, checkpoints: Mapping[str, Any], outputs: Mapping[str, bytes]) -> None:
+        self._outputs = outputs
         self.problems: list[str] = []
         self.is_replaying = False
         self._checkpoints = checkpoints
@@ -478,7 +576,13 @@ class _Journal:
                 calls[name] = {}
                 return type(ctx).checkpoint(ctx, name)
 
-            ctx.step, ctx.checkpoint = step, checkpoint
+            def job(name: str, entry: Document, **options: Any) -> Any:
+                calls[name] = {"entry": canonical(entry)}
+                return type(ctx).job(ctx, name, entry, **options)
+
+            ctx.step = step
+            ctx.checkpoint = checkpoint
+            ctx.job = job
             return workflow.run(ctx, params)
 
         async def run_async(ctx: Any, params: Any) -> Any:
@@ -496,6 +600,12 @@ class _Journal:
                 self.problems.append(f'a replay of step "{name}" will lack {request["lost"]}')
             case "end":
                 self._records[name] = {**request, "next": "failed" if "error" in request else "done"}
+            case "job" if not self.is_replaying:
+                output = _fetched(request["fetch"], self._outputs.get(name))
+                if isinstance(output, JobFailed):
+                    self._records[name] = {"next": "failed", "result": stored_failure(output.message)}
+                else:
+                    self._records[name] = {"next": "done", "job": True, "result": JobResult(name, output).to_document()}
             case "checkpoint" if not self.is_replaying:
                 value = outcomes.encode(self._checkpoints.get(name), [])
                 self._records[name] = {"next": "done", "result": {NESTED: value} if "nested" in request else value}

@@ -15,7 +15,7 @@ from sqlalchemy import bindparam, delete, func, insert, or_, select, update
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.workflow_run import ACTIVE, FINAL, Completion, RunRecord, RunRequest, RunState
+from rmctl.resources.records.workflow_run import ACTIVE, FINAL, Completion, RunRecord, RunRequest
 from rmctl.resources.resource import ManagedResource
 from rmctl.store import events, pauses, queue, resources
 from rmctl.store.db.statements import prepared
@@ -201,13 +201,16 @@ def list_all(
     return tuple(runs), count - len(runs)
 
 
-def count(tx: Tx, state: RunState) -> int:
-    return int(tx.execute(select(func.count()).select_from(table).where(table.c.state == state)).scalar_one())
+def count_executing(tx: Tx) -> int:
+    """Return the number of runs that occupy a worker."""
+    executing = (table.c.state == "running", table.c.waits_for.is_(None))
+    return int(tx.execute(select(func.count()).where(*executing)).scalar_one())
 
 
 def due(tx: Tx) -> tuple[str, ...]:
     """Return the IDs of the runs that a scheduler needs to start or resume."""
-    statement = select(table.c.run_id).where(table.c.state.in_(("pending", "running"))).order_by(table.c.created_at)
+    is_due = table.c.state.in_(("pending", "running")) & table.c.waits_for.is_(None)
+    statement = select(table.c.run_id).where(is_due).order_by(table.c.created_at)
     return tuple(row.run_id for row in tx.execute(statement))
 
 
@@ -268,7 +271,7 @@ def begin(tx: Tx, run_id: str, engine: str, *, new: bool = True) -> RunRecord | 
     `new=False`, also returns None if no engine has started the run yet.
     """
     run = by_id(tx, run_id)
-    if run is None or run.state not in ("pending", "running") or pauses.find_hold(tx) is not None:
+    if run is None or run.state not in ("pending", "running") or run.waits_for_job or pauses.find_hold(tx) is not None:
         return None
     if run.engine != engine and not (new and run.engine is None):
         return None

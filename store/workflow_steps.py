@@ -11,7 +11,7 @@ from sqlalchemy import delete, func, insert, select, update
 
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.workflow_run import NESTED, SKIP_PREFIX, RunRecord, StepRecord, is_nested
+from rmctl.resources.records.workflow_run import NESTED, SKIP_PREFIX, RunRecord, StepJob, StepRecord, is_nested
 from rmctl.store import events, workflow_runs
 from rmctl.store.db.tables import workflow_runs as runs
 from rmctl.store.db.tables import workflow_steps as table
@@ -76,17 +76,17 @@ def last_progress_epoch(tx: Tx, run: RunRecord) -> int:
 
 
 def begin(tx: Tx, run: RunRecord, name: str, *, manual: bool, nested: bool = False) -> StepRecord | Next:
-    """Start a step. Returns its record if it has already finished, or `run` if the caller must run it.
+    """Start a step. Returns its record if it has finished or has a job, or `run` if the caller must run it.
 
     If an earlier process started a manual step but did not finish it, the outcome is unknown. The result is then
     `waits`: the caller lets other steps finish, and calls `checkpoint`. Raises Superseded.
     """
-    _fence(tx, run)
+    check_current(tx, run)
     step = find(tx, run.run_id, name)
     if step is None:
         _insert(tx, run, name, int(manual), nested=nested)
         return "run"
-    if step.state != "started":
+    if step.state != "started" or step.job is not None:
         return step
     if step.manual:
         return "waits"
@@ -96,7 +96,7 @@ def begin(tx: Tx, run: RunRecord, name: str, *, manual: bool, nested: bool = Fal
 
 def find_answer(tx: Tx, run: RunRecord, name: str) -> StepRecord | Next:
     """Like `begin`, for a step that only an operator can complete."""
-    _fence(tx, run)
+    check_current(tx, run)
     step = find(tx, run.run_id, name)
     if step is None or step.state == "started":
         return "waits"
@@ -107,7 +107,7 @@ def find_answer(tx: Tx, run: RunRecord, name: str) -> StepRecord | Next:
 
 def checkpoint(tx: Tx, run: RunRecord, name: str, why: str | None = None, *, nested: bool = False) -> StepRecord | Next:
     """Make the run wait for an operator to complete a step, unless it has finished. Raises Superseded."""
-    _fence(tx, run)
+    check_current(tx, run)
     step = find(tx, run.run_id, name)
     if step is not None and step.state != "started":
         return step
@@ -131,7 +131,7 @@ def warn(tx: Tx, run: RunRecord, name: str, lost: str) -> None:
 
 def end(tx: Tx, run: RunRecord, name: str, *, result: Any = None, error: str | None = None) -> None:
     """Record the result or the error of a step. Raises Superseded if another process has taken over the run."""
-    _fence(tx, run)
+    check_current(tx, run)
     outcome = {"error": truncate_error(error), "state": "failed"} if error is not None else {"state": "done"}
     values = {"ended_at": tx.now, "result": None if result is None else canonical(result), **outcome}
     tx.write(_update(run.run_id, name).where(table.c.state == "started", table.c.epoch == run.epoch).values(**values))
@@ -146,7 +146,7 @@ def record_state(
     result: Any = None,
 ) -> None:
     """Record the state of a step for an engine that stores the results itself. Raises Superseded."""
-    _fence(tx, run)
+    check_current(tx, run)
     values: dict[str, Any] = {
         "state": state,
         "epoch": run.epoch,
@@ -185,7 +185,7 @@ class Superseded(Exception):
     """Another process has taken over the run, or the run has finished."""
 
 
-def _fence(tx: Tx, run: RunRecord) -> None:
+def check_current(tx: Tx, run: RunRecord) -> None:
     row = tx.execute(select(runs.c.epoch, runs.c.state).where(runs.c.run_id == run.run_id)).first()
     if row is None or (row.epoch, row.state) != (run.epoch, "running"):
         raise Superseded(run.run_id)
@@ -204,5 +204,6 @@ def _record(row: Any) -> StepRecord:
     result = None if row.result is None else json.loads(row.result)
     checkpoint = row.manual == CHECKPOINT
     legacy = (row.result if row.state == "failed" else row.error) is None
-    details = (result, row.error or None, checkpoint, row.started_at, row.ended_at, legacy)
+    job = None if row.job is None else StepJob(**json.loads(row.job))
+    details = (result, row.error or None, checkpoint, row.started_at, row.ended_at, legacy, job)
     return StepRecord(row.name, row.state, bool(row.manual), row.epoch, *details)

@@ -24,6 +24,7 @@ from rmctl.api.agents.streams import Switchboard
 from rmctl.api.http.access import login
 from rmctl.api.http.app import build
 from rmctl.api.http.envelope import DEFAULT_PROJECT
+from rmctl.api.http.operations.job_step_watcher import JobStepWatcher
 from rmctl.api.http.operations.undo_watcher import UndoWatcher
 from rmctl.api.http.owners.write_path import ApiWritePath
 from rmctl.api.http.protocol import PeerProtocol
@@ -37,6 +38,7 @@ from rmctl.cli.server.clouds import catalog_sources, drivers
 from rmctl.cli.server.failpoints import Failpoint
 from rmctl.cli.server.settings import ServerSettings, directories
 from rmctl.cli.server.sockets import find_loopback_names, local_host_names, tcp_socket, unix_socket
+from rmctl.cli.server.step_uploads import upload_directory
 from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.definitions.server.host import DefinitionHost
 from rmctl.controllers.fleet.reader import FleetReader
@@ -193,6 +195,7 @@ class Server:
                 pass_on=definition_settings.pass_environment,
                 server=f"unix:{self.http_socket}",
             ),
+            upload=partial(upload_directory, self._store, settings.blobs),
             write_path=ApiWritePath(self._store, self._secrets, self._manager.fleet.scheduling.criteria),
             workers=definition_settings.workers,
             engine=settings.workflows.engine,
@@ -236,8 +239,11 @@ class Server:
             await asyncio.to_thread(self._store.write, forget_unless_configured)
         services = self._services(token, http)
         app = build(services)
-        undo_task = asyncio.create_task(UndoWatcher(services, app.state.threads).run())
-        usage_task = asyncio.create_task(services.usage_history.run(app.state.threads.read))
+        watchers = (
+            asyncio.create_task(UndoWatcher(services, app.state.threads).run()),
+            asyncio.create_task(JobStepWatcher(services, app.state.threads).run()),
+            asyncio.create_task(services.usage_history.run(app.state.threads.read)),
+        )
         serving = self._start_http(app, http)
         if services.members and login_socket:
             server = Uvicorn(_config(login.build(services, services.members, app.state.threads), None))
@@ -253,10 +259,8 @@ class Server:
         try:
             await self._stopping.wait()
         finally:
-            undo_task.cancel()
-            usage_task.cancel()
-            for optional_task in filter(None, (renewal_task, peers_task)):
-                optional_task.cancel()
+            for running in filter(None, (*watchers, renewal_task, peers_task)):
+                running.cancel()
             await self._stop(app, serving)
         if self._cluster and self._cluster.failure:
             raise self._cluster.failure

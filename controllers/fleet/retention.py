@@ -16,7 +16,7 @@ from rmctl.resources.labels import SCHEDULE_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.resource import ManagedResource
-from rmctl.store import clock_jumps, listing, resources
+from rmctl.store import clock_jumps, job_steps, listing, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt
@@ -76,8 +76,10 @@ def _drains_and_interruptions(tx: Tx, before: float) -> Iterator[Ref]:
 
 
 def _bundles(tx: Tx) -> Iterator[Ref]:
+    """A workflow step's bundle is the only evidence of its outcome, until that has been recorded."""
+    awaited = {step.job.bundle for step in job_steps.list_running(tx)}
     for project, name, delete_at in listing.list_fields(tx, "bundle", "status.deleteAt"):
-        if delete_at <= rfc3339(tx.now):
+        if delete_at <= rfc3339(tx.now) and name not in awaited:
             yield Ref("bundle", name, project)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from rmctl.resources.canonical_json import Document, fingerprint
 from rmctl.resources.names import Ref
@@ -41,8 +41,8 @@ class RunRecord:
     """One attempt of a run.
 
     `epoch` counts the processes that have executed the attempt. `waits_for` names the step that needs an operator's
-    decision. `engine` is the workflow engine that started the run and stores its steps. `forked_from` is the ID of the
-    run whose completed steps are reused.
+    decision or, in a running run, a job step. `engine` is the workflow engine that started the run and stores its
+    steps. `forked_from` is the ID of the run whose completed steps are reused.
     """
 
     run_id: str
@@ -63,6 +63,19 @@ class RunRecord:
     engine: str | None = None
     forked_from: str | None = None
 
+    @property
+    def waits_for_job(self) -> bool:
+        """Such a run has no process, and resumes when any of its jobs ends."""
+        return self.state == "running" and self.waits_for is not None
+
+
+class StepJob(NamedTuple):
+    """The name and UID of the bundle that runs a step, and the file to fetch from its job."""
+
+    bundle: str
+    uid: str
+    fetch: str | None
+
 
 @dataclass(frozen=True)
 class StepRecord:
@@ -81,6 +94,12 @@ class StepRecord:
     started_at: float = field(default=0.0, compare=False)
     ended_at: float | None = field(default=None, compare=False)
     legacy: bool = field(default=False, compare=False)
+    job: StepJob | None = None
+
+    @property
+    def waits_for_job(self) -> bool:
+        """True until the job's outcome has been delivered to the workflow."""
+        return self.job is not None and self.ended_at is None
 
     def was_cut_off(self, run: RunRecord) -> bool:
         """Return True if the step began, but the workflow cancelled it, or the run ended before it did."""

@@ -5,12 +5,15 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import psutil
 
 from rmctl.api.http.owners.write_path import ApiWritePath
+from rmctl.cli.server.settings import Blobs
+from rmctl.cli.server.step_uploads import upload_directory
 from rmctl.controllers.definitions.files.discovery import SearchPath
 from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.definitions.server.host import DefinitionHost
@@ -70,6 +73,7 @@ class HostHarness:
             self.environment,
             SearchPath(directory / "rm", projects or {}),
             limits or RunnerLimits(load_seconds=60, grace_seconds=0.5),
+            upload=partial(upload_directory, self.store, Blobs()),
             write_path=ApiWritePath(self.store, SecretFiles(directory / "secrets", self.environment.token)),
             engine=engine,
         )

@@ -74,13 +74,10 @@ class BlobRoutes(RouteGroup):
         return int(length)
 
     def _begin(self, tx: Tx, project: str, digest: str, size: int) -> str | None:
-        """Return the ID of a new upload, or None if the blob already exists."""
-        if blobs.touch(tx, project, digest):
-            return None
-        if self._services.project_blob_bytes is not None:
-            _free_space(tx, size, self._services.project_blob_bytes, project)
-        _free_space(tx, size, self._services.total_blob_bytes, None)
-        return blobs.begin_upload(tx, project, digest, size)
+        limits = self._services
+        return reserve_upload(
+            tx, project, digest, size, project_limit=limits.project_blob_bytes, total_limit=limits.total_blob_bytes
+        )
 
     async def _receive(self, request: Request, upload: str, digest: str) -> None:
         try:
@@ -98,6 +95,18 @@ class BlobRoutes(RouteGroup):
             raise _timed_out() from None
         except OSError as error:
             raise Problem(507, "InsufficientStorage", f"cannot buffer the upload: {error.strerror}") from None
+
+
+def reserve_upload(
+    tx: Tx, project: str, digest: str, size: int, *, project_limit: int | None, total_limit: int
+) -> str | None:
+    """Return the ID of a new upload, or None if the blob already exists. Sizes are in bytes. Raises a 507 problem."""
+    if blobs.touch(tx, project, digest):
+        return None
+    if project_limit is not None:
+        _free_space(tx, size, project_limit, project)
+    _free_space(tx, size, total_limit, None)
+    return blobs.begin_upload(tx, project, digest, size)
 
 
 def _free_space(tx: Tx, size: int, limit: int, project: str | None) -> None:

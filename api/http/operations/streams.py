@@ -33,7 +33,7 @@ from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
 from rmctl.api.http.services import MEMBER, Caller, Services
 from rmctl.api.http.stream_relay import StreamRelay
 from rmctl.api.http.threads import Threads
-from rmctl.api.stream_calls import AgentCall, RateLimit
+from rmctl.api.stream_calls import AgentCall, Disconnected, RateLimit
 from rmctl.controllers.providers.agent_driver import DISCONNECTED, ENDED
 from rmctl.resources import commands, streams
 from rmctl.resources.kinds.job import Job
@@ -198,6 +198,40 @@ class StreamRoutes(RouteGroup):
     async def _fail_when_stopping(self) -> NoReturn:
         await self._stopping.wait()
         raise StreamError(503, "ServiceUnavailable", "the server is stopping, which ended the stream")
+
+
+async def download(services: Services, threads: Threads, job: Job, path: str, max_bytes: int) -> bytes:
+    """Read a path in a job for the server's own use, as a tar archive that is cut off soon after `max_bytes`.
+
+    Raises Problem or StreamError.
+    """
+    if services.switchboard is None:
+        raise Problem(503, "ServiceUnavailable", "this server cannot reach nodes")
+    request = Read(path)
+    instance = await threads.read(partial(_locate, job=job, request=request))
+    async with services.switchboard.open(instance.node, instance.id, (job.project, job.name, job.uid), request) as call:
+        if not isinstance(call, AgentCall):
+            raise _not_opened(instance.node, call)
+        try:
+            with anyio.fail_after(streams.SILENCE_SECONDS):  # the agent waits no longer without a ping
+                return await _read_output(call, max_bytes)
+        except (Disconnected, TimeoutError):
+            raise Problem(502, "BadGateway", f"the transfer from {instance.node} was interrupted") from None
+
+
+async def _read_output(call: AgentCall, max_bytes: int) -> bytes:
+    output = bytearray()
+    while len(output) <= max_bytes:
+        message = await call.read()
+        data = message[streams.HEADER.size :]
+        match streams.channel_of(message, streams.FROM_AGENT):
+            case streams.StreamChannel.OUTPUT:
+                output += data
+            case streams.StreamChannel.STATUS:
+                if isinstance(status := streams.parse_status(data), StreamError):
+                    raise status
+                break
+    return bytes(output)
 
 
 def _find_job(tx: Tx, ref: Ref, caller: Caller, body: object) -> _Target:

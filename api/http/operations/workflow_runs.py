@@ -19,7 +19,7 @@ from rmctl.controllers.definitions.sdk import outcomes
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.records.workflow_run import ACTIVE, RunRecord
+from rmctl.resources.records.workflow_run import ACTIVE, RunRecord, StepRecord
 from rmctl.store import changes, resources, workflow_runs, workflow_steps
 from rmctl.store.db.transaction import Tx
 
@@ -142,7 +142,7 @@ def run_document(tx: Tx, run: RunRecord) -> Document:
         "engine": run.engine,
         "forkedFrom": run.forked_from,
         "processes": run.epoch,
-        "steps": [{"name": step.name, "state": step.state} for step in steps],
+        "steps": [_step_document(step) for step in steps],
         "cutOff": [step.name for step in steps if step.was_cut_off(run)] or None,
         "waitsFor": run.waits_for,
         "error": run.error,
@@ -150,3 +150,8 @@ def run_document(tx: Tx, run: RunRecord) -> Document:
         "completedAt": None if run.completed_at is None else rfc3339(run.completed_at),
     }
     return {key: value for key, value in document.items() if value is not None}
+
+
+def _step_document(step: StepRecord) -> Document:
+    document = {"name": step.name, "state": step.state}
+    return document if step.job is None else {**document, "bundle": step.job.bundle}

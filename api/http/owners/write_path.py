@@ -17,8 +17,9 @@ from rmctl.api.http.owners.reads import SECRET, Reads
 from rmctl.api.http.problems import Problem, already_exists, bad_request, translate
 from rmctl.api.http.threads import write_resolved
 from rmctl.controllers.definitions.ipc.masking import SecretMask, contains_credential
+from rmctl.controllers.definitions.refusal import Refusal
 from rmctl.controllers.definitions.server.decision import stalled
-from rmctl.controllers.definitions.server.relations import Refusal, StoreDecision
+from rmctl.controllers.definitions.server.relations import StoreDecision
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import SourceChanged, Undefined

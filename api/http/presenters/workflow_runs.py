@@ -5,7 +5,8 @@ from __future__ import annotations
 from rmctl.resources.commands import command
 from rmctl.resources.kinds.custom import Defined
 from rmctl.resources.records.workflow_run import ACTIVE, RunRecord
-from rmctl.store import pauses, workflow_runs, workflow_steps
+from rmctl.resources.status.health import health_of
+from rmctl.store import job_steps, pauses, resources, workflow_runs, workflow_steps
 from rmctl.store.db.transaction import Tx
 
 
@@ -40,6 +41,8 @@ def _is_at_checkpoint(tx: Tx, run: RunRecord) -> bool:
 def _wait_reason(tx: Tx, run: RunRecord) -> str:
     if run.error or run.state == "failed":
         return run.error or ""
+    if run.waits_for_job:
+        return _describe_jobs(tx, run)
     if run.state == "waiting" and _is_at_checkpoint(tx, run):
         return f"waiting for a user to resume it from checkpoint: {run.waits_for}"
     if run.state == "waiting":
@@ -48,8 +51,19 @@ def _wait_reason(tx: Tx, run: RunRecord) -> str:
     if hold is not None and run.state == "pending":
         return f"the server is paused: {hold.reason}"
     if run.state == "pending":
-        others = workflow_runs.count(tx, "running")
+        others = workflow_runs.count_executing(tx)
         if not others:
             return "next in the queue"
         return f"queued behind {others} active run{'s' if others != 1 else ''}"
     return "in progress"
+
+
+def _describe_jobs(tx: Tx, run: RunRecord) -> str:
+    """Describe the first job that is not running or, if all are, the oldest."""
+    steps = job_steps.list_running(tx, run.run_id)
+    states = [(step, health_of(bundle)) for step in steps if (bundle := resources.by_uid(tx, step.job.uid))]
+    if not states:
+        return "in progress"
+    step, health = min(states, key=lambda state: state[1].status == "True")
+    others = f" (and {len(states) - 1} more)" if len(states) > 1 else ""
+    return f"step {step.name}{others} is waiting for bundle/{step.job.bundle}: {health.message or 'submitted'}"

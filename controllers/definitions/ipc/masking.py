@@ -44,6 +44,10 @@ class SecretMask:
         return mask([*self.inherited, *self._find_read(text)])(text)
 
     def message(self, message: Any) -> Any:
+        match message:
+            case {"ask": {"step": "job", "name": str() as name} as ask}:  # a manifest, except for the step's name
+                has_credential = contains_credential(ask, self.inherited)
+                return {"ask": {**ask, "name": masked(name, self._hide_inherited), "hasCredential": has_credential}}
         if _is_manifest(message):
             return message
         if read := self._find_read(message):

@@ -29,6 +29,10 @@ class History:
         self._timer: asyncio.Handle | None = None
         self._ordered = True
 
+    @property
+    def is_holding_steps(self) -> bool:
+        return bool(self._waiting)
+
     def reach(self, name: str) -> bool:
         """Block until a step may proceed. Return False if it is new work, and recorded steps were skipped."""
         with self._progress:

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from pydantic import BaseModel
@@ -28,6 +29,7 @@ from rmctl.controllers.definitions.sdk.effects import (
     run_steps_async,
 )
 from rmctl.controllers.definitions.sdk.history import SETTLE_ITERATIONS, STALL_SECONDS, History
+from rmctl.controllers.definitions.sdk.jobs import JobResult, job_request
 from rmctl.controllers.definitions.sdk.outcomes import StepFailed as StepFailed  # noqa: PLC0414  public API name
 from rmctl.resources.canonical_json import Document, fingerprint
 from rmctl.resources.names import KIND
@@ -102,6 +104,25 @@ class WorkflowContext:
         begin = {"step": "checkpoint", "name": self._reserve_name(name)}
         return self.pending.start(_calling(partial(self._run, begin, None)), f"ctx.checkpoint for {name}")
 
+    def job(
+        self,
+        name: str,
+        entry: Document,
+        *,
+        pool: str = "default",
+        send: Path | str | None = None,
+        fetch: str | None = None,
+    ) -> Any:
+        """Run a job entry on the fleet, once per run, and return a `JobResult`. Await this in an async workflow.
+
+        The contents of the directory `send` are copied to the job's directory, and the file `fetch` is read from there
+        afterwards. Raises StepFailed if the job is refused, fails or is deleted, or does not leave that file.
+        """
+        if parents := _enclosing_steps.get():
+            raise ValueError(f'ctx.job is itself a step, so call it outside step "{parents[-1]}"')
+        begin = {"step": "job", **job_request(entry, pool, send, fetch), "name": self._reserve_name(name)}
+        return self.pending.start(_calling(partial(self._run, begin, None)), f"ctx.job for {name}")
+
     def _reserve_name(self, name: Any) -> str:
         """Validate and reserve a step name. Raises TypeError or ValueError."""
         if not isinstance(name, str):
@@ -165,6 +186,8 @@ class StepExecutor:
             self.suspension = {"interrupted": f'the workflow cancelled step "{name}" before, but not in this replay'}
             response = {"next": "waits"}
         if response["next"] == "waits":
+            if begin["step"] == "job":
+                await self._wait_for_other_branches()
             for _ in range(SETTLE_ITERATIONS):  # lets the steps that were gathered with this one start
                 await asyncio.sleep(0)
         try:
@@ -174,6 +197,17 @@ class StepExecutor:
                 self._running.pop(parent, None)
             await self.drain()
             raise
+
+    async def _wait_for_other_branches(self) -> None:
+        """Let concurrent tasks reach their own jobs, because a suspending run starts no more steps."""
+        idle_iterations = 0
+        while idle_iterations < SETTLE_ITERATIONS and self.suspension is None:
+            if self._running or self._history.is_holding_steps:
+                idle_iterations = 0
+                await asyncio.sleep(DRAIN_POLL_SECONDS)
+            else:
+                idle_iterations += 1
+                await asyncio.sleep(0)
 
     def _steps_that_started_this_thread(self) -> tuple[str, ...]:
         """A thread does not inherit context variables from the step that starts it."""
@@ -230,6 +264,8 @@ class StepExecutor:
         stored: Any = response.get("result")
         if response["next"] == "failed" and stored is None:
             raise outcomes.from_description(name, response["error"])
+        if response["next"] == "done" and response.get("job"):
+            return JobResult.from_document(stored)
         if response["next"] in ("done", "failed"):
             try:
                 value = outcomes.decode(stored[NESTED] if is_nested(stored) else stored)

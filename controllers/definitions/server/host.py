@@ -14,6 +14,7 @@ from rmctl.controllers.definitions.server.definitions import Definitions, Schema
 from rmctl.controllers.definitions.server.reconciler import DefinitionReconciler
 from rmctl.controllers.definitions.server.relations import WritePath
 from rmctl.controllers.definitions.workflows.dbos_engine import RUNNER_DIRECTORY, DbosEngine
+from rmctl.controllers.definitions.workflows.jobs import JobSubmitter, Upload
 from rmctl.controllers.definitions.workflows.scheduler import WORKERS, RunScheduler
 from rmctl.controllers.definitions.workflows.store_engine import StoreEngine, WorkflowEngine
 from rmctl.controllers.runtime.membership import Membership
@@ -39,6 +40,7 @@ class DefinitionHost:
         limits: RunnerLimits,
         *,
         write_path: WritePath,
+        upload: Upload,
         workers: int = 4,
         engine: str = "store",
         runs: int = WORKERS,
@@ -53,7 +55,9 @@ class DefinitionHost:
         self._pool = RunnerPool(limits, self._pid_directory, environment.monotonic)
         self.definitions = Definitions(directories, self._pool)
         self.shapes = SchemaCache(directories, self.definitions)
-        engines: list[WorkflowEngine] = [StoreEngine(store, environment, self._pool)]
+        engines: list[WorkflowEngine] = [
+            StoreEngine(store, environment, self._pool, JobSubmitter(write_path.create_child, upload))
+        ]
         if self._pid_directory is not None:
             engines.append(
                 DbosEngine(

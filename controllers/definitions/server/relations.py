@@ -6,19 +6,16 @@ The API implements it, so that a child passes the same admission, limits, histor
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 from rmctl.controllers.definitions.ipc.masking import SecretMask
+from rmctl.controllers.definitions.refusal import Refusal
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources.canonical_json import Document
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
 
 StoreDecision = Callable[[Tx, Decision], None]
-
-
-class Refusal(NamedTuple):
-    message: str
 
 
 class Relations(Protocol):

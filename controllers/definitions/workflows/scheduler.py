@@ -16,6 +16,7 @@ from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.workflow_run import Completion, RunRecord
 from rmctl.store import workflow_runs, workflow_steps
+from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment, Task
 from rmctl.store.errors import Failed
 from rmctl.store.notifications import RunCancelled, RunDue
@@ -149,16 +150,16 @@ class RunScheduler:
             deaths = run.epoch - 1 - workflow_steps.last_progress_epoch(tx, run)
         if deaths >= MAX_DEATHS:
             error = f"the workflow process died or was stopped {MAX_DEATHS} times without finishing a step"
-            return self._complete(run, "interrupted", error=error)
+            return self._record(run, {"interrupted": error})
         path = self._directories.find_files(run.owner.project).files.get(run.workflow)
         if path is None:
-            return self._complete(run, "interrupted", error=f"the file for workflow {run.workflow} was removed")
+            return self._record(run, {"interrupted": f"the file for workflow {run.workflow} was removed"})
         try:
-            return self._record_result(run, self._engine.execute(run, path))
+            return self._record(run, self._engine.execute(run, path))
         except InvalidDefinition as error:
             if self._stopping:  # closing the pool interrupts any load in progress
                 return "left"
-            return self._complete(run, "interrupted", error=str(error))
+            return self._record(run, {"interrupted": str(error)})
         except Superseded:
             return "left"
         except RunProcessDied as died:
@@ -168,27 +169,28 @@ class RunScheduler:
             self._requeue.add(run.run_id)
             return "retried"
 
-    def _record_result(self, run: RunRecord, outcome: Document) -> str:
-        match outcome:
-            case {"waits": str()}:
-                self._writer.write(partial(record_wait, run=run, outcome=outcome))
-                return "waits"
-            case {"interrupted": str() as error}:
-                return self._complete(run, "interrupted", error=error)
-            case {"failed": str() as error}:
-                return self._complete(run, "failed", error=error)
-            case {"result": result}:
-                return self._complete(run, "succeeded", result=result)
-            case _:
-                return self._complete(run, "failed", error="the workflow sent an invalid result")
+    def _record(self, run: RunRecord, outcome: Document) -> str:
+        return self._writer.write(partial(record_outcome, run=run, outcome=outcome))
 
-    def _complete(self, run: RunRecord, state: Any, *, result: Any = None, error: str | None = None) -> str:
-        completion = Completion(run.uid, run.key, run.run_id, run.attempt, state, result, error)
-        ignored = self._writer.write(
-            lambda tx: (
-                "another server is running it"
-                if workflow_runs.has_moved(tx, run)
-                else workflow_runs.complete(tx, completion)
-            )
-        )
-        return f"{state}, ignored: {ignored}" if ignored else str(state)
+
+def record_outcome(tx: Tx, run: RunRecord, outcome: Document) -> str:
+    """Store how an execution has ended, and describe that for the log. Raises Superseded."""
+    match outcome:
+        case {"waits": str()}:
+            record_wait(tx, run=run, outcome=outcome)
+            return "waits"
+        case {"interrupted": str() as error}:
+            return _complete(tx, run, "interrupted", error=error)
+        case {"failed": str() as error}:
+            return _complete(tx, run, "failed", error=error)
+        case {"result": result}:
+            return _complete(tx, run, "succeeded", result=result)
+        case _:
+            return _complete(tx, run, "failed", error="the workflow sent an invalid result")
+
+
+def _complete(tx: Tx, run: RunRecord, state: Any, *, result: Any = None, error: str | None = None) -> str:
+    if workflow_runs.has_moved(tx, run):
+        return f"{state}, ignored: another server is running it"
+    ignored = workflow_runs.complete(tx, Completion(run.uid, run.key, run.run_id, run.attempt, state, result, error))
+    return f"{state}, ignored: {ignored}" if ignored else str(state)

@@ -11,10 +11,11 @@ from rmctl.controllers.definitions.files.loading import source
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed, MalformedMessage, MessageChannel
 from rmctl.controllers.definitions.ipc.runner_process import RunnerProcess
 from rmctl.controllers.definitions.runner_pool import RunnerPool
+from rmctl.controllers.definitions.workflows.jobs import JobSubmitter, refuse
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.canonical_json import Document, fingerprint
 from rmctl.resources.records.workflow_run import RunRecord, StepRecord
-from rmctl.store import workflow_steps
+from rmctl.store import job_steps, workflow_steps
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
 from rmctl.store.store import Store
@@ -52,7 +53,8 @@ class StoreEngine:
 
     name = "store"
 
-    def __init__(self, store: Store, environment: Environment, pool: RunnerPool) -> None:
+    def __init__(self, store: Store, environment: Environment, pool: RunnerPool, jobs: JobSubmitter) -> None:
+        self._jobs = jobs
         self._writer = RetryingWriter(store, environment)
         self._clock = environment.monotonic
         self._pool = pool
@@ -66,7 +68,9 @@ class StoreEngine:
         assert isinstance(runner, RunnerProcess)
         self._running[run.run_id] = runner
         try:
-            outcome = run_workflow(runner, run.input, partial(self._handle_request, run), self._clock)
+            outcome = run_workflow(
+                runner, run.input, partial(serve_request, self._writer, self._jobs, run), self._clock
+            )
         except MalformedMessage as error:
             self._pool.retire(runner, now=True)
             return {"failed": f"the workflow sent {error}"}
@@ -92,15 +96,23 @@ class StoreEngine:
         for run_id in tuple(self._running):
             self.interrupt(run_id)
 
-    def _handle_request(self, run: RunRecord, ask: Document) -> Document:
-        return self._writer.write(partial(handle_step_request, run=run, message=ask))
+
+def serve_request(writer: RetryingWriter, jobs: JobSubmitter, run: RunRecord, message: Document) -> Document:
+    """Like `handle_step_request`, with the job steps that only this engine has."""
+    match message:
+        case {"step": "job", "name": str(), "entry": dict(), "pool": str(), "send": _, "fetch": _}:
+            return _next_action(jobs.ensure(writer, run, message))
+    return writer.write(partial(handle_step_request, run=run, message=message))
 
 
 def handle_step_request(tx: Tx, *, run: RunRecord, message: Document) -> Document:
     """Handle a runner's step request. Raises Superseded, or MalformedMessage if the request is invalid."""
     match message:
         case {"step": "history"}:
+            job_steps.deliver(tx, run)
             return workflow_steps.history(tx, run)
+        case {"step": "job", "name": str() as name}:
+            return _next_action(refuse(tx, run, name, 'ctx.job requires the setting workflows.engine = "store"'))
         case {"step": "warn", "name": str() as name, "lost": str() as lost}:
             workflow_steps.warn(tx, run, name, lost)
         case {"step": "begin", "name": str() as name, "manual": bool() as manual}:
@@ -118,13 +130,19 @@ def handle_step_request(tx: Tx, *, run: RunRecord, message: Document) -> Documen
 
 def record_wait(tx: Tx, *, run: RunRecord, outcome: Document) -> None:
     """Make a run wait, given its execution's `waits` outcome. Raises Superseded."""
-    workflow_steps.checkpoint(tx, run, outcome["waits"], outcome.get("why"), nested="nested" in outcome)
+    step = workflow_steps.find(tx, run.run_id, outcome["waits"])
+    if step is not None and step.waits_for_job:
+        job_steps.suspend(tx, run, step.name)
+    else:
+        workflow_steps.checkpoint(tx, run, outcome["waits"], outcome.get("why"), nested="nested" in outcome)
 
 
 def _next_action(step: StepRecord | workflow_steps.Next) -> Document:
-    if isinstance(step, StepRecord):
-        return {"next": step.state, "result": step.result, "error": step.error}
-    return {"next": step}
+    if not isinstance(step, StepRecord):
+        return {"next": step}
+    if step.state == "started" or step.waits_for_job:
+        return {"next": "waits"}
+    return {"next": step.state, "result": step.result, "error": step.error, "job": step.job is not None}
 
 
 class WorkflowRunner(Protocol):
