@@ -30,6 +30,7 @@ SUITES = (
     "whole",
     "thousand",
     "schedulers",
+    "controllers",
     "streams",
     "volumes",
     "traffic",

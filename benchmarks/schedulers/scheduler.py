@@ -36,12 +36,63 @@ class JobState(NamedTuple):
     phase: str
 
 
-class Scheduler(ABC):
-    """One server and its agents, with their data and logs in the working directory."""
+class System(ABC):
+    """Daemons with an HTTP API, whose data and logs are in the working directory."""
 
     def __init__(self) -> None:
         self.directory = Path.cwd()
         self.daemons: dict[str, subprocess.Popen[bytes]] = {}
+        self.headers: dict[str, str] = {}
+
+    @abstractmethod
+    def connect(self) -> HTTPConnection: ...
+
+    def send(self, *requests: HttpRequest) -> bytes:
+        """Send requests sequentially over one connection, and return the last response body."""
+        data = b""
+        with closing(self.connect()) as connection:
+            for method, path, body in requests:
+                encoded = None if body is None else json.dumps(body).encode()
+                media_type = "application/merge-patch+json" if method == "PATCH" else "application/json"
+                connection.request(method, path, encoded, {"Content-Type": media_type, **self.headers})
+                response = connection.getresponse()
+                data = response.read()
+                if response.status >= 300:
+                    raise HTTPException(f"{method} {path}: {response.status} {data[:500]!r}")
+        return data
+
+    def send_concurrently(self, requests: Sequence[HttpRequest]) -> None:
+        with ThreadPoolExecutor(CONNECTIONS) as pool:
+            for sent in [pool.submit(self.send, *requests[start::CONNECTIONS]) for start in range(CONNECTIONS)]:
+                sent.result()
+
+    def get(self, path: str) -> Any:
+        return json.loads(self.send(HttpRequest("GET", path)))
+
+    def serves(self, path: str) -> bool:
+        for name, daemon in self.daemons.items():
+            if daemon.poll() is not None:
+                raise RuntimeError(f"{name} exited with code {daemon.returncode}")
+        try:
+            self.send(HttpRequest("GET", path))
+        except (OSError, HTTPException):
+            return False
+        return True
+
+    def start_daemon(self, name: str, *command: str) -> None:
+        with (self.directory / f"{name}.log").open("ab") as log:
+            self.daemons[name] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    def run(self, *command: str) -> str:
+        with (self.directory / "commands.log").open("ab") as log:
+            return subprocess.check_output(command, stderr=log, text=True, timeout=TIMEOUT_SECONDS)
+
+
+class Scheduler(System):
+    """One server and its agents."""
+
+    def __init__(self) -> None:
+        super().__init__()
         self._jobs: dict[str, JobState] = {}
         self._position = "0"
         self._watcher = threading.Thread(target=self._follow_changes, daemon=True)
@@ -94,9 +145,6 @@ class Scheduler(ABC):
         """Start moving all of a node's jobs concurrently."""
 
     @abstractmethod
-    def connect(self) -> HTTPConnection: ...
-
-    @abstractmethod
     def changes_path(self, position: str) -> str: ...
 
     @abstractmethod
@@ -130,42 +178,3 @@ class Scheduler(ABC):
                 for line in filter(bytes.strip, connection.getresponse()):
                     for position, key, job in self.parse_change(json.loads(line)):
                         self._position, self._jobs[key] = position, job
-
-    def send(self, *requests: HttpRequest) -> bytes:
-        """Send requests sequentially over one connection, and return the last response body."""
-        data = b""
-        with closing(self.connect()) as connection:
-            for method, path, body in requests:
-                encoded = None if body is None else json.dumps(body).encode()
-                connection.request(method, path, encoded, {"Content-Type": "application/json"})
-                response = connection.getresponse()
-                data = response.read()
-                if response.status >= 300:
-                    raise HTTPException(f"{method} {path}: {response.status} {data[:500]!r}")
-        return data
-
-    def send_concurrently(self, requests: Sequence[HttpRequest]) -> None:
-        with ThreadPoolExecutor(CONNECTIONS) as pool:
-            for sent in [pool.submit(self.send, *requests[start::CONNECTIONS]) for start in range(CONNECTIONS)]:
-                sent.result()
-
-    def get(self, path: str) -> Any:
-        return json.loads(self.send(HttpRequest("GET", path)))
-
-    def serves(self, path: str) -> bool:
-        for name, daemon in self.daemons.items():
-            if daemon.poll() is not None:
-                raise RuntimeError(f"{name} exited with code {daemon.returncode}")
-        try:
-            self.send(HttpRequest("GET", path))
-        except (OSError, HTTPException):
-            return False
-        return True
-
-    def start_daemon(self, name: str, *command: str) -> None:
-        with (self.directory / f"{name}.log").open("ab") as log:
-            self.daemons[name] = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-
-    def run(self, *command: str) -> str:
-        with (self.directory / "commands.log").open("ab") as log:
-            return subprocess.check_output(command, stderr=log, text=True, timeout=TIMEOUT_SECONDS)
