@@ -1,0 +1,249 @@
+"""The example controllers, against a local HTTP server and real Git repositories."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
+
+import pytest
+from ruamel.yaml import YAML
+
+from rmctl.testing import Invalid, Trial
+
+EXAMPLES = Path(__file__).resolve().parents[3] / "examples" / "16-controllers"
+TOKEN = "the-token-of-the-forge"
+
+
+class Handler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        code, body, *missing = self.server.respond(self)
+        self.send_response(code)
+        self.send_header("Content-Length", str(len(body) + sum(missing)))
+        self.end_headers()
+        self.wfile.write(body.encode())
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def web():
+    """`respond` returns a status, a body and, optionally, a number of announced bytes that never arrive."""
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.url = f"http://127.0.0.1:{server.server_port}"
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield server
+        server.shutdown()
+
+
+def a_manifest(name, version="1", **fields):
+    spec = {"jobs": [{"jobName": "web", "command": ["serve", version]}], **fields}
+    return {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": name}, "spec": spec}
+
+
+def reconcile(trial):
+    """Return the entries of the bundles that the resource owns afterwards."""
+    trial.clock.advance(60)
+    trial.wake("it")
+    trial.run()
+    bundles = {name.removeprefix("bundle/"): seen.document for name, seen in trial.children("it").items()}
+    return {name: it["spec"]["jobs"][0] for name, it in bundles.items() if "deletionTimestamp" not in it["metadata"]}
+
+
+def problem(trial):
+    trial.run_for(60)  # an exception becomes a condition once it has repeated
+    return " ".join(each.message for each in trial.get("it").conditions)
+
+
+def test_each_example_has_at_most_60_lines():
+    assert max(len(path.read_text().splitlines()) for path in EXAMPLES.glob("*.py")) <= 60
+
+
+def test_the_manuals_resources_are_valid():
+    section = (EXAMPLES.parents[1] / "docs/deploying.md").read_text().partition("## Git sync")[2]
+    blocks = [block for block in section.split("\n\n") if block.startswith("    apiVersion")]
+    with Trial(EXAMPLES / "preview.resource_manager.py") as trial:
+        for manifest in map(YAML(typ="safe").load, blocks):
+            trial.put(manifest)
+        assert trial.get("shop-pr") is not None
+
+
+@pytest.fixture
+def autoscaler(web):
+    with Trial(EXAMPLES / "autoscaler.resource_manager.py") as trial:
+        trial.put(a_manifest("shop"))
+        trial.spec = {"job": "shop/web", "url": web.url, "perJob": 10, "min": 2, "max": 6, "downAfterSeconds": 0}
+        trial.apply("it", trial.spec)
+        yield trial
+
+
+def count_after(trial, web, *response):
+    web.respond = lambda _: response
+    reconcile(trial)
+    return trial.find("bundle/shop").spec["jobs"][0]["count"]
+
+
+def test_the_count_follows_the_number_within_its_range(autoscaler, web):
+    assert [count_after(autoscaler, web, 200, load) for load in ("31", "1e300", "0\n")] == [4, 6, 2]
+
+
+def test_the_count_falls_only_to_the_recent_peak(autoscaler, web):
+    autoscaler.apply("it", {**autoscaler.spec, "downAfterSeconds": 100, "path": ["value", 1]})
+    bodies = [json.dumps({"value": [0, str(load)]}) for load in (50, 30, 0, 0)]
+    assert [count_after(autoscaler, web, 200, body) for body in bodies] == [5, 5, 3, 2]
+
+
+def test_a_bad_response_keeps_the_count(autoscaler, web):
+    count_after(autoscaler, web, 200, "40")
+    bodies = ("", "<html>", "NaN", '"+Inf"', "-1", "null", "false", "{}")
+    for response in ((500, "0"), (200, "1", 2), *((200, body) for body in bodies)):
+        assert count_after(autoscaler, web, *response) == 4, response
+        assert autoscaler.get("it").condition("Ready") == "False/BadResponse"
+
+
+def test_the_autoscaler_requires_a_range(autoscaler):
+    for missing in ("min", "max"):
+        with pytest.raises(Invalid, match=missing):
+            autoscaler.apply("it", {key: value for key, value in autoscaler.spec.items() if key != missing})
+    with pytest.raises(Invalid, match=r"expected at least min \(2\), got 1"):
+        autoscaler.apply("it", {**autoscaler.spec, "max": 1})
+
+
+def git(repository, *arguments):
+    identity = ("-c", "user.name=Ada", "-c", "user.email=ada@example.com")
+    subprocess.run(["git", "-C", repository, *identity, *arguments], check=True, capture_output=True)
+
+
+def commit(repository, **files):
+    for name, content in files.items():
+        path = repository / "fleet" / f"{name}.yaml"
+        if content is None:
+            path.unlink()
+        else:
+            path.write_bytes(content if isinstance(content, bytes) else json.dumps(content).encode())
+    git(repository, "add", "--all")
+    git(repository, "commit", "-m", "Change")
+
+
+@pytest.fixture
+def sync(tmp_path):
+    git(tmp_path, "init", "-b", "main")
+    (tmp_path / "fleet").mkdir()
+    (tmp_path / "other.yaml").write_text("not a manifest")
+    commit(tmp_path, a=a_manifest("a"), b=a_manifest("b"))
+    with Trial(EXAMPLES / "git-sync.resource_manager.py") as trial:
+        trial.apply("it", {"url": str(tmp_path), "directory": "fleet"})
+        assert reconcile(trial).keys() == {"a", "b"}
+        yield trial
+
+
+def test_a_commit_creates_updates_and_deletes_bundles(sync, tmp_path):
+    timed = json.dumps(a_manifest("c", endDateTime="END")).replace('"END"', "2100-01-01T00:00:00Z")
+    commit(tmp_path, a=f"{json.dumps(a_manifest('a', '2'))}\n---\n{timed}\n---\n".encode(), b=None)
+    assert {name: entry["command"][1] for name, entry in reconcile(sync).items()} == {"a": "2", "c": "1"}
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        (b"kind: [", "fleet/a.yaml is not a manifest"),
+        (b"", "fleet/a.yaml: expected bundles"),
+        (b"\xff", "can't decode"),
+        ({**a_manifest("a"), "kind": "pool"}, "fleet/a.yaml: expected bundles"),
+        ({**a_manifest("a"), "metadata": {"name": "a", "project": "other"}}, "only a name and labels"),
+        (a_manifest("a", colour="red"), "colour"),
+        (None, 'directory "fleet" has no manifests'),
+    ],
+)
+def test_nothing_is_pruned_after_an_unusable_commit(sync, tmp_path, content, message):
+    commit(tmp_path, a=content, b=None)
+    assert reconcile(sync).keys() == {"a", "b"}
+    assert message in problem(sync)
+
+
+def test_nothing_is_pruned_after_a_failed_fetch(sync, tmp_path):
+    commit(tmp_path, b=None)
+    git(tmp_path, "branch", "-m", "trunk")
+    assert reconcile(sync).keys() == {"a", "b"}
+    assert 'branch "main" was not found' in problem(sync)
+    (tmp_path / ".git").rename(tmp_path / "gone")
+    assert reconcile(sync).keys() == {"a", "b"}
+    assert "git failed" in problem(sync)
+
+
+def test_an_existing_bundle_is_adopted_only_with_force(sync, tmp_path):
+    sync.put(a_manifest("db"))
+    commit(tmp_path, db=a_manifest("db", "2"))
+    assert "db" not in reconcile(sync)
+    sync.apply("it", {"url": str(tmp_path), "directory": "fleet", "force": True})
+    assert "db" in reconcile(sync)
+
+
+def a_pull(number, sha="aa", **head):
+    head = {"ref": "fix", "sha": sha * 20, "repo": {"id": 1}, **head}
+    return {"number": number, "head": head, "base": {"repo": {"id": 1}}}
+
+
+@pytest.fixture
+def preview(web):
+    """The forge lists `web.pulls`, two per page. `web.second_page` may replace that response."""
+
+    def respond(request):
+        url = urlsplit(request.path)
+        query = parse_qs(url.query)
+        if (url.path, query["state"], request.headers["Authorization"]) != ("/pulls", ["open"], f"Bearer {TOKEN}"):
+            return 404, "{}"
+        page = int(query["page"][0])
+        return (page == 2 and web.second_page()) or (200, json.dumps(web.pulls[2 * page - 2 : 2 * page]))
+
+    web.respond = respond
+    web.second_page = lambda: None
+    web.pulls = [a_pull(number) for number in (5, 6, 7)]
+    with Trial(EXAMPLES / "preview.resource_manager.py") as trial:
+        trial.set_secret("forge", "token", TOKEN)
+        trial.spec = {"url": web.url, "secret": "forge", "image": "shop:{sha}", "limit": 3}
+        trial.apply("it", {**trial.spec, "job": {"env": {"PULL": "{number}"}, "image": None}})
+        assert reconcile(trial).keys() == {"it-5", "it-6", "it-7"}
+        yield trial
+
+
+def test_only_the_repositorys_own_branches_get_a_container(preview, web):
+    web.pulls = [a_pull(1, repo={"id": 2}), a_pull(2, repo=None), a_pull(3, ref="refs/pull/3/head"), a_pull(5, "bb")]
+    assert reconcile(preview) == {"it-5": {"jobName": "preview", "image": f"shop:{'bb' * 20}", "env": {"PULL": "5"}}}
+
+
+def test_a_pull_request_beyond_the_limit_waits_for_a_free_place(preview, web):
+    web.pulls.append(a_pull(1))
+    assert reconcile(preview).keys() == {"it-5", "it-6", "it-7"}
+    assert "LimitReached: pull requests [1] have no preview, because the limit is 3" in preview.events("it")
+    del web.pulls[0]
+    assert reconcile(preview).keys() == {"it-1", "it-6", "it-7"}
+
+
+@pytest.mark.parametrize("response", [(502, "[]"), (200, "[]", 9), (200, '{"message": "slow down"}'), (200, "{}")])
+def test_nothing_is_pruned_after_a_partial_listing(preview, web, response):
+    web.second_page = lambda: response
+    assert reconcile(preview).keys() == {"it-5", "it-6", "it-7"}
+
+
+def test_a_pull_request_that_slips_between_two_pages_keeps_its_preview(preview, web):
+    web.second_page = lambda: setattr(web, "pulls", [a_pull(6), a_pull(7)])
+    before = preview.find("bundle/it-7")
+    reconcile(preview)
+    assert reconcile(preview).keys() == {"it-6", "it-7"}
+    assert preview.find("bundle/it-7") == before
+
+
+@pytest.mark.parametrize("through_template", [False, True])
+def test_a_job_that_names_the_forges_secret_is_refused(preview, web, through_template):
+    fields = {"secretEnv": {"T": {"secret": "forge", "key": "token"}}}
+    web.pulls = [a_pull(8)]
+    if through_template:
+        preview.put({**a_manifest("ci"), "kind": "template", "spec": fields})
+    preview.apply("it", {**preview.spec, "job": {"jobName": "ci"} if through_template else fields})
+    assert "it-8" not in reconcile(preview)
+    assert 'may name "forge"' in problem(preview)
