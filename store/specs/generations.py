@@ -12,7 +12,7 @@ from sqlalchemy import bindparam, case, delete, exists, func, select, update
 from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources import conditions
-from rmctl.resources.canonical_json import Document, canonical, fingerprint, without
+from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.labels import OWNER_KIND_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.image_pin import ImagePin
@@ -101,7 +101,7 @@ _recent_releases = (
     .limit(RETAINED_GENERATIONS)
 )
 _if_good = case((_peer.c.ready_at.is_not(None) & _peer.c.undone_at.is_(None), _peer.c.generation), else_=0)
-_trim_bundle = prepared(
+_trim_releases = prepared(
     _delete_between.where(
         table.c.generation.not_in(_recent_releases.add_columns(func.min(_peer.c.generation))),
         table.c.generation.not_in(_recent_releases.add_columns(func.max(_if_good))),
@@ -157,28 +157,30 @@ _find_deleted = prepared(select(deleted_table).where(*_of_name), key=["kind", "p
 _forget_deleted = prepared(delete(deleted_table).where(*_of_name))
 
 
-def record(tx: Tx, resource: AnyResource, by: str, repeats: int | None = None, needed: Iterable[int] = ()) -> None:
+def record(
+    tx: Tx,
+    resource: AnyResource,
+    by: str,
+    repeats: int | None = None,
+    needed: Iterable[int] = (),
+    *,
+    release: str | None = None,
+) -> None:
     """Record the current generation, as written by a user, and delete the oldest ones unless they are `needed`.
 
-    `needed` is consumed only if there is something to delete.
+    `needed` is consumed only if there is something to delete. Generations with the same `release` count as one.
     """
     if resource.ref.kind in WITHOUT_HISTORY:
         return
     values = {**_row(resource), "applied": "{}", "written_by": by, "at": tx.now, "repeats": repeats}
-    is_bundle = resource.ref.kind == "bundle"
-    tx.defer(_insert, {**values, "release_digest": _release_digest(resource.document) if is_bundle else None})
+    tx.defer(_insert, {**values, "release_digest": release})
     if resource.generation > RETAINED_GENERATIONS:
         first_recent = resource.generation - RETAINED_GENERATIONS + 1
         restored = repeats or 0  # the owner has yet to read the image digests that it pinned
         retained = sorted({0, first_recent, *(number for number in (restored, *needed) if number < first_recent)})
         for after, before in pairwise(retained):
             gap = {"b_uid": resource.uid, "b_after": after, "b_before": before}
-            tx.defer(_trim_bundle if is_bundle else _trim, gap)
-
-
-def _release_digest(bundle: Document) -> str:
-    """Specs that differ only in their counts belong to one release."""
-    return fingerprint({**bundle, "jobs": [without(entry, "count") for entry in bundle["jobs"]]})
+            tx.defer(_trim if release is None else _trim_releases, gap)
 
 
 def keep_only(tx: Tx, resource: AnyResource) -> None:

@@ -14,6 +14,7 @@ from rmctl.api.http.services import Caller
 from rmctl.api.http.threads import Threads
 from rmctl.api.http.undo_guarding import guard_rollout
 from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION, LOST_REASON
+from rmctl.resources.canonical_json import Document, fingerprint, without
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL, protection_of
@@ -83,7 +84,8 @@ def record_write(
     add = events.add_new if outcome == "created" else events.add
     add(tx, resource.ref, resource.uid, _event(verb, caller.name, printable(reason[:MAX_REASON]), {}))
     if spec_changed and outcome != "deleted":
-        generations.record(tx, resource, caller.name, repeats, _last_good_generations(tx, resource))
+        release = _release_digest(resource.document) if isinstance(resource, Bundle) else None
+        generations.record(tx, resource, caller.name, repeats, _last_good_generations(tx, resource), release=release)
         if outcome == "configured" and repeats is None:
             guard_rollout(tx, caller, resource)
 
@@ -110,6 +112,11 @@ def _describe_metadata_change(before: ManagedResource[Any, Any], after: ManagedR
     if unnamed or before.labels != after.labels or not verbs:
         verbs.append("changed labels or annotations")
     return ", and ".join(verbs), reason
+
+
+def _release_digest(bundle: Document) -> str:
+    """Specs that differ only in their counts belong to one release."""
+    return fingerprint({**bundle, "jobs": [without(entry, "count") for entry in bundle["jobs"]]})
 
 
 def _last_good_generations(tx: Tx, resource: ManagedResource[Any, Any]) -> Iterator[int]:
