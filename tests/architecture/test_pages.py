@@ -15,6 +15,7 @@ from ruamel.yaml import YAML
 
 from rmctl.cli.manifests.file_inlining import inline_files
 from rmctl.cli.server.settings import Blobs, Cadence, Definitions, Placement, ServerSettings, Workflows
+from rmctl.controllers.definitions.files.loading import load
 from rmctl.resources.registry import BY_NAME
 from rmctl.resources.validation import parse
 from tests.architecture.tree import PACKAGES, ROOT, modules, parsed, relative_path
@@ -118,7 +119,8 @@ def test_manifests_in_the_pages_are_valid(document: dict[str, Any], tmp_path: Pa
             if isinstance(file, dict) and "from" in file:
                 (Path.mkdir if path == "." else Path.touch)(tmp_path / file["from"])
     inline_files(document, str(tmp_path / "page.yaml"))
-    parse(BY_NAME[document["kind"]].spec, document["spec"])
+    example = next(ROOT.glob(f"examples/*/{document['kind']}.resource_manager.py"), None)
+    parse(load(example).spec if example else BY_NAME[document["kind"]].spec, document["spec"])
 
 
 @pytest.mark.parametrize(

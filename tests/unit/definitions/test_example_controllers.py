@@ -10,7 +10,6 @@ from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
-from ruamel.yaml import YAML
 
 from rmctl.testing import Invalid, Trial
 
@@ -61,15 +60,6 @@ def problem(trial):
 
 def test_each_example_has_at_most_60_lines():
     assert max(len(path.read_text().splitlines()) for path in EXAMPLES.glob("*.py")) <= 60
-
-
-def test_the_manuals_resources_are_valid():
-    section = (EXAMPLES.parents[1] / "docs/deploying.md").read_text().partition("## Git sync")[2]
-    blocks = [block for block in section.split("\n\n") if block.startswith("    apiVersion")]
-    with Trial(EXAMPLES / "preview.resource_manager.py") as trial:
-        for manifest in map(YAML(typ="safe").load, blocks):
-            trial.put(manifest)
-        assert trial.get("shop-pr") is not None
 
 
 @pytest.fixture
