@@ -61,9 +61,12 @@ def _wait_reason(tx: Tx, run: RunRecord) -> str:
 def _describe_jobs(tx: Tx, run: RunRecord) -> str:
     """Describe the first job that is not running or, if all are, the oldest."""
     steps = job_steps.list_running(tx, run.run_id)
-    states = [(step, health_of(bundle)) for step in steps if (bundle := resources.by_uid(tx, step.job.uid))]
+    bundles = [(step, bundle) for step in steps if (bundle := resources.by_uid(tx, step.job.uid))]
+    states = [
+        (step, health_of(each)) for step, bundle in bundles for each in resources.children(tx, bundle.uid) or [bundle]
+    ]
     if not states:
         return "in progress"
     step, health = min(states, key=lambda state: state[1].status == "True")
-    others = f" (and {len(states) - 1} more)" if len(states) > 1 else ""
+    others = f" (and {len(steps) - 1} more)" if len(steps) > 1 else ""
     return f"step {step.name}{others} is waiting for bundle/{step.job.bundle}: {health.message or 'submitted'}"
