@@ -64,6 +64,8 @@ EXITED_HINT = (
     "`rmctl demo` and systemd restart it within seconds, or else start it again as before"
 )
 LOGIN_HINT = "a server on this machine accepts members: run `rmctl login`, or set --server or RMCTL_SERVER"
+INSTALLED_HINT = "a server is installed on this machine: as root, set RMCTL_SERVER={address}, or else use a context"
+UNIT_HINT = "only root can use the installed server's socket; `systemctl status rmctl-server` shows if it is running"
 START_HINT = "start a server with `rmctl server`, or specify its address with --server or RMCTL_SERVER"
 INSIDE_TRIAL = (
     "rmctl.testing does not connect to your server, so that a test cannot change real resources; use ctx.get and "

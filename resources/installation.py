@@ -1,6 +1,6 @@
 """The paths and shell steps of a system-wide installation, shared by `rmctl setup` and the cloud boot script.
 
-The steps are constants, so no value is ever parsed as shell code. They call `retry`, which each script defines.
+The steps are constants, so no value is ever parsed as shell code. Each script defines `fail`, which `retry` calls.
 `rmctl setup` sends this module to hosts that have no rmctl yet, so it imports only the standard library.
 """
 
@@ -12,6 +12,7 @@ PROGRAM = "/usr/local/bin/rmctl"
 PREFIX = "/opt/rmctl"
 RELEASES = "/opt/rmctl-releases"
 REQUIREMENTS = "/etc/rmctl/requirements.txt"
+SERVER_DATA = "/var/lib/rmctl"
 LOCK = "share/rmctl/requirements.lock"
 UNITS = "share/rmctl/systemd"
 PRIVATE_NETWORKS = tuple(
@@ -20,6 +21,20 @@ PRIVATE_NETWORKS = tuple(
 
 PIP_INSTALL = "install -q --disable-pip-version-check --no-cache-dir"
 FROM_LOCK = "--require-hashes --only-binary :all: -r"
+
+PYTHON_VERSIONS = "3.11 to 3.14"
+"""The versions for which the lock file has wheels."""
+CHECK_PYTHON = "import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14))"
+
+DEFINE_RETRY = """\
+retry() {
+    for delay in 2 4 8 16 32; do
+        "$@" && return
+        echo "rmctl: retrying in ${delay}s"
+        sleep "$delay"
+    done
+    "$@" || fail "6 attempts failed"
+}"""
 
 DEFINE_APT_INSTALL = """\
 apt_install() {

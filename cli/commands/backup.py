@@ -14,10 +14,10 @@ import typer
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.transport.address import data_directory
+from rmctl.cli.client.transport.address import ServerAddress, data_directory, default_address, find_installed_server
 from rmctl.cli.errors import BadEnvironment, UsageError
 from rmctl.cli.output.formats import emit_json
-from rmctl.cli.output.terminal import out, print_info, safe
+from rmctl.cli.output.terminal import out, print_info, safe, warn
 from rmctl.cli.server.store_url import STORE_HELP, store_problem
 from rmctl.resources.commands import command
 
@@ -60,7 +60,11 @@ def backup(
     stored = f"{resources} resource{'s' if resources != 1 else ''}"
     out(safe(f"{file} written and verified: {size} bytes, {stored}, revision {revision}"))
     restore_command = command("restore", str(file), "--data", "DIR")
-    print_info(f"Back up DIR/secrets too, or secrets will be lost. To restore: {restore_command}")
+    print_info(f"To restore it on the server's machine, whose data directory is DIR: {restore_command}")
+    print_info(
+        "Secrets cannot be restored without DIR/secrets. Copy it from that machine, or schedule backups, which "
+        "include it: docs/upgrading.md#scheduled-backups"
+    )
     return 0
 
 
@@ -149,6 +153,8 @@ def restore(
     if repository is None and (password_file or snapshot):
         raise UsageError("--password-file and --snapshot apply only to --from")
     data_dir = (data or data_directory()).absolute()
+    if store is None and not verify_only:
+        _check_target(session, data_dir, must_exist=replace and data is None and not os.environ.get("RM_DATA"))
     target, origin, cleanup = str(data_dir), "", ExitStack()
     try:
         if file is None:
@@ -197,6 +203,32 @@ def restore(
     return 0
 
 
+def _check_target(session: Session, data_dir: Path, *, must_exist: bool) -> None:
+    """Warn if the selected server may not use this directory. With `must_exist`, it must then hold a database."""
+    from rmctl.store.db.engine import DATABASE
+
+    server = _find_selected_server(session)
+    if server is None or _is_in(server, data_dir):
+        return
+    if must_exist and not (data_dir / DATABASE).exists():
+        raise BadEnvironment(
+            f"{data_dir} has no database to replace, and the server is at {server}; nothing was restored",
+            hint="stop that server, and run this on its machine, with its data directory as --data",
+        )
+    warn(safe(f"the server at {server} is restored only if its data directory is {data_dir} on this machine"))
+
+
+def _find_selected_server(session: Session) -> ServerAddress | None:
+    try:
+        return find_installed_server() if session.address == default_address() else session.address
+    except UsageError:  # a restore needs no valid address
+        return None
+
+
+def _is_in(server: ServerAddress | None, data_dir: Path) -> bool:
+    return server is not None and server.scheme == "unix" and Path(server.host).parent.resolve() == data_dir.resolve()
+
+
 def _print_next_steps(data_dir: Path, *, from_postgres: bool, to_postgres: bool) -> None:
     if from_postgres:
         print_info(
@@ -219,6 +251,8 @@ def _print_next_steps(data_dir: Path, *, from_postgres: bool, to_postgres: bool)
             )
         )
     start = "rmctl server --store URL" if to_postgres else "rmctl server"
+    if not to_postgres and _is_in(find_installed_server(), data_dir):
+        start = "systemctl start rmctl-server"
     print_info(f"Next: {start} (it starts with effects paused), then rmctl audit capacity, then rmctl resume server")
 
 

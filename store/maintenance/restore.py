@@ -6,6 +6,7 @@ Effects are put on hold until an operator resumes them.
 from __future__ import annotations
 
 import json
+import os
 import sqlite3
 from contextlib import closing
 from dataclasses import dataclass
@@ -53,6 +54,7 @@ def restore(file: Path, directory: Path, *, by: str, now: float, replace: bool =
     check_local_file_system(directory)
     lock = lock_directory(directory)
     try:
+        give_to_owner(directory, lock.path)
         database = directory / DATABASE
         if database.exists() and not replace:
             raise DatabaseExists(directory)
@@ -64,6 +66,7 @@ def restore(file: Path, directory: Path, *, by: str, now: float, replace: bool =
             _record_backup(staged, backups.record_of(verified, snapshot or str(file.absolute()), now))
         if backups.verify(staged).rows["resources"] != verified.rows["resources"]:
             raise Refused(f"the copy {staged} differs from {file}: check the disk and try again")
+        give_to_owner(directory, staged)
         aside = replace_files(directory, file.parent if snapshot else None, now)
         staged.replace(database)
         backups.sync(database)
@@ -135,11 +138,20 @@ def replace_files(directory: Path, unpacked: Path | None, now: float) -> Path | 
     aside = directory / f"replaced-{int(now)}" if old else None
     if aside is not None:
         aside.mkdir(mode=0o700)
+        give_to_owner(directory, aside)
         for path in old:
             path.rename(aside / path.name)
     if unpacked is not None:
         for path in unpacked.rglob("*"):
+            give_to_owner(directory, path)
             backups.sync(path)
         for path in (unpacked / name for name in backups.COMPANIONS if (unpacked / name).exists()):
             path.rename(directory / path.name)
     return aside
+
+
+def give_to_owner(directory: Path, path: Path) -> None:
+    """The server runs as its data directory's owner, who could not read a file that root has restored."""
+    owner = directory.stat()
+    if os.geteuid() == 0 and owner.st_uid != 0:
+        os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)

@@ -73,3 +73,13 @@ def data_directory() -> Path:
 
 def default_address() -> ServerAddress:
     return parse_address(f"unix:{(data_directory() / 'rmctl.sock').absolute()}")
+
+
+def find_installed_server() -> ServerAddress | None:
+    """Return the socket of this machine's systemd unit, whether or not it is running.
+
+    It is never the default, because a script that has just started a server of its own would reach the fleet instead.
+    """
+    from rmctl.resources.installation import SERVER_DATA
+
+    return ServerAddress("unix", f"{SERVER_DATA}/rmctl.sock") if os.access(SERVER_DATA, os.F_OK) else None

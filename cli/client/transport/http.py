@@ -22,7 +22,7 @@ from typing import IO, Any, BinaryIO, NamedTuple
 from urllib.parse import urlencode
 
 from rmctl.cli import messages
-from rmctl.cli.client.transport.address import ServerAddress, data_directory
+from rmctl.cli.client.transport.address import ServerAddress, data_directory, find_installed_server
 from rmctl.cli.errors import ApiStatusError, RejectedField, Unreachable, UsageError
 from rmctl.cli.output.terminal import safe, warn
 from rmctl.resources.names import STORED_NAMES_HEADER
@@ -596,8 +596,14 @@ def _connection_hint(address: ServerAddress, error: OSError) -> str:
             return messages.STARTING_HINT.format(pid=pid)
         if isinstance(error, ConnectionRefusedError) and Path(address.host).is_socket():  # a shutdown removes it
             return messages.EXITED_HINT
-        if Path(address.host).parent == data_directory().absolute() and _has_login_socket():
-            return messages.LOGIN_HINT
+        installed = find_installed_server()
+        if address == installed:
+            return messages.UNIT_HINT
+        if Path(address.host).parent == data_directory().absolute():
+            if _has_login_socket():
+                return messages.LOGIN_HINT
+            if installed is not None:
+                return messages.INSTALLED_HINT.format(address=installed)
     return messages.START_HINT if address.is_local else ""
 
 

@@ -51,6 +51,7 @@ def restore(
                 backups.copy_rows(target, saved_copy)
             replace_rows(source, target)
             target.exec_driver_sql("ANALYZE")
+        files.give_to_owner(directory, lock.path)
         lock.record_store_id(find_store_id(source) or "")
         plaintext_secrets.remove_superseded(Tx(PinnedConnection(source), now, writable=False), scratch)
         moved = files.replace_files(directory, scratch if snapshot else None, now)

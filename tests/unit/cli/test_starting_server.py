@@ -44,3 +44,13 @@ def test_a_member_who_has_not_logged_in_is_told_to(tmp_path, monkeypatch, capsys
             assert "run `rmctl login`" in capsys.readouterr().err
         assert main(["--server", f"unix:{directory}/other.sock", "get", "jobs"]) == 4
         assert "rmctl login" not in capsys.readouterr().err
+
+
+def test_nobody_is_told_to_start_a_second_server_beside_an_installed_one(tmp_path, monkeypatch, capsys) -> None:
+    monkeypatch.setenv("RM_DATA", str(tmp_path / "own"))
+    monkeypatch.delenv("RMCTL_SERVER", raising=False)
+    monkeypatch.setattr("rmctl.resources.installation.SERVER_DATA", str(tmp_path))
+    assert main(["get", "jobs"]) == 4
+    assert f"as root, set RMCTL_SERVER=unix:{tmp_path}/rmctl.sock" in capsys.readouterr().err
+    assert main(["--server", f"unix:{tmp_path}/rmctl.sock", "get", "jobs"]) == 4
+    assert "systemctl status rmctl-server" in capsys.readouterr().err
