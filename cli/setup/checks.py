@@ -150,7 +150,10 @@ def _previous_version(version: str) -> str:
 
 
 def _identity(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
-    facts, rename = host.facts, "rename it with `hostnamectl set-hostname NAME`"
+    facts = host.facts
+    rename = "rename it with `hostnamectl set-hostname NAME`"
+    if facts.agent:
+        rename += ", and correct any --node in /etc/rmctl/agent.env"
     if host.agent and (problem := label_problem(facts.name)):
         yield f'its host name "{facts.name}" cannot name a node: {problem}; {rename}'
     for other in plan.hosts[: plan.hosts.index(host)]:
@@ -222,7 +225,10 @@ def _edge(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
     if not selectors.parse(plan.edge.nodes).matches({**(host.node.labels if host.node else {}), "edge": "yes"}):
         yield f'the edge selects "{plan.edge.nodes}"; add the host without --edge, label its node, and then pass --edge'
     for port in sorted({plan.edge.http_port, plan.edge.https_port}.intersection(host.facts.listening_ports)):
-        yield f"the edge needs port {port}, which is in use; stop and disable the program that `ss -ltnp` shows for it"
+        yield (
+            f"the edge needs port {port}, which is in use; stop and disable the program that `ss -ltnp` shows for it, "
+            "or first run this without --edge, and apply an edge with another httpPort and httpsPort"
+        )
 
 
 def _timeouts(_plan: SetupPlan, host: HostPlan) -> Iterator[str]:

@@ -16,7 +16,7 @@ import typer
 from rmctl.cli.client.session import Session
 from rmctl.cli.commands.config import read_contexts
 from rmctl.cli.errors import CliError, UsageError
-from rmctl.cli.output.terminal import out, out_lines, print_info, safe
+from rmctl.cli.output.terminal import out, out_lines, print_info, safe, warn
 from rmctl.resources.commands import command_line
 
 if TYPE_CHECKING:
@@ -54,6 +54,7 @@ def setup(
     subnet, wheel_files = _parse_network(network), _list_wheels(wheels)
 
     from rmctl.cli.setup.context import ensure_context
+    from rmctl.cli.setup.fitness import list_warnings
     from rmctl.cli.setup.host.releases import DISTRIBUTION
     from rmctl.cli.setup.plan import SetupRequest
     from rmctl.cli.setup.steps import Installer
@@ -65,6 +66,9 @@ def setup(
     with ExitStack() as cleanup:
         plan, connections = survey(request, targets, cleanup)
         out_lines(describe_plan(plan))
+        for host in plan.hosts:
+            for warning in list_warnings(request, host):
+                warn(safe(warning))
         if dry_run:
             return 0
         out()

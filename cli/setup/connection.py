@@ -40,7 +40,7 @@ LOGIN_SCRIPT = (
     f"exec 2>&1; PATH={system.SYSTEM_PATH}; "
     f'[ "$(id -u)" = 0 ] || {{ command -v sudo >/dev/null || exit {NO_SUDO}; set -- sudo -S -p {PASSWORD_PROMPT}; }}; '
     "for python in python3 python3.11 python3.12 python3.13 python3.14; do "
-    "$python -IS -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && "
+    f"$python -IS -c '{installation.CHECK_PYTHON}' 2>/dev/null && "
     f"""exec "$@" "$(command -v $python)" -IBS -c '{BOOTSTRAP}'; done; exit {NO_PYTHON}"""
 )
 LOADER = """
@@ -51,8 +51,8 @@ for name, source in json.loads(input()).items():
 """
 LOGIN_PROBLEMS = {
     SSH_FAILED: "ssh cannot log in; check the host's name, and set its user, port and key in ~/.ssh/config",
-    NO_PYTHON: "Python 3.11 or newer is not installed; run `apt install python3` there, "
-    "or on an older system, `apt install python3.11` or `dnf install python3.11`",
+    NO_PYTHON: f"Python {installation.PYTHON_VERSIONS} is not installed; run `apt install python3` there, "
+    "or if that is another version, install a package such as python3.12 beside it",
     NO_SUDO: "sudo is not installed; install it, or connect as root@HOST",
 }
 

@@ -46,7 +46,9 @@ def ensure_context(plan: SetupPlan, server: Connection) -> str | None:
         user, token = _issue_token(plan, server)
         identity = {"authority": _save_authority(name, fleet.authority)} if fleet.authority else {"machine": machine_id}
         contexts[name] = {"server": direct or tunnel, "token": token, **identity}
-        document.setdefault("current-context", name)
+        current = document.setdefault("current-context", name)
+        if direct and contexts.get(current, {}).get("server") == direct:  # the fleet was installed anew at its address
+            document["current-context"] = name
         write_contexts(document)
         out(safe(f"context {name} added: {direct or tunnel}, as the admin {user}"))
     elif direct and contexts[name].get("server") == tunnel:

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from ipaddress import IPv4Network, ip_address
 from typing import Literal, NamedTuple
 
-from rmctl.cli.setup.host.facts import SERVER_DATA, HostFacts, Service
+from rmctl.cli.setup.host.facts import HostFacts, Service
 from rmctl.cli.setup.host.server_api import FleetFacts, FleetNode
 from rmctl.cli.setup.wheels import OwnWheel
 from rmctl.resources import selectors
-from rmctl.resources.installation import RELEASES, is_private
+from rmctl.resources.installation import RELEASES, SERVER_DATA, is_private
 from rmctl.resources.kinds.edge import EdgeSpec
 from rmctl.resources.kinds.pool import Disconnect
 from rmctl.resources.records.proxies import PROGRAMS

@@ -11,14 +11,15 @@ import sys
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from rmctl.cli.errors import CliError
-from rmctl.cli.output.terminal import out, safe
+from rmctl.cli.output.terminal import out, safe, warn
 from rmctl.cli.setup.checks import SetupRefused, find_outage_problem
 from rmctl.cli.setup.connection import Connection, HostError, resolve_host_name
-from rmctl.cli.setup.host import rehearsal, releases, server_api, services, system
+from rmctl.cli.setup.fitness import list_warnings
+from rmctl.cli.setup.host import facts, rehearsal, releases, server_api, services, system
 from rmctl.cli.setup.plan import API_PORT, EDGE_LABEL, RESTART_TIMEOUT_SECONDS, HostPlan, SetupPlan
 from rmctl.cli.setup.survey import wait_for_agents
 from rmctl.cli.setup.wheels import is_compatible
@@ -99,7 +100,9 @@ class Installer:
 
     def _configure_agent(self, host: HostPlan) -> None:
         if host.agent and host.facts.agent is None:
-            variables = {"RM_AGENTS": str(self.plan.agent_endpoint), "RMCTL_AGENT_FLAGS": f"--address {host.address}"}
+            # The unit's default is the host name, which may change, while the credential is for one node.
+            flags = f"--node {host.facts.name} --address {host.address}"
+            variables = {"RM_AGENTS": str(self.plan.agent_endpoint), "RMCTL_AGENT_FLAGS": flags}
             self.connections[host.target].call(services.configure, host.release, "agent", variables)
 
     def _prepare_node(self, host: HostPlan) -> None:
@@ -115,6 +118,16 @@ class Installer:
                 connection.call(services.install_proxies, list(host.proxy_packages))
             if host.lowers_port_limit:
                 connection.call(services.allow_ports_from, min(self.plan.edge.http_port, self.plan.edge.https_port))
+            if host.installs_docker or host.proxy_packages:
+                self._check_new_programs(host, connection.call(facts.read_program_versions))
+
+    def _check_new_programs(self, host: HostPlan, versions: dict[str, str]) -> None:
+        """The plan could not know which versions apt would install."""
+        known = list_warnings(self.plan.request, host)
+        prepared = replace(host, facts=replace(host.facts, program_versions=versions))
+        for warning in list_warnings(self.plan.request, prepared):
+            if warning not in known:
+                warn(safe(warning))
 
     def _update_agent(self, host: HostPlan) -> None:
         if host.agent in (None, "unchanged"):

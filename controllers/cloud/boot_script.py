@@ -39,20 +39,13 @@ echo >>"$env_file"
 """
 
 INSTALL = rf"""
-retry() {{
-    for delay in 2 4 8 16 32; do
-        "$@" && return
-        echo "rmctl: retrying in ${{delay}}s"
-        sleep "$delay"
-    done
-    "$@" || fail "6 attempts failed"
-}}
+{installation.DEFINE_RETRY}
 {installation.DEFINE_APT_INSTALL}
 pip_install() {{ {PREFIX}/bin/pip {installation.PIP_INSTALL} --no-deps "$@"; }}
 
 begin "checking the image"
 command -v apt-get >/dev/null || fail "machine.install requires Debian or Ubuntu"
-python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))' || fail "rmctl requires Python 3.11 or newer"
+python3 -c '{installation.CHECK_PYTHON}' || fail "rmctl requires Python {installation.PYTHON_VERSIONS}"
 
 begin "installing system packages"
 retry apt_install ca-certificates curl python3-venv

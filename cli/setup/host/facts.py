@@ -11,21 +11,23 @@ import shutil
 import socket
 import sys
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from importlib.util import find_spec
 from itertools import pairwise
 from pathlib import Path
 
 from rmctl.cli.setup.host.releases import DISTRIBUTION, list_added_packages, list_packages, list_releases
 from rmctl.cli.setup.host.system import UNIT_DIRECTORY, Role, StepFailed, env_file, read, run, unit_properties
-from rmctl.resources.installation import PROGRAM, RELEASES, REQUIREMENTS, UNITS
+from rmctl.resources.installation import PROGRAM, RELEASES, REQUIREMENTS, SERVER_DATA, UNITS
 
-SERVER_DATA = "/var/lib/rmctl"
 AGENT_DATA = "/var/lib/rmctl-agent"
 REHEARSAL_PARENT = "/var/tmp"  # noqa: S108 (systemd creates a private directory there)
 ENV_HEADER = "# Written once by rmctl setup. Edit it as you like, and restart the unit.\n"
 CONTAINER_BRIDGE = re.compile(r"docker|br-[0-9a-f]{12}|podman|cni|virbr|lx[cd]br|veth")
 PROGRAMS = ("apt-get", "docker", "dockerd", "haproxy", "nginx", "podman", "restic", "rsync")
+VERSION_ARGUMENTS = {"haproxy": "-v", "nginx": "-V", "restic": "version"}
+STREAM_MODULE_FILES = ("etc/nginx/modules-enabled/*-stream.conf", "usr/share/nginx/modules/mod-stream.conf")
+"""The files through which the edge's configuration loads the module."""
 TCP_LISTEN = "0A"
 CONNECT_TIMEOUT_SECONDS = 5
 
@@ -74,6 +76,7 @@ class Python:
     architecture: str
     glibc_minor: int
     has_ensurepip: bool
+    is_prerelease: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -87,6 +90,8 @@ class HostFacts:
     """The IPv4 addresses outside container bridges."""
     disks: dict[str, Disk]
     programs: tuple[str, ...] = ()
+    program_versions: dict[str, str] = field(default_factory=dict)
+    lacks_stream_module: bool = False
     listening_ports: tuple[int, ...] = ()
     first_unprivileged_port: int = 1024
     linked: str | None = None
@@ -120,6 +125,8 @@ def read_facts() -> HostFacts:
             path: _disk(Path(path)) for path in (RELEASES, REHEARSAL_PARENT, server.data if server else SERVER_DATA)
         },
         programs=tuple(filter(shutil.which, PROGRAMS)),
+        program_versions=read_program_versions(),
+        lacks_stream_module=lacks_stream_module(),
         listening_ports=_list_listening_ports(),
         first_unprivileged_port=int(read("/proc/sys/net/ipv4/ip_unprivileged_port_start")),
         linked=linked,
@@ -229,7 +236,27 @@ def _describe_python() -> Python:
         architecture=platform.machine(),
         glibc_minor=int(glibc.split(".")[1]),
         has_ensurepip=find_spec("ensurepip") is not None,
+        is_prerelease=sys.version_info.releaselevel != "final",
     )
+
+
+def read_program_versions() -> dict[str, str]:
+    versions = {}
+    for program in filter(shutil.which, VERSION_ARGUMENTS):
+        if match := re.search(r"\d+(\.\d+)+", _describe_build(program)):
+            versions[program] = match[0]
+    return versions
+
+
+def lacks_stream_module() -> bool:
+    if not shutil.which("nginx") or "--with-stream" in _describe_build("nginx").split():
+        return False
+    return not any(any(Path("/").glob(pattern)) for pattern in STREAM_MODULE_FILES)
+
+
+def _describe_build(program: str) -> str:
+    """nginx prints its version on the standard error."""
+    return run("sh", "-c", '"$@" 2>&1', "sh", program, VERSION_ARGUMENTS[program], check=False)
 
 
 def _list_addresses() -> tuple[str, ...]:

@@ -13,7 +13,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Literal
 
-from rmctl.resources.installation import DEFINE_APT_INSTALL
+from rmctl.resources.installation import DEFINE_APT_INSTALL, DEFINE_RETRY
 
 Role = Literal["server", "agent"]
 SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -70,14 +70,14 @@ def run(*command: str | Path, stdin: str = "", check: bool = True) -> str:
 
 
 def run_step(step: str, *arguments: str) -> None:
-    """Run a shell step. Nothing is retried, since the user is there to repeat the command."""
+    """Run a shell step. It retries apt, whose locks a new machine's first updates may be holding."""
     # Ubuntu's needrestart would restart other services after apt, including the jobs' engine.
-    prelude = f'export NEEDRESTART_SUSPEND=1\nretry() {{ "$@"; }}\n{DEFINE_APT_INSTALL}'
+    prelude = f"export NEEDRESTART_SUSPEND=1\nfail() {{ exit 1; }}\n{DEFINE_RETRY}\n{DEFINE_APT_INSTALL}"
     run("sh", "-euc", f"{prelude}\n{step}", "sh", *arguments)
 
 
 def apt_install(packages: list[str]) -> None:
-    run_step('apt_install "$@"', *packages)
+    run_step('retry apt_install "$@"', *packages)
 
 
 def unit_properties(role: Role) -> dict[str, str]:

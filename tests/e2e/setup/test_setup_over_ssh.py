@@ -111,7 +111,7 @@ def test_the_problems_of_all_hosts_are_reported_before_any_change(site: Site) ->
     before = snapshot(site)
     errors = set_up(site, "a b c root@a --yes", code=3).err
     assert "b: cannot reach the server at 10.77.0.1:7444" in errors
-    assert "c: Python 3.11 or newer is not installed" in errors
+    assert "c: Python 3.11 to 3.14 is not installed" in errors
     assert "root@a: it has the same machine ID as a" in errors
     assert "sudo has rejected the password" in site["laptop"].run("ops", f"{SETUP} a", "wrong\n").err
     assert "add --yes" in set_up(site, "a", code=2).err
@@ -178,6 +178,27 @@ def test_a_loopback_server_with_members_and_an_added_package_is_adopted(site: Si
     site["laptop"].ok("ops", f"{tunnel} >/dev/null 2>&1")
     assert node_field(site, "agentVersion") == [VERSION]
     site["a"].ok("root", f"{running_release(site, 'a', 'server')}/bin/python -c 'import added'")
+
+
+@pytest.mark.night
+def test_a_renamed_host_is_restored_in_place_and_then_installed_anew(site: Site) -> None:
+    set_up(site, "a --yes")
+    deploy(site, SLEEPER)
+    host = site["a"]
+    job = host.ok("root", "pgrep -f '^sleep infinity'")
+    assert "set RMCTL_SERVER=unix:/var/lib/rmctl/" in host.run("root", "env -u RMCTL_SERVER rmctl get nodes").err
+
+    host.ok("root", "rmctl backup monday.db && systemctl stop rmctl-server rmctl-agent")
+    host.ok("root", "hostname web1 && systemctl daemon-reload")
+    host.ok("root", "rmctl restore monday.db --replace --data /var/lib/rmctl")
+    host.ok("root", "systemctl start rmctl-server rmctl-agent && rmctl server status --wait")
+    host.ok("root", "rmctl wait node/a && rmctl resume server && rmctl wait bundle/sleeper")
+    assert host.ok("root", "pgrep -f '^sleep infinity'") == job
+
+    host.ok("root", "rmctl delete bundle/sleeper --wait && systemctl stop rmctl-server rmctl-agent")
+    host.ok("root", "rm -r /etc/rmctl /var/lib/rmctl /var/lib/rmctl-agent")
+    set_up(site, "a --yes")
+    assert site["laptop"].ok("ops", "rmctl get nodes -o name") == "node/web1\n"
 
 
 @pytest.mark.night

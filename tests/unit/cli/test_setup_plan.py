@@ -13,6 +13,7 @@ import pytest
 
 from rmctl.cli.main import main
 from rmctl.cli.setup.checks import find_outage_problem, list_problems
+from rmctl.cli.setup.fitness import list_warnings
 from rmctl.cli.setup.host.facts import Agent, Disk, HostFacts, Python, Server, parse_env
 from rmctl.cli.setup.host.releases import list_added_packages
 from rmctl.cli.setup.host.server_api import FleetFacts, FleetNode
@@ -226,3 +227,34 @@ def test_a_checkout_cannot_be_installed(capsys: pytest.CaptureFixture[str], monk
     monkeypatch.setenv("PATH", "")
     assert main(["setup", "--dry-run", "server"]) == 5
     assert "runs from a checkout" in capsys.readouterr().err
+
+
+DOCKER_HOST = ("dockerd", "restic", "rsync")
+EDGE_HOST = ("haproxy", "nginx")
+WARNINGS = {
+    "restic 0.12.1 is older than 0.14": installing(empty("a", program_versions={"restic": "0.12.1"})),
+    "haproxy 2.2.9 is older than 2.4": installing(
+        empty("a", programs=EDGE_HOST, program_versions={"haproxy": "2.2.9"}), edges=("a",)
+    ),
+    "nginx has no stream module": installing(empty("a", programs=EDGE_HOST, lacks_stream_module=True), edges=("a",)),
+    "rsync is not installed": installing(empty("a", programs=("dockerd", "restic")), docker=True),
+    "/usr/bin/python3.11 is a pre-release": installing(empty("a", python=replace(PYTHON, is_prerelease=True))),
+    "systemd 249 does not limit": installing(empty("a", systemd_version=249)),
+}
+
+
+@pytest.mark.parametrize("opening", WARNINGS)
+def test_a_host_with_an_unfit_program_is_accepted_with_a_warning(opening: str) -> None:
+    plan = WARNINGS[opening]
+    assert list_problems(plan) == []
+    (warning,) = list_warnings(plan.request, plan.head)
+    assert warning.startswith(f"a: {opening}")
+    assert "; " in warning
+
+
+def test_current_programs_and_unused_proxies_draw_no_warning() -> None:
+    versions = {"restic": "0.14.0", "haproxy": "1.8.27", "nginx": "1.14.1"}
+    plan = installing(
+        empty("a", programs=DOCKER_HOST, program_versions=versions, lacks_stream_module=True), docker=True
+    )
+    assert list_warnings(plan.request, plan.head) == []

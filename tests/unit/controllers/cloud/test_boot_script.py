@@ -220,7 +220,7 @@ def test_an_unsupported_image_is_reported_before_anything_is_installed(
 ) -> None:
     install, prefix = downloads.offer(b""), "rmctl: boot failed while checking the image: "
     instance.program("python3", "exit 1")
-    assert boot(instance, install=install)[1][-1] == f"{prefix}rmctl requires Python 3.11 or newer"
+    assert boot(instance, install=install)[1][-1] == f"{prefix}rmctl requires Python 3.11 to 3.14"
     (instance.root / "bin/apt-get").unlink()
     assert boot(instance, install=install)[1][-1] == f"{prefix}machine.install requires Debian or Ubuntu"
     assert (instance.calls("apt-get"), downloads.paths) == ([], [])

@@ -1,0 +1,45 @@
+"""Warns about a host that can be installed, but on which some feature will not work."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from rmctl.cli.setup.host.facts import HostFacts
+from rmctl.cli.setup.plan import HostPlan, SetupRequest
+from rmctl.resources.version import is_older
+
+SYSTEMD_WITH_MEMORY_LIMITS = 252
+
+
+def list_warnings(request: SetupRequest, host: HostPlan) -> list[str]:
+    return [f"{host.target}: {warning}" for warning in _describe_shortcomings(request, host)]
+
+
+def _describe_shortcomings(request: SetupRequest, host: HostPlan) -> Iterator[str]:
+    facts = host.facts
+    if facts.python.is_prerelease:
+        yield f"{facts.python.executable} is a pre-release of Python, which is untested; replace it with a final one"
+    if host.agent and facts.systemd_version < SYSTEMD_WITH_MEMORY_LIMITS:
+        yield (
+            f"systemd {facts.systemd_version} does not limit the memory of process jobs; "
+            f"use containers, or a distribution with {SYSTEMD_WITH_MEMORY_LIMITS} or newer"
+        )
+    yield from _check_version(facts, "restic", "0.14", "it cannot use the backups of newer hosts")
+    if request.docker and host.agent and not host.installs_docker:
+        for program, action in (("restic", "backed up"), ("rsync", "moved")):
+            if program not in facts.programs:
+                yield f"{program} is not installed, so volumes cannot be {action}; install it"
+    if host.target in request.edges:
+        yield from _check_version(facts, "haproxy", "2.4", "it cannot serve HTTP routes")
+        yield from _check_version(facts, "nginx", "1.18", "it may not serve TCP and UDP routes")
+        if facts.lacks_stream_module:
+            yield (
+                "nginx has no stream module, so it cannot serve TCP and UDP routes; "
+                "install libnginx-mod-stream with apt, or nginx-mod-stream with dnf"
+            )
+
+
+def _check_version(facts: HostFacts, program: str, oldest: str, consequence: str) -> Iterator[str]:
+    version = facts.program_versions.get(program)
+    if version is not None and is_older(version, oldest):
+        yield f"{program} {version} is older than {oldest}, so {consequence}; install a newer one"
