@@ -120,6 +120,8 @@ class _LoadingCache(Cache):
         self._snapshot, self._driver = snapshot, driver
         self._known: set[Hashable] = set()
         """The UIDs and queries that have been looked up in the snapshot."""
+        self._parent = snapshot.cache if isinstance(snapshot.cache, _LoadingCache) else None
+        """If the snapshot is a partial copy too, it has to load each resource first."""
 
     def find(self, ref: Ref) -> AnyResource | None:
         if (resource := super().find(ref)) is None:
@@ -162,6 +164,8 @@ class _LoadingCache(Cache):
     def load_matches(self, query: Statement, **parameters: str) -> None:
         if (lookup := (query, *parameters.values())) not in self._known:
             self._known.add(lookup)
+            if self._parent is not None:
+                self._parent.load_matches(query, **parameters)
             for (uid,) in self._snapshot.execute(query, parameters).all():
                 self._load(uid)
 
@@ -169,6 +173,8 @@ class _LoadingCache(Cache):
         if uid not in self._known:
             self._known.add(uid)
             self._listed.append((LOADED, uid))
+            if self._parent is not None:
+                self._parent.by_uid(uid)
             self.copy(RESOURCE_ROWS, u=uid)
 
     def copy(self, selections: Sequence[tuple[Table, Statement]], **parameters: object) -> None:

@@ -89,7 +89,7 @@ def survival_warnings(sandbox: Sandbox) -> list[str]:
     """Warn of the promised losses that a pool would no longer survive after the sandbox's changes."""
     deadline = time.monotonic() + SURVIVAL_SECONDS
     check = partial(find_new_failures, fleet=sandbox.fleet, has_time=lambda: time.monotonic() < deadline)
-    return [] if sandbox.problem else sandbox.read(lambda reader: list(check(reader)))
+    return [] if sandbox.problem else sandbox.write(lambda tx: list(check(tx)))
 
 
 def _is_abandoned(tx: Tx) -> bool:

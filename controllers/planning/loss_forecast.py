@@ -1,6 +1,6 @@
 """What a loss would take down, as the fleet page and a pool's `Survives` condition report it.
 
-The answer is that of `plan --lose`. The quick check finds the losses that are worth a preview, and stands in for the
+The answer is that of `plan --lose`. The quick check decides the plain losses, and its estimate stands in for the
 previews for which there is no time.
 """
 
@@ -50,12 +50,14 @@ class LossForecast(NamedTuple):
     """The destination of each job that would come back."""
     doubt: str
     caveat: str = ""
+    lacks_preview: bool = False
 
     @classmethod
     def estimate(cls, outcome: SurvivalOutcome) -> LossForecast:
         broken = tuple(Casualty(job_name(ref), obstacle) for ref, obstacle in sorted(outcome.stranded.items()))
         uncovered = tuple(Casualty(job_name(ref), "") for ref in sorted(outcome.uncovered))
-        return cls(outcome.case, outcome.reason, broken, uncovered, tuple(outcome.targets.values()), outcome.doubt)
+        targets = tuple(outcome.targets.values())
+        return cls(outcome.case, outcome.reason, broken, uncovered, targets, outcome.doubt, "", outcome.needs_preview)
 
 
 class _Cached(NamedTuple):
@@ -89,36 +91,48 @@ class Forecaster:
             if (cached := cache.get(key)) is not None and cached.inputs == inputs:
                 forecast = cached.forecast
             elif rank < MAX_PREVIEWS and not outcome.is_harmless and may_begin():
-                if (loss := _preview(tx, fleet, outcome.case, may_continue)) is not None:
-                    forecast = _read_preview(loss, pool, outcome)
+                forecast = _preview(tx, fleet, pool, outcome, may_continue)
                 cache[key] = _Cached(inputs, tx.now, forecast)
             forecasts.append(forecast)
-        return sorted(forecasts, key=_severity)
+        return sorted(forecasts, key=severity)
 
 
-def _urgency(outcome: SurvivalOutcome) -> tuple[int, bool, int, str]:
-    return -outcome.down, not outcome.has_edge, -len(outcome.uncovered), outcome.case.name
+def decide_loss(
+    tx: Tx, fleet: Fleet, pool: Pool, outcome: SurvivalOutcome, has_time: Callable[[], bool]
+) -> LossForecast:
+    """Preview the loss unless the quick check has decided it. `fleet` must be a copy that matches `tx`."""
+    if outcome.needs_preview and has_time():
+        return _preview(tx, fleet, pool, outcome, has_time)
+    return LossForecast.estimate(outcome)
 
 
-def _severity(forecast: LossForecast) -> tuple[int, int, str]:
+def _urgency(outcome: SurvivalOutcome) -> tuple[int, bool, bool, int, str]:
+    return -outcome.down, not outcome.has_edge, not outcome.needs_preview, -len(outcome.uncovered), outcome.case.name
+
+
+def severity(forecast: LossForecast) -> tuple[int, int, str]:
     return -len(forecast.broken), -len(forecast.uncovered), forecast.case.name
 
 
-def _preview(tx: Tx, fleet: Fleet, case: Case, has_time: Callable[[], bool]) -> Document | None:
-    """Return None if the preview is incomplete, or the nodes are about to be removed anyway."""
+def _preview(tx: Tx, fleet: Fleet, pool: Pool, outcome: SurvivalOutcome, has_time: Callable[[], bool]) -> LossForecast:
+    """Return the estimate if the preview is incomplete, or the nodes are about to be removed anyway."""
+    case = outcome.case
     with Sandbox(tx, fleet.copy(), has_time) as sandbox:
         try:
             loss = preview_loss(sandbox, [Loss("zone", case.zone) if case.zone else Loss("name", case.nodes[0])])
         except NothingToLose:
-            return None
-    return None if "incomplete" in loss else loss
+            return LossForecast.estimate(outcome)
+    return LossForecast.estimate(outcome) if "incomplete" in loss else _read_preview(loss, fleet, pool, outcome)
 
 
-def _read_preview(loss: Document, pool: Pool, outcome: SurvivalOutcome) -> LossForecast:
+def _read_preview(loss: Document, fleet: Fleet, pool: Pool, outcome: SurvivalOutcome) -> LossForecast:
     """A preview may launch instances, so it cannot clear a job that the promise allows none."""
     covered = {job_name(ref) for ref in (*outcome.targets, *outcome.stranded)}
     may_launch = pool.spec.survive is None or pool.spec.survive.launch
     stranded = {job_name(ref) for ref in outcome.stranded} if loss["launches"] and not may_launch else set()
+    if outcome.needs_preview and not may_launch:
+        launched = (row for row in loss["jobs"] if "target" in row and row["target"] not in fleet.nodes.by_name)
+        stranded = covered & {qualified(row["job"], row["project"]) for row in launched}
     casualties, targets = [], []
     for row in loss["jobs"]:
         name = qualified(row["job"], row["project"])
@@ -132,7 +146,10 @@ def _read_preview(loss: Document, pool: Pool, outcome: SurvivalOutcome) -> LossF
     casualties += [Casualty(qualified(row["name"], row["project"]), row["reason"]) for row in down]
     broken = tuple(each for each in casualties if each.name in covered)
     uncovered = tuple(each for each in casualties if each.name not in covered)
-    reason: Failure = (outcome.reason or "CannotStart") if broken else ""
+    lacks_room = any("wouldFit" in row and qualified(row["job"], row["project"]) in covered for row in loss["jobs"])
+    reason: Failure = ""
+    if broken:
+        reason = outcome.reason or ("NoRoom" if lacks_room or stranded else "CannotStart")
     return LossForecast(
         outcome.case, reason, broken, uncovered, tuple(targets), outcome.doubt, describe_kept_instances(loss)
     )
@@ -169,10 +186,9 @@ def describe_failures(failed: Sequence[LossForecast]) -> str:
     return ". ".join(filter(None, sentences))
 
 
-def find_new_failures(
-    reader: FleetReader, fleet: Fleet, has_time: Callable[[], bool], since: float = math.inf
-) -> Iterator[str]:
+def find_new_failures(tx: Tx, fleet: Fleet, has_time: Callable[[], bool], since: float = math.inf) -> Iterator[str]:
     """Yield a warning for each pool with a failing case that had not been found before the revision `since`."""
+    reader = FleetReader(tx, fleet, 0.0)
     for name in fleet.promised_pools():
         if (pool := reader.by_name(Pool, name)) is None or pool.spec.survive is None:
             continue
@@ -180,7 +196,8 @@ def find_new_failures(
         known = {case for case, revision in (stored.failing.items() if stored else ()) if revision < since}
         cases = [case for case in check.cases() if case.name not in known]
         outcomes = [check.test(case) for case in cases if has_time()]
-        if failed := sorted((LossForecast.estimate(each) for each in outcomes if each.reason), key=_severity):
+        forecasts = (decide_loss(tx, fleet, pool, each, has_time) for each in sorted(outcomes, key=_urgency))
+        if failed := sorted((each for each in forecasts if each.reason), key=severity):
             yield f"{pool.ref} {describe_failures(failed)}"
         elif len(outcomes) < len(cases):
             yield f"{pool.ref}: only {len(outcomes)} of {len(cases)} losses were checked against `survive`"

@@ -1,6 +1,7 @@
 """The quick check of whether a pool's services would start again after the loss of a node or a zone.
 
-A sandbox is too slow to run for every node, so this applies the recovery rules and `schedule` to a copy of the fleet.
+A sandbox is too slow to run for every node, so this places the lost jobs one by one on a copy of the fleet. That is
+exact only for plain recoveries. Do not teach it another rule of the job controller: leave the case to a preview.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.job.core.kept_spec import as_restarted
 from rmctl.controllers.kinds.job.core.restart_policy import recent_restarts, restart_limit
 from rmctl.controllers.kinds.job.place.scheduling import seed_of
-from rmctl.controllers.planning.explanation import members_of, request_of
+from rmctl.controllers.planning.explanation import request_of
 from rmctl.controllers.scheduling.preemption import schedule_preempting
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import Ask, Granted, Trial, recovery_order
@@ -40,6 +41,7 @@ from rmctl.resources.records.messages import abridged
 
 Failure = SurvivalReason | Literal[""]
 NEW_INSTANCE = "a new instance"
+NO_RESTARTS_LEFT = "it has used up its restarts for this hour"
 
 
 class Case(NamedTuple):
@@ -67,8 +69,8 @@ class SurvivalOutcome(NamedTuple):
     has_edge: bool
     doubt: str = ""
     """Why a launch that the recovery needs may fail."""
-    depends_on_queue: bool = False
-    """Whether a job preempts others, or competes with waiting jobs. Only a preview foresees the result."""
+    needs_preview: bool = False
+    """Whether the recovery is not plain, so that this outcome is only an estimate."""
 
     @property
     def down(self) -> int:
@@ -76,7 +78,7 @@ class SurvivalOutcome(NamedTuple):
 
     @property
     def is_harmless(self) -> bool:
-        return not (self.stranded or self.uncovered or self.has_edge or self.depends_on_queue)
+        return not (self.stranded or self.uncovered or self.has_edge or self.needs_preview)
 
 
 class SurvivalCheck:
@@ -115,44 +117,28 @@ class SurvivalCheck:
         has_edge = any(each.owner.name == job_name_on(edge.SERVICE, each.node) for each in allocations if each.service)
         jobs = list(self._jobs_in_recovery_order(case, [each for each in allocations if not each.service]))
         lost = {job.ref for job in jobs}
-        excluded = {job.ref for job in jobs if not self._may_recover(job, case, lost)}
-        covered = {job.ref for job in jobs if _must_survive(job) and job.ref not in excluded}
+        recoverable = [job for job in jobs if self._may_recover(job, case, lost)]
+        covered = {job.ref for job in recoverable if _must_survive(job)}
         others = frozenset(job.ref for job in jobs if job.ref not in covered and job.spec.schedule is None)
         silence = self._fleet.nodes.silence_of(self.pool.name, self._now, case.nodes)
         if covered and silence.exceeds(self.pool.spec.brake):
             braked = dict.fromkeys(covered, describe_brake(self.pool, silence, case.nodes))
-            return SurvivalOutcome(case, {}, braked, others, "Braked", has_edge)
-        excluded |= {job.ref for job in jobs if job.spec.placing_stopped}  # still covered, but never placed
-        exhausted = [job for job in jobs if job.ref not in excluded and self._is_at_restart_limit(job)]
-        broken = {(job.project, job.spec.bundle) for job in exhausted if job.spec.requirements.essential}
-        recovering = {job.ref for job in jobs if (job.project, job.spec.bundle) not in broken}
-        recovering -= excluded | {job.ref for job in exhausted}
+            return SurvivalOutcome(case, {}, braked, others, "Braked", has_edge, needs_preview=True)
+        obstacles = {job.ref: text for job in recoverable if (text := self._find_obstacle(job))}
         with Trial(self._view) as trial:
-            placed = dict(self._recover(jobs, recovering, case, trial))
-            doubt = self._find_doubt(trial, placed.values())
-        queues = self.pool.spec.queue is not None and any(job.spec.preemptible for job in jobs if job.ref in covered)
-        if NEW_INSTANCE in placed.values():  # a waiting job may take that instance, or the project's limit, first
-            queues = queues or self._fleet.backlog(self.pool.name).job_count > 0
-        obstacles = {job.ref: self._find_start_obstacle(job) for job in jobs if job.ref in placed}
-        obstacles |= {job.ref: self._find_placement_obstacle(job) for job in jobs if job.ref not in placed}
-        started = {ref: node for ref, node in placed.items() if not obstacles.get(ref)}
-        stranded = {ref: obstacles.get(ref) or "" for ref in covered - started.keys()}
-        reason: Failure = ""
-        if limited := [job.ref for job in exhausted if job.ref in stranded]:
-            reason = "RestartLimit"
-            stranded |= dict.fromkeys(limited, "it has used up its restarts for this hour")
-        elif stranded:
-            reason = "CannotStart" if all(stranded.values()) else "NoRoom"
-        targets = {ref: node for ref, node in started.items() if ref in covered}
+            placed = dict(self._recover([job for job in recoverable if job.ref not in obstacles], case, trial))
+            doubt = self._find_doubt(trial, placed.values()) or ""
+        for job in recoverable:
+            if job.ref not in placed and (refusals := image_refusals(job.status, self._now)):
+                obstacles.setdefault(job.ref, describe_refusal(job, refusals[0]))
+        targets = {ref: node for ref, node in placed.items() if ref in covered}
+        stranded = {ref: obstacles.get(ref, "") for ref in covered - placed.keys()}
+        is_plain = (
+            not obstacles and self._is_plain_loss(case, trial) and all(self._is_plain(job, placed) for job in jobs)
+        )
+        needs_preview = bool(covered) and not is_plain
         return SurvivalOutcome(
-            case,
-            targets,
-            stranded,
-            others.difference(started),
-            reason,
-            has_edge,
-            doubt or "",
-            queues or trial.has_preempted,
+            case, targets, stranded, others.difference(placed), _failure_of(stranded), has_edge, doubt, needs_preview
         )
 
     def covers(self, job: Job, node: str) -> bool:
@@ -163,15 +149,34 @@ class SurvivalCheck:
         lost = {other.ref for other in self._bundle_of(job) if node in _recent_nodes(other)}
         return self._may_recover(job, Case(f"node/{node}", (node,)), lost)
 
-    def _find_start_obstacle(self, job: Job) -> str | None:
+    def _is_plain_loss(self, case: Case, trial: Trial) -> bool:
+        if case.zone and any(tier.scale_out == "elastic" for tier in self.pool.spec.tiers):
+            return False  # the launches that the zone refuses reorder the jobs
+        if trial.launched and self._fleet.backlog(self.pool.name).job_count:
+            return False  # a waiting job may take the new instance first
+        return not trial.has_preempted
+
+    def _is_plain(self, job: Job, placed: Collection[Ref]) -> bool:
+        """A plain job is rescheduled by itself, or stays down without affecting another."""
+        spec = job.spec
+        if spec.gang_size or spec.tasks:
+            return False
+        if spec.preemptible and self.pool.spec.queue is not None:
+            return False
+        if job.ref in placed:
+            return True
+        has_launch_limit = job.status.launches or job.status.refusals
+        leaves_siblings = len(self._bundle_of(job)) > 1 and (spec.on_disconnect == "stop" or self._never_restarts(job))
+        return not (has_launch_limit or leaves_siblings)
+
+    def _find_obstacle(self, job: Job) -> str | None:
+        if job.spec.placing_stopped:
+            return f"{job.belongs_to} is broken"
+        if len(recent_restarts(job.status, self._now)) >= (restart_limit(job.spec, self.pool) or 0):
+            return NO_RESTARTS_LEFT
         if _awaits_other_job(job):
             return "it is waiting for another job"
         return find_missing_secret(job, self._reader.has_secret)
-
-    def _find_placement_obstacle(self, job: Job) -> str | None:
-        if job.spec.placing_stopped:
-            return f"{job.belongs_to} is broken"
-        return next((describe_refusal(job, refusal) for refusal in image_refusals(job.status, self._now)), None)
 
     def _find_doubt(self, trial: Trial, targets: Iterable[str]) -> str | None:
         """An instance that is still booting is as doubtful as one that has yet to be launched."""
@@ -183,7 +188,7 @@ class SurvivalCheck:
         return None
 
     def _jobs_in_recovery_order(self, case: Case, allocations: Sequence[Allocation]) -> Iterator[Job]:
-        """Last come the jobs that must first release an unused claim, and those that wait for their backoff."""
+        """Last come the jobs that wait for their backoff."""
         owners = (each.owner for each in allocations if each.owner.kind == "job")
         names = {(key.bundle, owner.project) for owner in owners if (key := job_key(owner.name))}
         self._bundles = {
@@ -193,7 +198,7 @@ class SurvivalCheck:
             job.ref: job for jobs in self._bundles.values() for job in jobs if job.spec.active and not job.deleting
         }
         order = recovery_order(allocations, {ref: job.spec for ref, job in found.items()})
-        jobs = sorted((found[ref] for ref in order if ref in found), key=_delay)
+        jobs = sorted((found[ref] for ref in order if ref in found), key=lambda job: job.status.consecutive_failures)
         return (job for job in jobs if job.status.node in case.nodes or job.spec.tasks is not None)
 
     def _may_recover(self, job: Job, case: Case, lost: Collection[Ref]) -> bool:
@@ -212,13 +217,8 @@ class SurvivalCheck:
     def _never_restarts(self, job: Job) -> bool:
         return job.spec.on_disconnect != "hold" and not restart_limit(job.spec, self.pool)
 
-    def _is_at_restart_limit(self, job: Job) -> bool:
-        return len(recent_restarts(job.status, self._reader.now)) >= (restart_limit(job.spec, self.pool) or 0)
-
-    def _recover(
-        self, jobs: Sequence[Job], recovering: Collection[Ref], case: Case, trial: Trial
-    ) -> Iterator[tuple[Ref, str]]:
-        """Yield the jobs that get a node, each with that node. The members of a gang are placed together.
+    def _recover(self, jobs: Sequence[Job], case: Case, trial: Trial) -> Iterator[tuple[Ref, str]]:
+        """Yield the jobs that get a node, each with that node.
 
         Until a job gives up its claim on a lost node, that claim draws the rest of its replica to the node's zone.
         """
@@ -226,51 +226,25 @@ class SurvivalCheck:
         for node in filter(None, map(view.node, case.nodes)):
             view.put_node(replace(node, no_schedule=UNUSABLE[:1]))  # it still counts towards its tier's `maxNodes`
             trial.callback(view.put_node, node)
-        groups = list(self._groups(jobs))
-        waiting: list[list[Job]] = []
-        for members in groups:
-            result, first = None, members[0]
-            if any(job.ref in recovering for job in members):
-                with view.without(self._claims_to_leave([*members, *co_located(first, self._bundle_of(first))], case)):
-                    requests = (request_of(job, self._bundle_of(job), view, self._reader.now) for job in members)
-                    asks = [Ask(request, f"recovered/{request.owner}") for request in requests]
-                    seed = seed_of(first.ref, first.status.next_attempt)
-                    turn = self._fleet.backlog(self.pool.name).turn(first, self._reader.now)
-                    result = schedule_preempting(trial, asks, self._limited(provisioner, first, case), turn, seed=seed)
-            if isinstance(result, Granted) or not self._waits_for_its_node(first):
-                trial.enter_context(view.without(self._claims_to_leave(members, case)))
-            if not isinstance(result, Granted):
-                waiting.append(members)
-                continue
-            if any(assignment.machine for assignment in result.assignments):
-                groups += waiting  # a job that may not launch an instance can still share one
-                waiting.clear()
-            for job, (_, _, placed, _) in zip(members, result.assignments, strict=True):
+        for job in jobs:
+            bundle = self._bundle_of(job)
+            with view.without(self._claims_to_leave([job, *co_located(job, bundle)], case)):
+                ask = Ask(request_of(job, bundle, view, self._now), f"recovered/{job.uid}")
+                seed = seed_of(job.ref, job.status.next_attempt)
+                turn = self._fleet.backlog(self.pool.name).turn(job, self._now)
+                result = schedule_preempting(trial, [ask], self._limited(provisioner, job, case), turn, seed=seed)
+            if isinstance(result, Granted):
+                trial.enter_context(view.without(self._claims_to_leave([job], case)))
+                ((_, _, placed, _),) = result.assignments
                 yield job.ref, NEW_INSTANCE if placed.node in trial.launched else placed.node
 
     def _claims_to_leave(self, jobs: Sequence[Job], case: Case) -> list[str]:
-        """A gang is placed again as a whole. The claim of a job without siblings affects no placement."""
+        """The claim of a job without siblings affects no placement."""
         related = (job for job in jobs if len(self._bundle_of(job)) > 1)
-        held = ((job, allocation) for job in related for allocation in self._reader.allocations(uid=job.uid))
-        return [allocation.id for job, allocation in held if job.spec.gang_size or allocation.node in case.nodes]
-
-    def _waits_for_its_node(self, job: Job) -> bool:
-        """Return True if the job keeps its claim on a lost node for as long as it gets no other node."""
-        if job.spec.on_disconnect != "replace":
-            return job.spec.on_disconnect == "hold"
-        return job.spec.runs_to_completion if self._is_at_restart_limit(job) else job.spec.gang_size is None
+        return [each.id for job in related for each in self._reader.allocations(uid=job.uid) if each.node in case.nodes]
 
     def _bundle_of(self, job: Job) -> Sequence[Job]:
         return self._bundles[job.spec.bundle, job.project]
-
-    def _groups(self, jobs: Sequence[Job]) -> Iterable[list[Job]]:
-        groups: dict[object, list[Job]] = {}
-        for job in jobs:
-            if job.spec.gang_size is None:
-                groups[job.uid] = [job]
-            elif (key := (job.project, job.spec.bundle, job.spec.entry)) not in groups:
-                groups[key] = members_of(job, self._bundle_of(job))
-        return groups.values()
 
     def _provisioner_without(self, case: Case) -> Provisioner:
         """A lost zone refuses launches. A lost instance still counts towards the pool's spending limit."""
@@ -298,6 +272,14 @@ class SurvivalCheck:
         return limited if self.promise.launch else replace(limited, closed=provisioner.closed)
 
 
+def _failure_of(stranded: Mapping[Ref, str]) -> Failure:
+    if not stranded:
+        return ""
+    if NO_RESTARTS_LEFT in stranded.values():
+        return "RestartLimit"
+    return "CannotStart" if all(stranded.values()) else "NoRoom"
+
+
 def _must_survive(job: Job) -> bool:
     """A job that has been waiting for another job since before the loss is not a running service."""
     spec = job.spec
@@ -308,10 +290,6 @@ def _awaits_other_job(job: Job) -> bool:
     """A known address stays known, and a met dependency stays met, so no loss makes a job wait for either."""
     is_gated = bool(job.spec.after) and not job.status.dependencies_met and job.status.started_at is None
     return is_gated or not all(job.spec.peers.values())
-
-
-def _delay(job: Job) -> tuple[int, bool]:
-    return job.status.consecutive_failures, _awaits_other_job(job)
 
 
 def _recent_nodes(job: Job) -> tuple[str | None, ...]:

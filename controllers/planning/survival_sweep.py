@@ -9,7 +9,7 @@ from functools import partial
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.planning.loss_forecast import Forecaster, LossForecast
+from rmctl.controllers.planning.loss_forecast import Forecaster, LossForecast, decide_loss, severity
 from rmctl.controllers.planning.pool_sweeper import PoolSweeper
 from rmctl.controllers.planning.survival import Case, SurvivalCheck, SurvivalOutcome
 from rmctl.controllers.planning.survival_verdict import find_victims, judge, may_be_victim
@@ -37,7 +37,8 @@ class _Sweep:
     generation: object = None
     began_at: float = 0.0
     remaining: list[str] = field(default_factory=list)
-    outcomes: dict[str, SurvivalOutcome] = field(default_factory=dict)
+    outcomes: dict[str, SurvivalOutcome | LossForecast] = field(default_factory=dict)
+    """The quick check's outcome if it has decided the case, and otherwise the preview's."""
     claims: dict[str, object] = field(default_factory=dict)
     """The claims on each case's nodes when it was last tested."""
     forecaster: Forecaster = field(default_factory=Forecaster)
@@ -87,7 +88,7 @@ class SurvivalSweeper(PoolSweeper[_Sweep]):
                 sweep.remaining = []
                 verdict = SurvivalVerdict(promise=check.promise, reason="Plugins", message=PLUGINS)
                 return verdict if verdict != stored else None
-            self._test(check, fleet, cases, sweep)
+            self._test(tx, check, fleet, cases, sweep)
             victims = find_victims(reader, fleet, check, entries)
             if sweep.remaining and not victims and not any(outcome.reason for outcome in sweep.outcomes.values()):
                 return None
@@ -98,16 +99,21 @@ class SurvivalSweeper(PoolSweeper[_Sweep]):
     def _forecast(self, tx: Tx, fleet: Fleet, pool: Pool, sweep: _Sweep) -> list[LossForecast]:
         now = self._environment.monotonic()
         may_begin, may_continue = (partial(self.has_time, now + limit) for limit in (SLICE_SECONDS, PREVIEW_SECONDS))
-        outcomes = ((pool, outcome) for outcome in sweep.outcomes.values())
-        return sweep.forecaster.forecast(tx, fleet, outcomes, may_begin, may_continue)
+        previewed = [each for each in sweep.outcomes.values() if isinstance(each, LossForecast)]
+        plain = [(pool, each) for each in sweep.outcomes.values() if isinstance(each, SurvivalOutcome)]
+        return sorted(previewed + sweep.forecaster.forecast(tx, fleet, plain, may_begin, may_continue), key=severity)
 
-    def _test(self, check: SurvivalCheck, fleet: Fleet, cases: dict[str, Case], sweep: _Sweep) -> None:
+    def _test(self, tx: Tx, check: SurvivalCheck, fleet: Fleet, cases: dict[str, Case], sweep: _Sweep) -> None:
         deadline = self._environment.monotonic() + SLICE_SECONDS
         sweep.outcomes = {name: outcome for name, outcome in sweep.outcomes.items() if name in cases}
         sweep.claims = {name: claims for name, claims in sweep.claims.items() if name in cases}
         while sweep.remaining and self.has_time(deadline):
             if (case := cases.get(sweep.remaining.pop())) is not None:
-                sweep.outcomes[case.name], sweep.claims[case.name] = check.test(case), _claims(fleet, case)
+                sweep.claims[case.name] = _claims(fleet, case)
+                sweep.outcomes[case.name] = outcome = check.test(case)
+                if outcome.needs_preview:
+                    has_time = partial(self.has_time, self._environment.monotonic() + PREVIEW_SECONDS)
+                    sweep.outcomes[case.name] = decide_loss(tx, fleet, check.pool, outcome, has_time)
 
 
 def _inputs(tx: Tx, statuses: StatusSnapshot, entries: Sequence[StatusEntry]) -> tuple[object, ...]:

@@ -92,6 +92,8 @@ def _conclude(
     message = f"would survive losing any {losses}, assuming that {describe_assumed_loss(1 + promise.zones)}"
     if uncovered := sorted({casualty.name for each in forecasts for casualty in each.uncovered}):
         message += f"; not covered, and would stay down: {abridged(uncovered, MAX_NAMED)}"
+    if estimated := [each.case.subject for each in forecasts if each.lacks_preview]:
+        message += f"; only estimated for {abridged(estimated, MAX_NAMED)}, because the preview did not finish"
     return True, "HasCapacity", message
 
 

@@ -185,8 +185,8 @@ class PlanRoutes(RouteGroup):
         def check(tx: Tx) -> list[str]:
             if (fleet := copy_fleet(tx, self._services)) is None:
                 return []
-            deadline, reader = time.monotonic() + AFTER_APPLY_SECONDS, FleetReader(tx, fleet, 0.0)
-            return list(find_new_failures(reader, fleet, lambda: time.monotonic() < deadline, int(since)))
+            deadline = time.monotonic() + AFTER_APPLY_SECONDS
+            return list(find_new_failures(tx, fleet, lambda: time.monotonic() < deadline, int(since)))
 
         warnings = await self._threads.read(check)
         return messages.json_response(

@@ -16,6 +16,7 @@ from rmctl.controllers.planning.improvement.candidates import Blocked, list_cand
 from rmctl.controllers.planning.improvement.spare_replacement import replace_spare
 from rmctl.controllers.planning.improvement.survey import NoAction, Survey, moment
 from rmctl.controllers.planning.job_history import JobHistories, JobHistory
+from rmctl.controllers.planning.loss_forecast import MAX_PREVIEWS, decide_loss
 from rmctl.controllers.planning.sandbox import OUT_OF_TIME, Sandbox
 from rmctl.controllers.planning.survival import Case, SurvivalCheck
 from rmctl.controllers.scheduling.placement_requests import request_for
@@ -251,7 +252,7 @@ class Planner:
         with Sandbox(self._tx, self._fleet.copy(), self._has_time) as sandbox:
             sandbox.write(partial(self._put_proposal, action))
             sandbox.settle()
-            return sandbox.problem or sandbox.read(partial(self._judge, action, sandbox))
+            return sandbox.problem or sandbox.write(partial(self._judge, action, sandbox))
 
     def _put_proposal(self, action: Action, tx: Tx) -> None:
         pool = resources.get(tx, self._pool.ref)
@@ -260,7 +261,8 @@ class Planner:
         proposal = proposals.Proposal(basis=proposals.basis_of(self._pool), findings=findings, rehearsed_at=int(tx.now))
         proposals.ROWS.put(tx, pool.name, proposal)
 
-    def _judge(self, action: Action, sandbox: Sandbox, reader: FleetReader) -> str | None:
+    def _judge(self, action: Action, sandbox: Sandbox, tx: Tx) -> str | None:
+        reader = FleetReader(tx, sandbox.fleet, 0.0)
         before, pool = self._survey, reader.by_name(Pool, self._pool.name)
         assert pool is not None
         after = Survey(reader, sandbox.fleet, pool)
@@ -281,7 +283,7 @@ class Planner:
             is_futile = after.score(bundles) >= before.score(bundles)
         if is_futile:
             return "the action gained nothing in a rehearsal"
-        return self._find_new_failure(action, after) if pool.spec.survive else None
+        return self._find_new_failure(action, after, tx) if pool.spec.survive else None
 
     def _is_caused(self, job: Ref, rehearsed: JobHistory) -> bool:
         """Return True if the job fares worse in the rehearsal than it would without the action."""
@@ -297,7 +299,7 @@ class Planner:
             sandbox.settle()
             return sandbox.jobs
 
-    def _find_new_failure(self, action: Action, after: Survey) -> str | None:
+    def _find_new_failure(self, action: Action, after: Survey, tx: Tx) -> str | None:
         """A loss may not leave more jobs down than it would now. A replacement is compared with the old instance."""
         old = SurvivalCheck(self._survey.reader, self._fleet, self._pool)
         new = SurvivalCheck(after.reader, after.fleet, after.pool)
@@ -305,12 +307,22 @@ class Planner:
         earlier: dict[str, Case] = {case.name: case for case in old.cases()}
         if action.launch and action.retires and (source := earlier.get(f"node/{action.node}")):
             earlier[f"node/{action.launch.node}"] = source
+        previews = 0
+
+        def may_preview() -> bool:  # without a limit, a large pool would never have time for an action
+            return previews <= MAX_PREVIEWS and self._has_time()
+
         for case in new.cases():
+            is_untouched = all(self._survey.claims_on(node) == after.claims_on(node) for node in case.nodes)
+            outcome = (untouched if is_untouched else new).test(case)
+            previews += outcome.needs_preview
+            added = len(decide_loss(tx, after.fleet, after.pool, outcome, may_preview).broken)
+            if added and case.name in earlier:
+                outcome = old.test(earlier[case.name])
+                added -= len(decide_loss(self._tx, self._fleet, self._pool, outcome, may_preview).broken)
             if not self._has_time():
                 return OUT_OF_TIME
-            is_untouched = all(self._survey.claims_on(node) == after.claims_on(node) for node in case.nodes)
-            down = (untouched if is_untouched else new).test(case).down
-            if down and (case.name not in earlier or down > old.test(earlier[case.name]).down):
+            if added > 0:
                 subject = "the new instance" if action.launch and case.subject == action.launch.node else case.subject
                 return f"the pool would not survive losing {subject} afterwards, as `survive` requires"
         return None

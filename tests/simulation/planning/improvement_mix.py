@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, get_args
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.planning.improvement.sweep import ImprovementSweeper
+from rmctl.controllers.planning.loss_forecast import decide_loss
 from rmctl.controllers.planning.survival import SurvivalCheck
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
@@ -107,7 +108,8 @@ class ImprovementMix(CloudMix):
             fleet = server.manager.fleet.copy()
             with server.store.read() as tx:
                 check = SurvivalCheck(FleetReader(tx, fleet, 0.0), fleet, pool)
-                return not any(check.test(case).down for case in check.cases())
+                outcomes = map(check.test, check.cases())
+                return not any(decide_loss(tx, fleet, pool, outcome, lambda: True).broken for outcome in outcomes)
 
         return pool.spec.survive is not None and server.call(test_every_case, 60.0) is True
 

@@ -1,7 +1,7 @@
 """Invariants of previews, checked on the fleet that a mixed run leaves behind.
 
 1. On a quiet fleet, a previewed apply, drain or loss equals its outcome.
-2. The check behind a pool's `survive` agrees with the preview, for every node and zone.
+2. The verdict of a pool's `survive` agrees with the preview, for every node and zone.
 3. A sandbox on a partial copy agrees with one on a full copy, and neither changes the store.
 """
 
@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning.drain_preview import REQUEUED, preview_drain
-from rmctl.controllers.planning.loss_forecast import job_name
+from rmctl.controllers.planning.loss_forecast import LossForecast, decide_loss, job_name
 from rmctl.controllers.planning.loss_preview import Loss, preview_loss
 from rmctl.controllers.planning.sandbox import ALL_KINDS, Sandbox
 from rmctl.controllers.planning.survival import NEW_INSTANCE, SurvivalCheck
@@ -129,40 +130,24 @@ class PredictionLaws:
         world.counts["predicted losses"] += 1
 
     def _check_promise(self) -> None:
-        def test_every_case(server: Any) -> list[Any]:
+        def decide_every_case(server: Any) -> list[LossForecast]:
             fleet = server.manager.fleet.copy()
+            _keep_lost_instances(fleet)
             with server.store.read() as tx:
                 pool = resources.by_name(tx, Pool, "local")
                 promising = changed(pool, spec=updated(pool.spec, survive=Survive(nodes=1, zones=1)))
                 check = SurvivalCheck(FleetReader(tx, fleet, 0.0), fleet, promising)
-                return [check.test(case) for case in check.cases()]
+                cases = check.cases()
+                if not self._world.profile.cloud:  # losing a zone's only node is then the same as losing the zone
+                    cases = {case.nodes: case for case in cases}.values()
+                return [decide_loss(tx, fleet, promising, check.test(case), lambda: True) for case in cases]
 
-        jobs, existing = self._jobs(), set(self._nodes())
-        for outcome in self._on_server(test_every_case):
-            if "spares" in self._world.mix.traits and outcome.reason == "Braked":
-                continue  # a surplus spare may be about to be terminated, and then does not count as silent
-            if outcome.depends_on_queue:
-                continue  # the verdict then comes from a preview
-            if outcome.case.zone and len(outcome.case.nodes) == 1 and not self._world.profile.cloud:
-                continue  # the same as losing the node
-            loss = self._preview(partial(_preview_as_in_production, loss=Loss.parse(outcome.case.name)))
-            rows = (row for row in loss["jobs"] if row["node"] and jobs[_name_in(row)].ref not in outcome.uncovered)
-            previewed = {_name_in(row): _among(row.get("target"), existing) for row in rows if row["outcome"] != "idle"}
-            if self._may_use_replaced_spare(outcome, previewed):
-                continue
-            checked = {job_name(ref): node for ref, node in outcome.targets.items()}
-            checked |= dict.fromkeys(previewed.keys() - checked.keys())
-            if not (outcome.case.zone and self._world.profile.cloud):  # launches that the zone refuses reorder the jobs
-                self._expect(f"the promise's view of losing {outcome.case.name}", previewed, checked)
-            self._expect(f"the jobs down after {outcome.case.name}", [*previewed.values()].count(None), outcome.down)
+        for verdict in self._on_server(decide_every_case):
+            loss = self._preview(partial(_preview_as_in_production, loss=Loss.parse(verdict.case.name)))
+            down = {_name_in(row) for row in loss["jobs"] if row["node"] and row["outcome"] == "down"}
+            down -= {casualty.name for casualty in verdict.uncovered}
+            self._expect(f"the jobs down after {verdict.case.name}", {each.name for each in verdict.broken}, down)
             self._world.counts["checked losses"] += 1
-
-    def _may_use_replaced_spare(self, outcome: Any, previewed: dict[str, Any]) -> bool:
-        """The quick check does not count on the replacement of a spare, which can save a job at its launch limit."""
-        if "launch_limit" not in self._world.mix.traits or not self._world.watcher.spares.unused():
-            return False
-        is_cautious = outcome.down > [*previewed.values()].count(None)
-        return is_cautious and any(previewed.get(job_name(ref)) == NEW_INSTANCE for ref in outcome.stranded)
 
     def _predict(self, read: Callable[[Sandbox], Any], documents: dict[Ref, Document] | None = None) -> Any:
         prediction = self._preview(read, documents)
@@ -207,14 +192,16 @@ class PredictionLaws:
     def _expect(self, subject: str, predicted: object, actual: object) -> None:
         if predicted != actual and self._have_assumptions_held():
             self._world.fail(f"{subject}: predicted {predicted}, but found {actual}")
-            self._world.scheduler.pause()  # the run ends here
 
 
 def _preview_as_in_production(sandbox: Sandbox, loss: Loss) -> Document:
-    """A real server keeps a lost instance for longer than a preview looks ahead. Only `lost_instance` shortens that."""
-    fleet = sandbox.fleet
-    fleet.scheduling = replace(fleet.scheduling, keep_lost_seconds=DEFAULT_SCHEDULING.keep_lost_seconds)
+    _keep_lost_instances(sandbox.fleet)
     return preview_loss(sandbox, [loss])
+
+
+def _keep_lost_instances(fleet: Fleet) -> None:
+    """A real server keeps a lost instance for longer than a preview looks ahead. Only `lost_instance` shortens that."""
+    fleet.scheduling = replace(fleet.scheduling, keep_lost_seconds=DEFAULT_SCHEDULING.keep_lost_seconds)
 
 
 def draw_bundle(pick: Callable[..., Any]) -> Document:

@@ -5,12 +5,16 @@ from __future__ import annotations
 import pytest
 
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.planning import loss_forecast, survival_sweep
+from rmctl.controllers.planning.loss_preview import Loss, preview_loss
+from rmctl.controllers.planning.sandbox import Sandbox
 from rmctl.controllers.planning.survival import NEW_INSTANCE, Case, SurvivalCheck, SurvivalOutcome
 from rmctl.controllers.planning.survival_sweep import SurvivalSweeper
 from tests.fixtures.controller_fleets import empty_fleet  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.elastic_fleet import ElasticFleet, a_tier, ref_of
 from tests.support.improving import POOL, run
+from tests.support.previews import sandbox_of
 
 pytestmark = pytest.mark.slow
 WEB = "job/a/primary/web"
@@ -100,3 +104,45 @@ def test_a_recovery_that_competes_for_new_instances_needs_a_preview(fleet, has_w
         fleet.apply("bundle/large", a_bundle(a_job_entry(requirements={"requiredCapacity": 999})))
     outcome = check(fleet, fleet.get(WEB).status.node)
     assert (outcome.targets, outcome.is_harmless) == ({ref_of(WEB): NEW_INSTANCE}, not has_waiting_job)
+
+
+def run_beside_a_gang(fleet: ElasticFleet, free_vcpu: int) -> None:
+    fleet.apply(POOL, a_pool(survive={"nodes": 1}))
+    fleet.join("n1", 5)
+    run(fleet, "a", 1)
+    run(fleet, "fit", 2, count=2, gang=True)
+    fleet.join("n2", free_vcpu)
+
+
+def sweep(fleet: ElasticFleet) -> tuple[str, str]:
+    SurvivalSweeper(fleet.store, fleet.clock, fleet.manager.fleet).step()
+    fleet.advance(1)
+    return fleet.condition(POOL, "Survives")
+
+
+def test_a_preview_decides_every_loss_that_is_not_plain(fleet, monkeypatch):
+    monkeypatch.setattr(loss_forecast, "MAX_PREVIEWS", 0)
+    run_beside_a_gang(fleet, 2)
+    assert check(fleet, "n1").down == 1  # the estimate gives n2 to half of the gang
+    with sandbox_of(fleet.store, fleet.manager.fleet) as sandbox:  # as for a plan
+        assert sandbox.write(lambda tx: list(loss_forecast.find_new_failures(tx, sandbox.fleet, lambda: True))) == []
+    assert sweep(fleet)[0] == "HasCapacity"
+    run(fleet, "b", 2)
+    assert sweep(fleet)[0] == "NoRoom"
+
+
+def test_a_verdict_says_if_a_preview_did_not_finish(fleet, monkeypatch):
+    monkeypatch.setattr(survival_sweep, "PREVIEW_SECONDS", 0)
+    run_beside_a_gang(fleet, 5)
+    assert sweep(fleet)[1].endswith("only estimated for n1, because the preview did not finish")
+
+
+def test_a_sandbox_within_a_sandbox_finds_what_neither_has_loaded(fleet):
+    run_beside_a_gang(fleet, 5)
+
+    def lose(tx):
+        with Sandbox(tx, outer.fleet.copy()) as inner:
+            return preview_loss(inner, [Loss("name", "n1")])
+
+    with sandbox_of(fleet.store, fleet.manager.fleet) as outer:
+        assert outer.write(lose) == fleet.lose("node/n1")

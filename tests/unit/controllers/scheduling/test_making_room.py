@@ -185,7 +185,7 @@ def test_survival_counts_on_preemption_as_a_real_loss_does(fleet, is_protected, 
         copy = fleet.manager.fleet.copy()
         check = SurvivalCheck(FleetReader(tx, copy, 0.0), copy, fleet.get("pool/local"))
         (outcome,) = (check.test(case) for case in check.cases() if case.name == "node/a")
-    assert (outcome.reason, outcome.depends_on_queue, outcome.is_harmless) == (reason, not is_protected, False)
+    assert (outcome.reason, outcome.needs_preview, outcome.is_harmless) == (reason, not is_protected, False)
 
 
 @variants("change", "update", "drain", "migration", "new job")
