@@ -341,7 +341,7 @@ def _post(
     try:
         return session.client.send("POST", path, payload if manifests else None, timeout_seconds=timeout_seconds)
     except ApiStatusError as error:
-        restore_keys(error, (str(manifest.metadata.get("key") or manifest.name) for manifest in manifests))
+        restore_keys(error, (manifest.key for manifest in manifests))
         if error.exit_code != USAGE or not error.causes:
             raise
         raise BadManifest(locate_causes(error.causes, manifests), hint=error.hint) from None

@@ -65,6 +65,11 @@ class Manifest:
         return name if isinstance(name, str) else ""
 
     @property
+    def key(self) -> str:
+        """What identifies the resource. A document of a custom kind may have a key instead of a name."""
+        return str(self.metadata.get("key") or self.name)
+
+    @property
     def project(self) -> str:
         """The document's project, or an empty string if it sets none."""
         project = self.metadata.get("project") or self.metadata.get("namespace") or ""

@@ -205,7 +205,7 @@ def _targets(
     if what:
         return _named_targets(session, what)
     manifests = load_manifests(session, files, recursive, compose, names_only=True)[::-1]
-    targets = [target_named(session.kind(manifest.kind), manifest.name, manifest.project) for manifest in manifests]
+    targets = [target_named(session.kind(manifest.kind), manifest.key, manifest.project) for manifest in manifests]
     bundle = next((manifest.name for manifest in manifests if manifest.is_compose), None)
     if bundle is not None and not delete_volumes:
         alternative = f"keep it with `{session.command('stop', bundle, '--now')}`"
