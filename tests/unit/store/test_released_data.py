@@ -1,7 +1,7 @@
 """The data directories of released versions open without data loss or job restarts.
 
-`make_full_store.sh` writes schema-0012, `make_batch_store.sh` schema-0014, `make_volume_store.sh` schema-0016, and
-`make_drill_store.sh` schema-0020.
+`make_full_store.sh` writes schema-0012, `make_batch_store.sh` schema-0014, `make_volume_store.sh` schema-0016,
+`make_drill_store.sh` schema-0020, and `make_kept_spec_store.sh` schema-0021.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ from tests.support.stores import ON_POSTGRES
 from tests.support.waiting import until
 
 SITE = Ref("bundle", "site", "default")
-RUNNING_JOBS = {"schema-0012": 8, "schema-0014": 13, "schema-0016": 13, "schema-0020": 15}
+RUNNING_JOBS = {"schema-0012": 8, "schema-0014": 13, "schema-0016": 13, "schema-0020": 15, "schema-0021": 16}
 only_0014 = pytest.mark.parametrize("upgraded", ["schema-0014"], indirect=True)
 only_0016 = pytest.mark.parametrize("upgraded", ["schema-0016"], indirect=True)
 only_0020 = pytest.mark.parametrize("upgraded", ["schema-0020"], indirect=True)
-ADDED_KINDS = dict.fromkeys(("schema-0016", "schema-0020"), ("volume", "edge", "route", "address"))
+ADDED_KINDS = dict.fromkeys(("schema-0016", "schema-0020", "schema-0021"), ("volume", "edge", "route", "address"))
 PEM = "not a real PEM file"
 ADDED_SECRETS = {
     "schema-0016": {
@@ -61,6 +61,7 @@ ADDED_SECRETS["schema-0020"] = ADDED_SECRETS["schema-0016"] | {
     ("wiki", "lan", "tls.key"): PEM,
     ("wiki", "staff", "ana"): "not a real login",
 }
+ADDED_SECRETS["schema-0021"] = ADDED_SECRETS["schema-0020"] | {("blog", "env", "TOKEN"): "not a real token"}
 
 
 class Upgraded:
@@ -368,3 +369,12 @@ def test_drills_image_volumes_route_options_and_usage_continue(
         assert [(status.image_path, status.state) for status in statuses if status.image_path] == [("/state", "InUse")]
         assert [ready_reason(route) for route in resources.list_all(tx, "route")] == ["Serving"] * 6
         assert {row.project for row in project_usage.list_since(tx, 0)} == {"default", "shop", "wiki"}
+
+
+@pytest.mark.parametrize("upgraded", ["schema-0021"], indirect=True)
+def test_a_kept_spec_and_its_reservation_continue(upgraded: Upgraded) -> None:
+    upgraded.reconcile_everything()
+    with upgraded.store.read() as tx:
+        job = resources.get(tx, Ref("job", "blog.primary.web", "blog"))
+        assert (job.status.phase, job.status.kept_generation, job.status.reservation.name) == ("running", 1, "mine")
+        assert [ready_reason(route) for route in resources.list_all(tx, "route")] == ["Serving"] * 7
