@@ -14,10 +14,10 @@ from tests.compatibility.transcripts.recording import RECORDED_RELEASES, Step, T
 from tests.compatibility.transcripts.script import APPLY_AGAIN, DEPLOY, NAMES, Script, read_script
 
 pytestmark = pytest.mark.needs(*PROGRAMS)
-NIGHT_SCRIPTS = ("backups", "pipes")
-"""restic's key derivation is expensive, and an idle pipe takes more than a minute."""
-CI_UPGRADES = {("compose", "0.3.0"), *((name, PREVIOUS) for name in NAMES if name != "slurm")}
-"""0.3.0 ignored compose settings that later releases enforce. Slurm's users apply no file."""
+NIGHT_SCRIPTS = ("backups", "lost-node", "pipes")
+"""restic's key derivation is expensive, and a node's loss and an idle pipe each take more than a minute."""
+CI_UPGRADES = {(name, PREVIOUS) for name in NAMES if name not in ("slurm", "pull-requests", "reservations")}
+"""Slurm's users apply no file. `custom-kinds` upgrades a workflow run, and the released databases have reservations."""
 
 
 @pytest.fixture(scope="module")

@@ -31,6 +31,8 @@ SLURM_COMMANDS = ("sacct", "sbatch", "scancel", "scontrol", "sinfo", "squeue", "
 NODE = "box"
 GPUS = [{"id": "GPU-00000001-0000-0000-0000-000000000000", "class": "gpu"}]
 SCRIPTS_WITH_CONTAINERS = ("backups", "compose", "volumes")
+FORGE = "127.0.0.1:7071"
+SETTINGS = 'definitions.passEnvironment = ["GITHUB_API_URL"]'
 RMCTL = 'if [ -n "$RM_INSTANCE" ]; then exec {executed} "$@"; else exec {forked} "$@"; fi'
 """A job must not use the fork server, whose children would be outside of the job's process tree."""
 
@@ -62,6 +64,7 @@ class Installation:
         for name in ("bin", "work", "results", "repository"):
             (directory / name).mkdir()
         (directory / "gpus.json").write_text(json.dumps(GPUS))
+        (directory / "settings.toml").write_text(SETTINGS)
         for name in SLURM_COMMANDS:
             self._write_program(name, f'exec rmctl {name} "$@"')
         fleet.cwd = directory / "work"
@@ -71,6 +74,7 @@ class Installation:
             "PATH": f"{directory}/bin:/usr/sbin:/usr/bin:/sbin:/bin:{os.environ['PATH']}",
             "HOME": str(directory),
             "RM_DATA": str(directory),
+            "GITHUB_API_URL": f"http://{FORGE}",
             "LC_ALL": "C.UTF-8",
         }
 
@@ -82,7 +86,8 @@ class Installation:
         fleet.environment["PYTHONPATH"] = str(_tree(version))  # for the processes that rmctl starts itself
         executed = ("env", f"PYTHONPATH={_tree(version)}", sys.executable, "-P", "-m", "rmctl")
         self._write_program("rmctl", RMCTL.format(forked=shlex.join(fleet.command), executed=shlex.join(executed)))
-        assert fleet.server().line, (self._directory / "server.log").read_text()
+        server = fleet.server(f"--config={self._directory}/settings.toml")
+        assert server.line, (self._directory / "server.log").read_text()
 
         engine = f"unix:{node.socket}" if self._script.name in SCRIPTS_WITH_CONTAINERS else "none"
         flags = ["--capacity=4", f"--address={node.address}", f"--engine={engine}"]
@@ -137,7 +142,10 @@ def a_machine() -> Iterator[Machine]:
 @contextmanager
 def an_installation(machine: Machine, script: Script, version: str) -> Iterator[Installation]:
     try:
-        with a_fleet() as fleet:
+        with a_fleet() as fleet, a_fleet() as github:  # the second one outlasts an upgrade
+            if script.name == "pull-requests":
+                github.command = machine.command(version)
+                github.background("dev", "forge", f"--listen={FORGE}", f"--head={'a' * 40}")
             installation = Installation(machine, fleet, script)
             installation.install(version)
             yield installation

@@ -49,6 +49,12 @@ rmctl apply -f other/compose.yaml --dry-run server -o json
 echo 'services: {w: {command: "true"}}' >other/compose.yaml
 rmctl apply -f other/compose.yaml
 
+## Convert
+echo 'services: {w: {image: "busybox:1", healthcheck: {test: [CMD, "false"]}}}' >other/checked.yaml
+rmctl convert other/checked.yaml -o json | jq '[.. | objects | select(.jobName)][0] | {unhealthyAfterSeconds}'
+echo 'services: {w: {image: "busybox:1", restart: "on-failure:3"}}' >other/limited.yaml
+rmctl convert other/limited.yaml -o json | jq '[.. | objects | select(.jobName)][0].requirements | {maxRestartsPerHour}'
+
 ## Delete
 rmctl delete -f compose.yaml
 rmctl get bundles,jobs,volumes -o name
