@@ -250,7 +250,7 @@ CustomReason = (
 # What the server reports for a custom resource that owns others.
 OwnerReason = (
     Annotated[Literal["ChildrenReady"], HEALTHY]
-    | Annotated[Literal["WaitingForChild"], WAITING]
+    | Annotated[Literal["WaitingForChild", "WaitingForBundle"], WAITING]
     | Annotated[Literal["ChildNotReady"], BLOCKED]
     | Annotated[Literal["ChildOverridden", "ChildRefused"], NEEDS_OPERATOR]
 )

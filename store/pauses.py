@@ -49,15 +49,13 @@ def find_pause(tx: Tx, resource: ManagedResource[Any, Any]) -> tuple[Ref, str] |
         return resource.ref, resource.annotations[PAUSED]
     keys: list[Ref | str] = [] if resource.owner is None else [resource.owner]
     keys += [Ref(kind, name) for kind in GROUPS if isinstance(name := getattr(resource.spec, kind, None), str)]
-    for key in keys:  # grows while it is being read
-        annotated = _annotations_of(tx, key)
-        if annotated is None:
-            continue
-        ref, annotations, owner = annotated
-        if PAUSED in annotations:
-            return ref, str(annotations[PAUSED])
-        if owner is not None and ref.project:  # in a project, only a custom resource owns an owner
-            keys.append(owner)
+    for start in keys:
+        key: Ref | str | None = start
+        while key is not None and (annotated := _annotations_of(tx, key)) is not None:
+            ref, annotations, owner = annotated
+            if PAUSED in annotations:
+                return ref, str(annotations[PAUSED])
+            key = owner if ref.project else None  # a paused edge does not pause its proxies' jobs
     return None
 
 

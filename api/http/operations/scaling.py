@@ -74,7 +74,7 @@ def scale(tx: Tx, ref: Ref, wanted: ScaleRequest, options: WriteOptions, lookups
     bundle = resources.get(tx, ref)
     if not isinstance(bundle, Bundle):
         raise bad_request(f"{ref} cannot be scaled: only the entries of a bundle have a count")
-    index = _find_entry(bundle, wanted.job)
+    index = find_entry(bundle, wanted.job)
     before, entries = bundle.spec.jobs[index].count, list(bundle.document["jobs"])
     if wanted.replicas != before:
         entries[index] = {**entries[index], "count": wanted.replicas}
@@ -87,7 +87,7 @@ def scale(tx: Tx, ref: Ref, wanted: ScaleRequest, options: WriteOptions, lookups
     return written
 
 
-def _find_entry(bundle: Bundle, name: str) -> int:
+def find_entry(bundle: Bundle, name: str) -> int:
     names = [entry.job_name for entry in bundle.spec.jobs]
     if name in names or (not name and len(names) == 1):
         return names.index(name) if name else 0

@@ -10,14 +10,16 @@ from rmctl.api.http.access import audit
 from rmctl.api.http.operations import pruning, scaling
 from rmctl.api.http.owners import safeguards
 from rmctl.api.http.owners.authority import Authority
-from rmctl.api.http.problems import conflict
+from rmctl.api.http.owners.readiness import Obstacle
+from rmctl.api.http.problems import being_deleted, conflict
 from rmctl.api.http.resources import writes
 from rmctl.api.http.write_rules import field_ownership
 from rmctl.api.http.write_rules.job_writes import VERBS_MANAGER
 from rmctl.api.http.write_rules.references import References
-from rmctl.api.http.write_rules.volumes import describe_volumes
+from rmctl.api.http.write_rules.volumes import RUNNING_PHASES, describe_volumes, list_jobs
 from rmctl.resources.commands import quoted
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BY_NAME
 from rmctl.store import resources
@@ -44,8 +46,15 @@ def prune(tx: Tx, authority: Authority, kinds: Mapping[str, bool], owned: Collec
     return kept
 
 
-def scale(tx: Tx, authority: Authority, ref: Ref, job: str, count: int) -> None:
-    writes.get_live(tx, ref, None)
+def scale(tx: Tx, authority: Authority, ref: Ref, job: str, count: int) -> Obstacle | None:
+    """Set the count, or return what it has to wait for."""
+    bundle = _get_bundle(tx, ref)
+    current = bundle.spec.jobs[scaling.find_entry(bundle, job)].count
+    if count == current:
+        return None
+    # Added jobs get the last good version, but removing jobs could leave only the canaries.
+    if _may_be_undone(tx, bundle) or (count < current and _is_rolling_out(bundle)):
+        return Obstacle("WaitingForBundle", f"scaling {ref} to {count} is waiting for its rollout to finish", ref)
     wanted = scaling.ScaleRequest(job, count, delete_volumes=True)  # refused below, with advice that applies here
     result = scaling.scale(tx, ref, wanted, authority.options(), References(tx, criteria=authority.criteria))
     if lost := result.interrupted.volumes:
@@ -54,10 +63,23 @@ def scale(tx: Tx, authority: Authority, ref: Ref, job: str, count: int) -> None:
         raise conflict(ref, f"scaling down would delete volumes: {describe_volumes(lost)}", hint=hint)
     safeguards.check_ended_jobs(tx, result)
     audit.record_write(tx, authority.caller, result.resource, result.outcome, spec_changed=result.spec_changed)
+    return None
+
+
+def find_restart_obstacle(tx: Tx, ref: Ref) -> Obstacle | None:
+    """A restart would retry a halted version, skip a canary, and end a job that `rmctl stop` has left running."""
+    bundle = _get_bundle(tx, ref)
+    if _may_be_undone(tx, bundle) or _is_rolling_out(bundle):
+        return Obstacle("WaitingForBundle", f"the restart of {ref} is waiting for its rollout to finish", ref)
+    for job in list_jobs(tx, bundle.uid):
+        if not job.spec.active and job.status.phase in RUNNING_PHASES:
+            message = f"the restart of {ref} is waiting for {job.ref}, which is stopped, to exit or be started"
+            return Obstacle("WaitingForBundle", message, ref)
+    return None
 
 
 def restart(tx: Tx, authority: Authority, ref: Ref) -> None:
-    live = writes.get_live(tx, ref, None)
+    live = _get_bundle(tx, ref)
     if any(entry.tasks for entry in live.spec.jobs):
         raise conflict(ref, "has an array, whose restart needs `rmctl restart` with --failed or --all")
     restarts = (
@@ -72,3 +94,22 @@ def restart(tx: Tx, authority: Authority, ref: Ref) -> None:
     lookups = References(tx, criteria=authority.criteria)
     result = writes.change(tx, ref, lambda _tx, _live: patched, authority.options(VERBS_MANAGER), lookups)
     audit.record_write(tx, authority.caller, result.resource, result.outcome)
+
+
+def _get_bundle(tx: Tx, ref: Ref) -> Bundle:
+    """Refuse a bundle that is being deleted, because a new spec would revive it."""
+    bundle = writes.get_live(tx, ref, None)
+    assert isinstance(bundle, Bundle)
+    if bundle.deletion_timestamp is not None:
+        raise being_deleted(ref, bundle.deletion_timestamp)
+    return bundle
+
+
+def _may_be_undone(tx: Tx, bundle: Bundle) -> bool:
+    """A new generation would cancel `apply --undo-on-failure`."""
+    return generations.origin(tx, bundle).guarded
+
+
+def _is_rolling_out(bundle: Bundle) -> bool:
+    rollout = bundle.status.rollout
+    return rollout.is_active or rollout.is_in_doubt or bundle.status.observed_generation < bundle.generation

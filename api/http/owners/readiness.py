@@ -15,6 +15,7 @@ from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.custom import DefinedStatus
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.reasons import OwnerReason, rows_of
 from rmctl.resources.status.health import health_of
@@ -24,7 +25,7 @@ DERIVED_REASONS = frozenset(name for names, _ in rows_of(OwnerReason) for name i
 
 
 class Obstacle(NamedTuple):
-    """Why a child keeps its owner from being ready."""
+    """Why a child, or a bundle that it is changing, keeps an owner from being ready."""
 
     reason: OwnerReason
     message: str
@@ -81,9 +82,9 @@ def _name(child: AnyResource) -> str:
 
 def with_obstacles(decision: Decision, obstacles: Sequence[Obstacle]) -> Decision:
     """Report the worst obstacle. A problem that the definition has reported itself takes precedence."""
-    worst = max(obstacles, key=lambda obstacle: (obstacle.stalled, obstacle.reason != "WaitingForChild"))
-    if len(obstacles) > 1:
-        worst = worst._replace(message=f"{len(obstacles)} children are not ready; {worst.message}")
+    worst = max(obstacles, key=lambda obstacle: (obstacle.stalled, obstacle.reason == "ChildNotReady"))
+    if (count := sum(obstacle.reason != "WaitingForBundle" for obstacle in obstacles)) > 1:
+        worst = worst._replace(message=f"{count} children are not ready; {worst.message}")
     reported = {(each.type, each.status) for each in _status(decision).conditions if _is_reported(each)}
     return with_conditions(decision, [each for each in worst.conditions() if (each.type, each.status) not in reported])
 
@@ -104,7 +105,7 @@ def without_obstacles(decision: Decision, child_count: int | None) -> Decision:
 def with_conditions(decision: Decision, new: Sequence[Condition]) -> Decision:
     status = _status(decision)
     by_type = {each.type: each for each in (*status.conditions, *new)}
-    return replace(decision, status=status.model_copy(update={"conditions": tuple(by_type.values())}))
+    return replace(decision, status=updated(status, conditions=tuple(by_type.values())))
 
 
 def _is_reported(merged: Condition) -> bool:

@@ -18,7 +18,7 @@ from rmctl.api.http.problems import Problem, already_exists, bad_request, transl
 from rmctl.api.http.threads import write_resolved
 from rmctl.controllers.definitions.ipc.masking import SecretMask, contains_credential
 from rmctl.controllers.definitions.refusal import Refusal
-from rmctl.controllers.definitions.server.decision import stalled
+from rmctl.controllers.definitions.server.decision import postponed, stalled
 from rmctl.controllers.definitions.server.relations import StoreDecision
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources.canonical_json import Document
@@ -39,6 +39,7 @@ from rmctl.store.subscriptions import Query
 MAX_CHILDREN = 200
 MAX_NAMED = 3
 RETRY_SECONDS = 30.0
+WAIT_SECONDS = 10.0
 REFUSALS = (Problem, Invalid, Undefined, SourceChanged)
 
 
@@ -217,8 +218,9 @@ class ReconcileRelations:
         with_data = [kind for kind, is_allowed in self._pruned.items() if is_allowed]
         writes_before = RESOURCES.count_writes(tx)
         states = children.write(tx, self._authority, self._children.values(), with_data)
-        for (ref, job), count in self._counts.items():
-            commands.scale(tx, self._authority, ref, job, count)
+        if waits := self._scale(tx):
+            decision = postponed(self._owner, after=WAIT_SECONDS)
+            is_complete = False
         # A reconcile that was cut short has not declared all of its children, and its status records no restart.
         if is_complete:
             for ref in sorted(self._restarts):
@@ -231,12 +233,18 @@ class ReconcileRelations:
             ]
         if RESOURCES.count_writes(tx) > writes_before:
             _check_child_count(tx, self._owner)
-        if obstacles := [*obstacles, *filter(None, map(readiness.find_obstacle, states))]:
+        if obstacles := [*obstacles, *filter(None, map(readiness.find_obstacle, states)), *waits]:
             return readiness.with_obstacles(decision, obstacles)
         if not is_complete:
             return decision
         count = len(self._children) + len(self._secrets)
         return readiness.without_obstacles(decision, count if count or self._pruned else None)
+
+    def _scale(self, tx: Tx) -> list[Obstacle]:
+        """Set the counts that can be set now, and return what the others and the restarts are waiting for."""
+        waits = [commands.find_restart_obstacle(tx, ref) for ref in sorted(self._restarts)]
+        waits += [commands.scale(tx, self._authority, ref, job, count) for (ref, job), count in self._counts.items()]
+        return list(filter(None, waits))
 
     def _store_values(self, due_keys: Mapping[Ref, Sequence[str]]) -> None:
         for ref, keys in due_keys.items():

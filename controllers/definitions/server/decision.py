@@ -17,7 +17,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
 from rmctl.resources.conditions import Condition, condition, custom_condition
 from rmctl.resources.kinds.custom import RESERVED, DefinedStatus, WorkflowRun, status_of
-from rmctl.resources.model import Frozen, Number, Text
+from rmctl.resources.model import Frozen, Number, Text, updated
 from rmctl.resources.names import TYPE, display_ref
 from rmctl.resources.reasons import ReadyReason
 from rmctl.resources.records.effect import EFFECTS_FINALIZER
@@ -140,6 +140,11 @@ def stalled(resource: ManagedResource[Any, Any], reason: ReadyReason, message: s
     )
 
 
+def postponed(resource: ManagedResource[Any, Any], *, after: float) -> Decision:
+    """Return the decision that replaces a result which cannot be stored yet."""
+    return Decision(updated(resource.status, conditions=merge_conditions(resource, ())), requeue_after=after)
+
+
 def awaiting_children(resource: ManagedResource[Any, Any], children: Sequence[ManagedResource[Any, Any]]) -> Decision:
     """Return the decision for a deleted resource that remains only until its children are gone."""
     child = max(children, key=lambda each: health_of(each).stalled)
@@ -150,7 +155,7 @@ def awaiting_children(resource: ManagedResource[Any, Any], children: Sequence[Ma
     new: tuple[Condition, ...] = (condition("Ready", False, "Deleting", message).because_of(child.ref),)
     if health.stalled:
         new += (condition("Stalled", True, "ChildNotReady", message),)
-    return Decision(resource.status.model_copy(update={"conditions": merge_conditions(resource, new)}))
+    return Decision(updated(resource.status, conditions=merge_conditions(resource, new)))
 
 
 def merge_conditions(resource: ManagedResource[Any, Any], new: tuple[Condition, ...]) -> tuple[Condition, ...]:

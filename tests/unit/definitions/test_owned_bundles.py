@@ -215,3 +215,68 @@ def test_a_restart_happens_once_per_reconcile_and_is_limited(user, fleet):
         user.apply("app/a", {"note": note})
     assert fleet.get("bundle/b").generation == 6
     assert "keeps changing" in fleet.condition("app/a", "Stalled")[1]
+
+
+def test_scaling_waits_for_an_apply_that_may_be_undone(user, fleet):
+    user.apply("bundle/b", web("good"))
+    user.apply("bundle/b", {**web("bad"), "update": {"minReadySeconds": 30}}, undo_within=300)
+    user.apply("app/a", {"scale": {"b": 3}})
+    assert fleet.condition("app/a")[0] == "WaitingForBundle"
+    fleet.exit(JOB, 1)
+    user.settle_guards()
+    user.advance(12)
+    assert fleet.get("bundle/b").document == web("good", count=3)
+
+
+def test_scaling_up_keeps_a_halt_and_its_automatic_undo(user, fleet):
+    update = {"update": {"minReadySeconds": 6, "onFailure": "undo"}}
+    user.apply("bundle/b", web("good") | update)
+    user.advance(4)
+    user.apply("bundle/b", web("bad") | update)
+    fleet.exit(JOB, 1)
+    user.apply("app/a", {"scale": {"b": 2}})
+    assert fleet.condition("bundle/b")[0] == "RolloutFailed"
+    assert fleet.get(f"{JOB}-2").spec.command == ("serve", "good")
+    user.settle_guards()
+    assert fleet.get("bundle/b").document == web("good", count=2) | update
+
+
+@pytest.mark.parametrize(
+    "call", [lambda ctx: ctx.restart("b"), lambda ctx: ctx.scale("b", 1)], ids=["restart", "scale"]
+)
+def test_a_canary_is_not_promoted_as_a_side_effect(user, fleet, call):
+    for version in "12":
+        user.apply("bundle/b", {**web(version, count=2), "update": {"canary": 1}})
+    user.body = lambda ctx, app: app.metadata.finalizers or call(ctx) or ctx.settled(finalizers=["done"])
+    user.apply("app/a", {})
+    assert fleet.get("bundle/b").generation == 2
+    user.promote("bundle/b")
+    user.advance(22)
+    assert fleet.get("bundle/b").generation == 3
+
+
+def test_a_restart_that_has_to_wait_does_not_hold_up_the_childs_fix(user, fleet):
+    own(user, web("good"))
+    own(user, {**web("bad"), "update": {"minReadySeconds": 30}})
+    fleet.exit(JOB, 1)
+    user.body = lambda ctx, app: owners.follow_spec(ctx, app) or ctx.restart("b")
+    user.advance(2)
+    assert fleet.get("bundle/b").generation == 2
+    own(user, web("fixed"))
+    assert fleet.get(JOB).spec.command == ("serve", "fixed")
+
+
+def test_a_restart_does_not_end_a_job_that_is_stopped_but_still_running(user, fleet):
+    user.apply("bundle/b", web())
+    fleet.apply(JOB, {"active": False})
+    user.body = lambda ctx, _: ctx.restart("b")
+    user.apply("app/a", {})
+    assert fleet.get(JOB).status.phase == "running"
+
+
+def test_scaling_does_not_revive_a_deleted_bundle(user, fleet):
+    user.apply("bundle/b", web())
+    fleet.disconnect("a")
+    user.delete("bundle/b")
+    user.apply("app/a", {"scale": {"b": 2}})
+    assert fleet.get("bundle/b").deleting
