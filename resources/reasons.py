@@ -407,6 +407,6 @@ def list_alerting() -> list[AlertingReason]:
 
 
 def list_names() -> frozenset[str]:
-    """Return every condition type and reason of the built-in kinds."""
+    """Return every condition type and reason that rmctl itself reports."""
     ready = (name for table in _MEANINGS.values() for name in table if name != UNRECONCILED)
-    return frozenset((*ready, *get_args(DetailType), *get_args(DetailReason)))
+    return frozenset((*ready, *_index(OwnerReason), *get_args(DetailType), *get_args(DetailReason)))

@@ -260,13 +260,12 @@ def adopt(tx: Tx, stored: AnyResource, old: AnyResource | None) -> None:
     queue.enqueue_applied(tx, stored.ref)
 
 
-def set_owner(tx: Tx, resource: AnyResource, owner: AnyResource | None) -> None:
+def set_owner(tx: Tx, resource: AnyResource, owner: AnyResource | None) -> AnyResource:
     """Make a resource the child of a custom resource, or release it. Raises Conflict."""
     labels = without(dict(resource.labels), OWNER_KIND_LABEL, OWNER_NAME_LABEL)
     if owner is None:
-        _write(tx, resource, changed(resource, owner=None, labels=labels))
-    else:
-        _write(tx, resource, changed(resource, owner=owner.uid, labels=labels | owner_labels(owner.ref)))
+        return _write(tx, resource, changed(resource, owner=None, labels=labels))
+    return _write(tx, resource, changed(resource, owner=owner.uid, labels=labels | owner_labels(owner.ref)))
 
 
 def replace_status(

@@ -10,6 +10,7 @@ from sqlalchemy import bindparam, delete, insert, select
 
 from rmctl.resources.names import Ref
 from rmctl.store import queue
+from rmctl.store.db import subscribed_kinds
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import labels, resources
 from rmctl.store.db.tables import subscriptions as table
@@ -25,7 +26,6 @@ class Query(NamedTuple):
     selector: str = "{}"
 
 
-_kinds = prepared(select(table.c.kind).distinct())
 _readers = prepared(
     select(resources.c.kind, resources.c.name, resources.c.project, table.c.name.label("target"), table.c.selector)
     .join_from(table, resources, resources.c.uid == table.c.uid)
@@ -62,19 +62,19 @@ def list_rows(tx: Tx, query: Query) -> list[Any]:
 
 def replace(tx: Tx, uid: str, queries: set[Query]) -> None:
     """Replace all of a reader's subscriptions."""
-    kinds = _subscribed_kinds(tx)
+    kinds = subscribed_kinds.get(tx)
     stored = {Query(*row) for row in tx.execute(_of_reader, {"u": uid})} if kinds else set()
     if stored - queries:
         tx.defer(_delete, {"u": uid})
         stored = set()
     for query in sorted(queries - stored):
         tx.defer(_insert, {**query._asdict(), "uid": uid})
-    tx.cache.put_subscribed_kinds(kinds | {query.kind for query in queries})
+    subscribed_kinds.add(tx, (query.kind for query in queries))
 
 
 def enqueue_readers(tx: Tx, written: Ref, *label_sets: Mapping[str, str], list_delay_seconds: float = 0.0) -> None:
     """`label_sets` are the labels before and after the write. A resource never enqueues itself."""
-    if written.kind not in _subscribed_kinds(tx):
+    if written.kind not in subscribed_kinds.get(tx):
         return
     for row in tx.execute(_readers, {"k": written.kind, "p": written.project, "n": written.name}).all():
         reader = Ref(row.kind, row.name, row.project)
@@ -84,11 +84,3 @@ def enqueue_readers(tx: Tx, written: Ref, *label_sets: Mapping[str, str], list_d
             queue.enqueue(tx, reader)
         elif any(json.loads(row.selector).items() <= each.items() for each in label_sets):
             queue.enqueue(tx, reader, tx.now + list_delay_seconds)
-
-
-def _subscribed_kinds(tx: Tx) -> frozenset[str]:
-    kinds = tx.cache.subscribed_kinds
-    if kinds is None:
-        kinds = frozenset(row.kind for row in tx.execute(_kinds))
-        tx.cache.put_subscribed_kinds(kinds)
-    return kinds

@@ -115,9 +115,8 @@ class ControllerWatches:
             hooks.removal(tx, resource)
         elif isinstance(resource, Defined) and resource.deleting and before is not None and not before.deleting:
             removal.cancel_runs(tx, resource)
-        if tx.cache.subscribed_kinds is None or resource.ref.kind in tx.cache.subscribed_kinds:
-            labels = resource.labels, (before or resource).labels
-            subscriptions.enqueue_readers(tx, resource.ref, *labels, list_delay_seconds=self.list_debounce_seconds)
+        labels = resource.labels, (before or resource).labels
+        subscriptions.enqueue_readers(tx, resource.ref, *labels, list_delay_seconds=self.list_debounce_seconds)
         for watcher, watch in self._watches.get((type(resource), write), ()):
             if watch.needs_label is not None and resources.is_label_unused(tx, *watch.needs_label, "true"):
                 continue

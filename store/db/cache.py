@@ -42,7 +42,6 @@ class Cache:
         self.numbers: dict[str, int] = {}
         """The last row number of each numbered table."""
         self.subscribed_kinds: frozenset[str] | None = None
-        """At least the kinds that any resource subscribes to, so that a write to another kind needs no query."""
         self._has_writes = False
         self.written: list[Ref] = []
         """One entry per resource write in the open transaction."""

@@ -27,6 +27,7 @@ class Declaration(NamedTuple):
     """The times of the latest writes under `owner_generation`."""
     undone_under: int | None = None
     """The owner's generation when it first noticed that the write was undone."""
+    is_pruned: bool = False
 
 
 _find = prepared(select(table.c.document).where(table.c.uid == bindparam("u")), key=["uid"])

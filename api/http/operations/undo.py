@@ -440,7 +440,7 @@ def _revert(tx: Tx, step: UndoStep, options: WriteOptions, caller: Caller, looku
         assert step.deleted is not None
         written = _restore(tx, replace(step, target=target), step.deleted, options, lookups)
     elif live.deletion_timestamp is not None and target.number == live.generation:
-        resources.cancel_deletion(tx, live, live.document)
+        writes.revive(tx, live, live.document)
         restored = resources.get(tx, step.ref)
         audit.record(tx, step.ref, live.uid, "cancelled the deletion", by=caller.name)
         return writes.WriteResult(restored, "configured", reclaim_volumes(tx, restored, lookups), spec_changed=False)

@@ -24,6 +24,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.registry import BY_NAME
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
 from rmctl.store.specs import declarations, generations
 
 
@@ -32,16 +33,18 @@ def prune(tx: Tx, authority: Authority, kinds: Mapping[str, bool], owned: Collec
 
     `kinds` maps each kind to its `with_data`.
     """
-    omitted = {
-        child.ref: child
-        for child in resources.children(tx, authority.owner.uid)
-        if child.ref.kind in kinds and child.ref not in owned and not child.deleting
-        if declarations.find(tx, child.uid) is not None
-    }
+    omitted: dict[Ref, AnyResource] = {}
+    declared: dict[Ref, declarations.Declaration] = {}
+    for child in resources.children(tx, authority.owner.uid):
+        is_omitted = child.ref.kind in kinds and child.ref not in owned and not child.deleting
+        if is_omitted and (declaration := declarations.find(tx, child.uid)):
+            omitted[child.ref] = child
+            declared[child.ref] = declaration
     kept = pruning.find_kept(tx, omitted, authority.owner.project, owned)
     for ref, child in omitted.items():
         if ref not in kept:
             safeguards.check_deletion(tx, child, with_data=kinds[ref.kind])
+            declarations.put(tx, child.uid, declared[ref]._replace(is_pruned=True))
             writes.delete(tx, ref, authority.caller)
     return kept
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from rmctl.api.http.access import projects
@@ -28,6 +29,7 @@ MAX_LIST_ITEMS = 5000
 MAX_LIST_MIB = 32
 MAX_SELECTOR_BYTES = 1024
 SECRET = "secret"  # noqa: S105  the name of a kind
+_desired_state = attrgetter("uid", "generation", "labels", "deletion_timestamp")
 
 
 class Snapshot(NamedTuple):
@@ -53,6 +55,7 @@ class Reads:
         self._authority = authority
         self._owner = authority.owner
         self.snapshots: dict[Query, Snapshot] = {}
+        self._children: list[AnyResource] = []
 
     def get(self, tx: Tx, kind: str, name: str) -> Document | None:
         query = self._query(kind)
@@ -90,6 +93,13 @@ class Reads:
         self.snapshots.setdefault(query, snapshot)
         return rows
 
+    def track_child(self, tx: Tx, live: AnyResource) -> None:
+        """Remember what `ctx.own` has found. A child enqueues its owner without a subscription."""
+        if live.owner == self._owner.uid:
+            self._children.append(live)
+        else:
+            self.track(tx, Query(*live.ref))
+
     def view(self, resource: AnyResource) -> Document:
         """Return the fields of an `Object`."""
         visible = projects.redact(to_wire(resource), self._authority.caller)
@@ -116,6 +126,10 @@ class Reads:
         current = {query: self._run(tx, query)[1] for query in self.snapshots}
         if current != self.snapshots:
             queue.enqueue(tx, self._owner.ref)
+        for seen in self._children:
+            live = resources.by_uid(tx, seen.uid)
+            if live is None or _desired_state(live) != _desired_state(seen):
+                return StaleRead(Query(*seen.ref))
         stale = (query for query, snapshot in self.snapshots.items() if current[query].desired != snapshot.desired)
         return next(map(StaleRead, stale), None)
 
@@ -133,5 +147,5 @@ class Reads:
         if query.kind == SECRET:
             return [], Snapshot(secrets.list_digests(tx, query.project, query.name))
         rows = subscriptions.list_rows(tx, query)
-        desired = [(row.uid, row.generation, row.labels, row.deletion_timestamp) for row in rows]
+        desired = list(map(_desired_state, rows))
         return rows, Snapshot(desired, [row.resource_version for row in rows])

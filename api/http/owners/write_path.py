@@ -34,7 +34,6 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import RESOURCES, AnyResource
 from rmctl.store.specs import declarations
 from rmctl.store.store import Store
-from rmctl.store.subscriptions import Query
 
 MAX_CHILDREN = 200
 MAX_NAMED = 3
@@ -149,8 +148,8 @@ class ReconcileRelations:
         self._check_new_child(ref)
         with self._store.read() as tx:
             state = children.observe(tx, self._authority, child)
-            if not isinstance(state, Missing) and state.live.owner != self._owner.uid:
-                self._reads.track(tx, Query(*ref))  # a child enqueues its owner without a subscription
+            if not isinstance(state, Missing):
+                self._reads.track_child(tx, state.live)
         self._children[ref] = child
         if isinstance(state, Missing | Foreign):
             return _unstored_view(ref.kind, call, call.spec)
@@ -262,10 +261,9 @@ class ReconcileRelations:
 def _check_child_count(tx: Tx, owner: AnyResource) -> None:
     """Omitted children remain, so an owner that never prunes can exceed the limit over several reconciles."""
     remaining = [child for child in resources.children(tx, owner.uid) if not child.deleting]
-    if (
-        len(remaining) > MAX_CHILDREN
-        and sum(bool(declarations.find(tx, child.uid)) for child in remaining) > MAX_CHILDREN
-    ):
+    if len(remaining) <= MAX_CHILDREN:
+        return
+    if sum(declarations.find(tx, child.uid) is not None for child in remaining) > MAX_CHILDREN:
         raise bad_request(f"would have more than {MAX_CHILDREN} children", hint="delete the old ones with ctx.prune")
 
 

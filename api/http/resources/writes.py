@@ -59,7 +59,7 @@ from rmctl.resources.durations import format_age
 from rmctl.resources.kind import Undefined, Unresolved
 from rmctl.resources.kinds.custom import Defined, status_of
 from rmctl.resources.kinds.manifest_rules import new_value_errors
-from rmctl.resources.labels import ID_LABEL, PERSONAL_LABEL, SYSTEM
+from rmctl.resources.labels import ID_LABEL, OWNER_KIND_LABEL, OWNER_NAME_LABEL, PERSONAL_LABEL, SYSTEM
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.messages import shortened
 from rmctl.resources.registry import BUILT_IN, BY_NAME, stored_kind
@@ -448,13 +448,26 @@ def _store(
     if options.caller is not None:
         check_extension(tx, options.caller, live, checked.parsed)
     if live.deletion_timestamp is not None:
-        live = resources.cancel_deletion(tx, live, spec)
+        live = revive(tx, live, spec)
+        if live.owner is None:
+            labels = canonical_json.without(labels, OWNER_KIND_LABEL, OWNER_NAME_LABEL)
     if live.user is not None:
         annotations = {**annotations, USER_ANNOTATION: live.user}
     document = spec if moved else None
     stored = resources.replace(tx, live, document=document, labels=labels, annotations=annotations, spec=checked.parsed)
     reserved_jobs.check_preemptible(tx, live, stored)
     return stored, warnings + reserved_jobs.check_protection(tx, live, stored)
+
+
+def revive(tx: Tx, live: AnyResource, spec: Document) -> AnyResource:
+    """Cancel a deletion. If the resource's owner requested it, release the resource, or it would be deleted again."""
+    owner = None if live.owner is None else resources.by_uid(tx, live.owner)
+    if owner is not None:
+        declared = declarations.find(tx, live.uid)
+        if owner.deleting or (declared is not None and declared.is_pruned):
+            live = resources.set_owner(tx, live, None)
+            resources.remove_if_free(tx, owner)
+    return resources.cancel_deletion(tx, live, spec)
 
 
 def _without_spent_priority(

@@ -149,9 +149,8 @@ def awaiting_children(resource: ManagedResource[Any, Any], children: Sequence[Ma
     """Return the decision for a deleted resource that remains only until its children are gone."""
     child = max(children, key=lambda each: health_of(each).stalled)
     health = health_of(child)
-    detail = health.message.removeprefix(deletion.DELETING_PREFIX).lstrip(": ")
     waiting = f"waiting for {display_ref(child.ref.kind, child.key)}"
-    message = deletion.progress(f"{waiting}: {detail}" if detail else waiting)
+    message = deletion.progress(f"{waiting}: {health.message}" if health.stalled else waiting)
     new: tuple[Condition, ...] = (condition("Ready", False, "Deleting", message).because_of(child.ref),)
     if health.stalled:
         new += (condition("Stalled", True, "ChildNotReady", message),)

@@ -66,6 +66,7 @@ def await_message(site, name, text):
     until(lambda: get(site, f"apps/{name}")["status"]["conditions"], lambda seen: seen and text in seen[0]["message"])
 
 
+@pytest.mark.night
 def test_an_automatic_undo_holds(site):
     update = {"onFailure": "undo", "minReadySeconds": 2}
     site.apply("app", "undone", "--wait", own={"bundle/undone": bundle(update=update)})

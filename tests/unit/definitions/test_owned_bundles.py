@@ -280,3 +280,17 @@ def test_scaling_does_not_revive_a_deleted_bundle(user, fleet):
     user.delete("bundle/b")
     user.apply("app/a", {"scale": {"b": 2}})
     assert fleet.get("bundle/b").deleting
+
+
+@pytest.mark.parametrize("deleted", ["pruned", "app/a", "bundle/b"])
+def test_the_undo_of_a_childs_unfinished_deletion_holds(user, fleet, deleted):
+    own(user, web())
+    fleet.disconnect("a")
+    if deleted == "pruned":
+        user.apply("app/a", {"prune": ["bundle"]})
+    else:
+        user.delete(deleted)
+    user.undo("bundle/b")
+    assert not fleet.get("bundle/b").deleting
+    assert bool(fleet.get("bundle/b").owner) == (deleted == "bundle/b")
+    assert (fleet.get("app/a") is None) == (deleted == "app/a")

@@ -222,6 +222,21 @@ def test_writes_that_depend_on_a_changed_spec_are_not_stored(start):
     assert trial.find("template/copy").generation == 1
 
 
+def test_a_prune_that_depends_on_a_changed_child_is_not_stored(start):
+    def body(ctx, _):
+        if ctx.own("bundle", "green", web()).ready:
+            put(trial, "bundle/green", web("edited"))
+        else:
+            ctx.own("bundle", "blue", web())
+        ctx.prune("bundle")
+
+    trial = start(body)
+    blue = trial.find("bundle/blue")
+    trial.set_ready("bundle/green")
+    trial.run()
+    assert trial.find("bundle/blue") == blue
+
+
 def test_a_status_that_changes_before_the_subscription_is_stored_is_not_missed(start):
     def body(ctx, app):
         source = app.spec.note and ctx.get("template", "t")
