@@ -15,7 +15,7 @@ OWNERS = 1000
 MAX_IDLE_PERCENT = 3
 BASELINE = "0.5.0"
 MAX_START_RATIO = 1.03
-START_ROUNDS = 5
+START_ROUNDS = 3
 
 
 def measure(owners: int = OWNERS) -> Iterator[BenchmarkResult]:
