@@ -47,7 +47,8 @@ class SecretMask:
         match message:
             case {"ask": {"step": "job", "name": str() as name} as ask}:  # a manifest, except for the step's name
                 has_credential = contains_credential(ask, self.inherited)
-                return {"ask": {**ask, "name": masked(name, self._hide_inherited), "hasCredential": has_credential}}
+                checked = {**ask, "name": masked(name, self._hide_inherited), "hasCredential": has_credential}
+                return {**message, "ask": checked}
         if _is_manifest(message):
             return message
         if read := self._find_read(message):
