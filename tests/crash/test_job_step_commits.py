@@ -62,7 +62,9 @@ def check(site, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["sqlite"])
+@pytest.mark.parametrize(
+    "database", ["sqlite", pytest.param("postgres", marks=[pytest.mark.night, pytest.mark.needs("postgres")])]
+)
 def test_a_kill_just_after_the_submission(site):
     assert site.server.run(Kill("after", text=RUN_LABEL), partial(has_run, site, "once"))
     check(site, "once")

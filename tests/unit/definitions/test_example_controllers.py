@@ -73,6 +73,7 @@ def autoscaler(web):
 
 def count_after(trial, web, *response):
     web.respond = lambda _: response
+    trial.set_ready("bundle/shop")  # scaling down waits until the bundle has acted on its spec
     reconcile(trial)
     return trial.find("bundle/shop").spec["jobs"][0]["count"]
 
