@@ -13,6 +13,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool, PoolSpec
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store.notifications import Released, Reserved, ResourceDeleted, ResourceWritten
+from tests.simulation.disruptions.drain_laws import ROUNDING_SECONDS
 from tests.simulation.laws import Grace, Laws
 from tests.simulation.promises import LimitPassed
 from tests.simulation.watcher import MASS_FAILURE
@@ -62,7 +63,8 @@ class LaunchLaws(Laws):
         """A spare on which nothing has started stays a spare."""
         claims = self.world.watcher.allocations.values()
         bookings = (each for each in claims if each.owner.kind == "reservation")
-        self._used.update(each.node for each in bookings if (each.starts_at or 0.0) <= self.world.scheduler.now)
+        now = self.world.scheduler.now + ROUNDING_SECONDS
+        self._used.update(each.node for each in bookings if (each.starts_at or 0.0) <= now)
         busy = self._used | {each.node for each in claims if not each.service}
         idle = (node for node in self._nodes.values() if node.name not in busy and node.status.phase == "running")
         former = (node for node in idle if node.spec.spare is not None and not node.is_spare)

@@ -127,7 +127,7 @@ class DrainLaws:
         drain = self._drains.get(node.name)
         on_node = (claim for claim in self._world.watcher.allocations.values() if claim.node == node.name)
         claims = [claim.id for claim in on_node if not claim.service]
-        if claims and not (drain is not None and drain.should_stop_jobs(self._world.scheduler.now)):
+        if claims and not (drain is not None and drain.should_stop_jobs(self._world.scheduler.now + ROUNDING_SECONDS)):
             text = f"{node.ref} is terminated while holding {claims}: {node.status.terminate.reason}"
             self._world.fail(WrongStop(text))
 
@@ -152,7 +152,8 @@ class DrainLaws:
         """Whether a forced drain of the node has timed out, even if a later drain has replaced it."""
         drain = self._drains.get(node)
         ends_at = None if drain is None or not drain.status.force else drain.status.ends_at
-        return node in self._forced_out or (ends_at is not None and ends_at <= self._world.scheduler.now)
+        now = self._world.scheduler.now + ROUNDING_SECONDS
+        return node in self._forced_out or (ends_at is not None and ends_at <= now)
 
     def leftovers(self, tx: Tx) -> Iterator[str]:
         for drain in resources.list_all(tx, "drain"):

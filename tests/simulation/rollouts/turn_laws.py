@@ -15,6 +15,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import job_display_name
 from rmctl.store.notifications import ResourceWritten
 from rmctl.store.pauses import PAUSED
+from tests.simulation.disruptions.drain_laws import ROUNDING_SECONDS
 from tests.simulation.disruptions.stop_laws import is_protected
 from tests.simulation.health.readiness_laws import ready_instance
 from tests.simulation.laws import Laws
@@ -54,7 +55,8 @@ class TurnLaws(Laws):
 
     def _job_written(self, before: Job, job: Job) -> None:
         crashed = next((each for each in self._jobs(job.owner) if each.name == self._crashed[job.owner]), None)
-        if crashed is None or crashed.spec.is_over(self.world.scheduler.now) or ready_instance(crashed):
+        now = self.world.scheduler.now + ROUNDING_SECONDS
+        if crashed is None or crashed.spec.is_over(now) or ready_instance(crashed):
             del self._crashed[job.owner]
         elif version_of(before.spec) != version_of(job.spec):
             if crashed.uid == job.uid:

@@ -14,6 +14,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_fields.references import reference_of
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceWritten
+from tests.simulation.disruptions.drain_laws import ROUNDING_SECONDS
 from tests.simulation.disruptions.stop_laws import is_protected
 from tests.simulation.health.readiness_laws import ready_instance
 from tests.simulation.laws import Laws
@@ -278,7 +279,8 @@ class FailoverLaws(Laws):
             or any(job.spec.active for job in jobs)
         ]
         ends = {entry.job_name: bundle.spec.end_of(entry.job_name) for entry in services}
-        ended = {name for name, end in ends.items() if end and timestamp(end) <= self.world.scheduler.now}
+        now = self.world.scheduler.now + ROUNDING_SECONDS
+        ended = {name for name, end in ends.items() if end and timestamp(end) <= now}
         services = [entry for entry in services if entry.job_name not in ended]
         vital = [e for e in services if e.requirements.essential or e.routes or e.address or e.job_name in used]
         return [entry.job_name for entry in vital or services]
