@@ -26,7 +26,10 @@ from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
 
 MAX_NAMED_KEYS = 3
-ROLL_OUT = "Instead, store the value under a new key or secret name, and apply a manifest that refers to it"
+ROLL_OUT = (
+    "Instead, set the earlier value again, so that an undo can return to it. "
+    "Then store the new one under a new key or secret name, and apply a manifest that refers to it"
+)
 
 
 class Holder(NamedTuple):
@@ -138,7 +141,8 @@ def _advise_owner(tx: Tx, ref: Ref, holders: Mapping[str, Job]) -> Advice:
     if not isinstance(owner, Bundle | NodeService) or not any(map(_should_serve, holders.values())):
         return Advice(f"The jobs of {ref} keep the old value until their processes end", "")
     if owner.status.rollout.is_active or owner.status.rollout.is_in_doubt:
-        return Advice(f"{ref} has an unfinished rollout. Check it first", command("why", ref))
+        text = f"{ref} has an unfinished rollout, which may leave jobs with the old value. Check it first"
+        return Advice(text, command("why", ref))
     jobs = [job for job in resources.children(tx, owner.uid) if isinstance(job, Job)]
     for job in jobs:
         if _should_serve(job) and not is_serving(job) and job.uid not in holders:  # the new value may be wrong

@@ -612,5 +612,7 @@ def explain(wait: Wait, cause: DisruptionCause) -> str:
         case "Active":
             return f"its replica is active, so the bundle first switches to {name}"
         case "LastReady":
-            override = "--force" if cause == "move" else "`update.strategy: allAtOnce`"
-            return f"it is the last ready job, and {name} is not ready; use {override} to proceed anyway"
+            obstacle = f"it is the last ready job, and {name} is not ready"
+            if cause == "move":
+                return f"{obstacle}; use --force to proceed anyway"
+            return f"{obstacle}; use `update.strategy: allAtOnce` to proceed with downtime"

@@ -222,7 +222,11 @@ def test_no_restart_is_advised_that_would_end_a_stopped_job(fleet):
 def test_no_restart_is_advised_that_would_skip_a_canary(fleet):
     fleet.apply("bundle/shop", a_bundle(a_job_entry(count=3, **VARIABLE), update={"canary": 1}))
     set_secret(fleet, "b")
-    assert advice(fleet) == [f"A restart of bundle/shop would skip its canary. {ROLL_OUT}"]
+    (step,) = advice(fleet)
+    assert step == (
+        "A restart of bundle/shop would skip its canary. Instead, set the earlier value again, so that an undo can "
+        "return to it. Then store the new one under a new key or secret name, and apply a manifest that refers to it"
+    )
 
 
 @pytest.mark.parametrize("is_batch", [False, True], ids=["completed", "running"])
