@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rmctl.resources.names import Ref
+from rmctl.resources.names import BUILT_IN_KINDS, Ref
 from rmctl.resources.status.health import ResourceHealth, health_of, is_outdated
 
 if TYPE_CHECKING:
@@ -144,9 +144,16 @@ def _next_links(unwell: Mapping[Ref, State]) -> dict[Ref, State]:
         elif owner is not None and owner.health.reason == HALTED:
             links[ref] = owner
     for ref, owned in children.items():
-        if ref not in links and unwell[ref].health.reason != HALTED:
+        if ref not in links and not _explains_itself(unwell[ref]):
             links[ref] = min(owned, key=lambda child: child.ref)
     return links
+
+
+def _explains_itself(owner: State) -> bool:
+    """A custom resource that a child has stalled names that child as its cause."""
+    if any(kind.name == owner.ref.kind for kind in BUILT_IN_KINDS):
+        return owner.health.reason == HALTED
+    return owner.health.stalled
 
 
 def _resolve(link: Link, unwell: Mapping[Ref, State]) -> State | None:

@@ -47,9 +47,8 @@ def find_obstacle(state: State) -> Obstacle | None:
             )
         case Edited(live, by):
             change = f"was changed by {by}" if by else "was changed"
-            return overridden(
-                f"{_name(live)} {change}, which holds until it is reverted or its manifest changes", live.ref
-            )
+            message = f"{_name(live)} {change}, which holds until it is reverted or its manifest changes"
+            return overridden(f"{message}; see {quoted('history', live.ref)}", live.ref)
         case Current(live):
             return _find_unready(live)
         case _:

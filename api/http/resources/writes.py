@@ -313,7 +313,10 @@ def delete(
         raise stale(ref, resource_version, live.resource_version)
     hooks = hooks_of(ref.kind)
     hooks.validate_deletion(tx, live, False)
-    tree_warnings = [*_warn_of_owner(tx, live), *check_cascade(tx, live, caller, with_volumes)]
+    tree_warnings = [
+        *_warn_of_owner(tx, live, "which recreates it if it still declares it"),
+        *check_cascade(tx, live, caller, with_volumes),
+    ]
     after = resources.request_deletion(tx, live)
     if not live.deleting:
         audit.record_write(tx, caller, live, "deleted")
@@ -549,6 +552,8 @@ def _result(
     inputs = (live.uid, live.generation, live.annotations, live.labels, written.document, written is live)
     consequences, interrupted = options.memo.get_or_compute(("jobs", live.ref), inputs, lookups, report)
     all_warnings = (*warnings, *consequences)
+    if spec_changed and options.owner is None and options.manager != VERBS_MANAGER:
+        all_warnings += tuple(_warn_of_owner(tx, written, "whose next write can replace this change"))
     if written is live:
         return WriteResult(
             live, "unchanged", all_warnings, interrupted, hint=hooks.retry_hint(tx, live) or _hint_for_unchanged(live)
@@ -560,13 +565,11 @@ def _result(
     )
 
 
-def _warn_of_owner(tx: Tx, deleted: AnyResource) -> list[str]:
-    owner = None if deleted.owner is None else resources.by_uid(tx, deleted.owner)
-    if owner is None or owner.deleting or declarations.find(tx, deleted.uid) is None:
+def _warn_of_owner(tx: Tx, child: AnyResource, consequence: str) -> list[str]:
+    owner = None if child.owner is None else resources.by_uid(tx, child.owner)
+    if owner is None or owner.deleting or declarations.find(tx, child.uid) is None:
         return []
-    return [
-        f"{deleted.ref} belongs to {display_ref(owner.ref.kind, owner.key)}, which recreates it if it still declares it"
-    ]
+    return [f"{child.ref} belongs to {display_ref(owner.ref.kind, owner.key)}, {consequence}"]
 
 
 def _warn_of_pause(tx: Tx, written: AnyResource) -> list[str]:

@@ -9,6 +9,7 @@ from rmctl.api.http.resources import writes
 from rmctl.resources import registry
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
+from rmctl.resources.status.incidents import find_incidents, state_of
 from rmctl.store import resources
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.maintenance import memory_audit
@@ -77,12 +78,29 @@ def test_an_undo_holds_after_the_history_has_forgotten_it(user, fleet):
 
 def test_an_edit_holds_until_the_manifest_changes(user, fleet):
     own(user, web(count=1))
-    user.scale("bundle/b", "web", 2)
+    assert (
+        "bundle/b belongs to app/a, whose next write can replace this change"
+        in user.scale("bundle/b", "web", 2).warnings
+    )
     own(user, web(count=1), note="unrelated")
     assert fleet.get("bundle/b").document == web(count=2)
     assert fleet.condition("app/a", "Stalled")[1].startswith("bundle/b was changed by ana")
     own(user, web("2", count=1))
     assert fleet.get("bundle/b").document == web("2", count=1)
+
+
+@pytest.mark.parametrize("reason", ["ChildRefused", "ChildOverridden"])
+def test_a_stalled_owner_is_not_blamed_on_an_unrelated_child(user, fleet, reason):
+    stuck = {"bundle/stuck": web(requirements={"requiredCapacity": 900})}
+    user.apply("app/a", {"own": {**stuck, "bundle/b": web(count=1)}})
+    if reason == "ChildRefused":
+        protect(user)
+        user.apply("app/a", {"own": stuck, "prune": ["bundle"]})
+    else:
+        user.scale("bundle/b", "web", 2)
+    incidents = find_incidents(state_of(fleet.get(name), fleet.clock.time) for name in ("app/a", "bundle/stuck"))
+    assert {str(root.ref) for incident in incidents for root in incident.roots} == {"app/a", "bundle/stuck"}
+    assert fleet.condition("app/a", "Stalled")[0] == reason
 
 
 def test_force_reverts_an_edit_but_not_the_undo_of_its_revert(user, fleet):
