@@ -223,9 +223,8 @@ class JobStage:
         return self
 
     def decide(self, **excluded: str) -> Decision:
-        return JobController().decide(
-            self.job, self.view(), Facts(whole_milliseconds(self.now), 1, excluded, clock_set_at=self.clock_set_at)
-        )
+        facts = Facts(whole_milliseconds(self.now + CLOCK_OFFSET), 1, excluded, clock_set_at=self.clock_set_at)
+        return JobController().decide(self.job, self.view(), facts)
 
     def run(self) -> Decision:
         """Reconcile once and commit. Also asserts that the decision is deterministic."""

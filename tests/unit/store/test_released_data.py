@@ -91,7 +91,7 @@ class Upgraded:
     def reconcile_everything(self) -> None:
         """Reconciles with all agents connected. Effects are recorded, but no driver applies them."""
         manager = Manager(self.store, self.clock, {controller.kind: controller for controller in CONTROLLERS}, [])
-        self.clock.time += RECONNECT_SECONDS  # until then, a new server schedules nothing
+        self.clock.time += RECONNECT_SECONDS + 0.001  # a new server schedules nothing until then, by its rounded clock
         manager.start()
         try:
             self.store.write(_connect_and_enqueue)

@@ -92,4 +92,5 @@ def test_a_job_that_is_already_restarting_is_not_told_to_restart_for_a_secret(fl
         fleet.write(lambda tx, version=version: secrets.put(tx, *key, f"digest-{version}"))
         fleet.advance(1)
         deploy(fleet, version, secretEnv={"WORD": {"secret": "db", "key": "word"}})
-    assert rows(fleet, "old-secrets")[1:] == [f"{WORKER} is stopping, and gets the current value at its next start"]
+    advice = "bundle/shop has an unfinished rollout, which may leave jobs with the old value. Check it first"
+    assert rows(fleet, "old-secrets")[1:] == [f"{advice}: rmctl why bundle/shop"]
