@@ -12,7 +12,7 @@ from rmctl.controllers.planning.replay import replay
 from rmctl.controllers.planning.survival_sweep import SurvivalSweeper
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.records.effect import NO_IMAGE, NO_PROGRAM, Rejected
+from rmctl.resources.records.effect import NO_IMAGE, NO_PROGRAM, Deferred, Rejected
 from tests.fixtures.controller_fleets import empty_fleet  # noqa: F401
 from tests.support.array_fleet import ARRAY, array_fleet
 from tests.support.builders import a_bundle, a_pool
@@ -133,6 +133,22 @@ def test_a_move_is_charged_for_the_spare_on_which_it_fails(fleet: ElasticFleet) 
     fleet.advance(300, step=10)
     status = fleet.get(JOB).status
     assert (status.node, len(status.machines_at), len(fleet.cloud.instances)) == ("own", 2, 1)
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_a_crash_during_or_after_a_move_is_charged_to_its_own_spare(fleet: ElasticFleet, has_moved) -> None:
+    set_up(fleet, 3)
+    run(fleet, "a", migrationStrategy="overlap", requirements=PREFER)
+    source = fleet.get(JOB).status.node
+    fleet.refusal = lambda *_: None if has_moved else Deferred("pulling", 600)
+    fleet.write(lambda tx: drains.request(tx, source, {}))
+    fleet.advance(3)
+    status = fleet.get(JOB).status
+    assert status.launches[-1].node != source
+    assert (status.node != source) == has_moved
+    fleet.refusal = lambda *_: None
+    crash(fleet)
+    assert [launch.node for launch in fleet.get(JOB).status.launches if launch.used_up_at] == [status.node]
 
 
 def test_a_job_takes_a_booted_spare_although_nothing_can_be_launched(fleet: ElasticFleet) -> None:

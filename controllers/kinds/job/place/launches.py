@@ -6,6 +6,8 @@ reports after booting.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from rmctl.controllers.fleet.changes import AddNode
 from rmctl.controllers.kinds.job.core.conversions import placement_request
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
@@ -49,17 +51,21 @@ def record_node(builder: DecisionBuilder, node: str, *, is_new: bool) -> Decisio
     """Record that the job was assigned to this node, if it is a spare or an instance that was launched for the job."""
     previous = builder.status.launches
     if takes_spare(builder, node):
-        used = [launch for launch in previous if launch.used_up_at is not None]
         is_unbounded = builder.job.spec.tasks is not None and builder.job.spec.count is None  # a spare per task
         taken = Launch(node=node, spare=True, used_up_at=builder.now if is_unbounded else None)
-        return _with_launches(builder, [*used, taken])
+        return _with_launches(builder, [*_chargeable(builder, previous), taken])
     if not is_new and (not previous or all(launch.node != node for launch in previous)):
         return builder
     latest, others = _split_latest(builder, node)
     if latest.spare and builder.job.spec.tasks is not None:  # another slot there does not undo the charge
         return builder
-    used = [launch for launch in others if launch.used_up_at is not None]
-    return _with_launches(builder, [*used, Launch(node=node, spare=latest.spare)])
+    return _with_launches(builder, [*_chargeable(builder, others), Launch(node=node, spare=latest.spare)])
+
+
+def _chargeable(builder: DecisionBuilder, launches: Iterable[Launch]) -> list[Launch]:
+    """Return the launches that have been charged, and that of a move's source, where the job may still fail."""
+    source = None if builder.active_move is None else builder.status.node
+    return [launch for launch in launches if launch.used_up_at is not None or launch.node == source]
 
 
 def takes_spare(builder: DecisionBuilder, name: str) -> bool:
