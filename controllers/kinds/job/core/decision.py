@@ -89,6 +89,8 @@ class DecisionBuilder(Builder[JobStatus]):
     """The instances that this reconcile has ended for a cause that waits for their dependents."""
     stored: DecisionBuilder | None = None
     """While `job` and `view` stand for the kept spec, the builder that has the stored ones."""
+    has_unusable_kept_spec: bool = False
+    """True if this reconcile has removed the kept spec from `view`. It is still in the store."""
 
     @classmethod
     def of(cls, job: Job, view: JobView, facts: Facts) -> DecisionBuilder:

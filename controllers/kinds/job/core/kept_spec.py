@@ -106,7 +106,7 @@ def drop_if_unusable(builder: DecisionBuilder) -> DecisionBuilder:
     """If the kept spec would not run again, the change is the job's only chance."""
     if builder.view.kept is None or _can_restart(effective(builder)):
         return builder
-    return changed(builder, view=changed(builder.view, kept=None))
+    return changed(builder, view=changed(builder.view, kept=None), has_unusable_kept_spec=True)
 
 
 def _can_restart(kept: DecisionBuilder) -> bool:
@@ -163,7 +163,7 @@ def settle(builder: DecisionBuilder) -> DecisionBuilder:
     """Forget the kept spec once the change has begun, or has been undone."""
     deferred = builder.status.deferred
     kept = builder.view.kept
-    if kept is None and builder.job.status.kept_generation is None:
+    if kept is None and builder.job.status.kept_generation is None and not builder.has_unusable_kept_spec:
         return builder
     write_prefix = parse_id(builder.wanted).files_key_prefix
     is_writing = any(effect.key.startswith(write_prefix) for effect in builder.effects)
