@@ -27,6 +27,7 @@ CONTROLLER_TESTS = Path("tests/unit/controllers")
 FIRST_SEED = 200_000_000
 """Up to 0.5.0, a low seed drew only the older traits."""
 EVERYTHING_SEEDS = 8
+UNTRACED_MARKERS = ("needs", "night", "skip", "untraced")
 SEEDS = Path(__file__).with_name("seeds.py")
 OPTIONS = ("-q", "--tb=short", "--assert=plain", "--show-capture=no", "-p", "no:cacheprovider", "-p", "pytest_timeout")
 
@@ -122,7 +123,7 @@ def find_test_file(directory: Path, name: str) -> Path:
 def _is_traced(item: pytest.Item) -> bool:
     """Hypothesis derives its examples from a test's source text, so an edit would change them."""
     is_property = getattr(item.function, "is_hypothesis_test", False)
-    return not is_property and not any(item.get_closest_marker(marker) for marker in ("needs", "night", "skip"))
+    return not is_property and not any(item.get_closest_marker(marker) for marker in UNTRACED_MARKERS)
 
 
 @contextmanager

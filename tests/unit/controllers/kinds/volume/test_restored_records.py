@@ -270,6 +270,7 @@ def test_a_choice_does_not_outlast_the_next_restore_of_the_server(fleet, tmp_pat
 
 
 @pytest.mark.parametrize("is_lost", [True, False])
+@pytest.mark.untraced
 def test_the_copy_in_an_outdated_record_is_not_offered_as_the_way_back(fleet, tmp_path, request, is_lost: bool) -> None:
     begin(fleet, tmp_path, {})
     in_use = run(fleet, "reset", node="a").copy_id

@@ -200,6 +200,9 @@ def test_a_job_whose_old_secret_is_gone_takes_the_update(fleet):
     crash(fleet)
     assert versions(fleet) == ["old"]
     assert waits_for(fleet, WEB) is None
+    uid = fleet.get(WEB).uid
+    with fleet.store.read() as tx:
+        assert generations.of(tx, uid) == ()
 
 
 def test_the_kept_files_are_retained_until_the_update_is_undone(fleet):
