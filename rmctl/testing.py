@@ -350,8 +350,8 @@ class Trial:
 
     def finish_job(self, key: str, step: str, output: bytes | None = None) -> None:
         """Let a step's job succeed. `output` is the file to fetch; without it, a step with `fetch` fails."""
-        found = self._get_job_step(key, step)
-        self._store.write(partial(finish, step=found, outcome=_fetched(found.job.fetch, output)))
+        job_step = self._get_job_step(key, step)
+        self._store.write(partial(finish, step=job_step, outcome=_fetched(job_step.job.fetch, output)))
 
     def fail_job(self, key: str, step: str, error: str) -> None:
         self._store.write(partial(finish, step=self._get_job_step(key, step), outcome=JobFailed(error)))

@@ -68,7 +68,7 @@ def send_to_instances(
         builder = builder.adding(cancel=obsolete)
     in_force = min(limits, default=math.inf)
     shown = None if in_force == math.inf else in_force
-    pending = next(iter(obstacles), None)
+    pending = obstacles[0] if obstacles else None
     return builder.with_status(time_limit_seconds=shown, time_limit_pending=pending)
 
 
