@@ -23,6 +23,8 @@ These directives do not take a block:
     <!-- needs: restic -->  the page requires these programs, as named in tests/support/programs.py
     <!-- night -->          the page is too slow for CI, and runs in `./dev night guides`
 
+Blocks that need an installed fleet are marked `journey`; see tests/support/journeys.py.
+
 A page is skipped if it lacks root or a program from `./dev setup`. In CI and with `--night`, it fails instead.
 """
 

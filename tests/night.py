@@ -50,11 +50,12 @@ class Result(NamedTuple):
 
 
 def suites(day: int, seed: int) -> list[Suite]:
-    """The defects, mutants, backup scenarios and full-size tests take too long, so `day` selects a part of each."""
+    """`day` selects a part of each long list: defects, mutants, backup scenarios, journeys and full-size tests."""
     some_defects = defects.listed()[day % NIGHTS_PER_DEFECT_CYCLE :: NIGHTS_PER_DEFECT_CYCLE]
     some_mutants = mutants.listed()[day % NIGHTS_PER_MUTANT_CYCLE :: NIGHTS_PER_MUTANT_CYCLE]
     some_files = list_test_files()[day % NIGHTS_PER_TEST_CYCLE :: NIGHTS_PER_TEST_CYCLE]
     some_backups = restic_versions.list_tests()[day % NIGHTS_PER_RESTIC_CYCLE :: NIGHTS_PER_RESTIC_CYCLE]
+    journeys = list_journeys()
     pytest = ("pytest", "-q", "--dist", "worksteal")
     shuffled = ("--random-order", f"--random-order-seed={seed}")
     database = ("--postgres",) if day % 2 else ()
@@ -79,6 +80,7 @@ def suites(day: int, seed: int) -> list[Suite]:
         Suite("restic", 35, ("tests.restic_versions", *some_backups), in_background=True),
         Suite("mutants", 7, ("tests.mutants", *(mutant.name for mutant in some_mutants))),
         Suite("powerloss", 1.5, ("tests.powerloss", "1000", str(seed))),
+        Suite("journey", 25, (*pytest, "-n", "0", "-s", journeys[day % len(journeys)]), in_background=True),
         Suite("manual", 2, ("sphinx", "-E", "-W", "--keep-going", "docs", ".docs")),
         Suite("guides", 3, ("docs.page_commands", "--night")),
         Suite("proxies", 5, ("tests.proxy_versions",), in_background=True),
@@ -89,7 +91,12 @@ def suites(day: int, seed: int) -> list[Suite]:
 
 
 def list_test_files() -> list[str]:
-    return sorted(str(path.relative_to(ROOT)) for path in (ROOT / "tests").rglob("test_*.py"))
+    files = {str(path.relative_to(ROOT)) for path in (ROOT / "tests").rglob("test_*.py")}
+    return sorted(files.difference(list_journeys()))
+
+
+def list_journeys() -> list[str]:
+    return sorted(str(path.relative_to(ROOT)) for path in (ROOT / "tests/journeys").glob("test_*.py"))
 
 
 def main(names: Sequence[str]) -> int:

@@ -22,7 +22,7 @@ from tests.support.lab import EARLY, Lab
 from tests.support.waiting import until
 
 PASSWORD = "it's a $ecret"
-NUMBERS = {"a": 1, "b": 2, "c": 3, "laptop": 254}
+NUMBERS = {"a": 1, "b": 2, "c": 3, "d": 4, "laptop": 254}
 UNITS = lab.BASE_UNITS | {
     "multi-user.target": f"{EARLY}Wants=dbus.service systemd-journald.service sshd.service\n",
     "sysinit.target": f"{EARLY}After=systemd-journald.service\n",

@@ -46,6 +46,12 @@ def test_consecutive_nights_cover_every_test_file():
     assert "tests/unit/test_night.py" in files
 
 
+def test_consecutive_nights_cover_every_journey():
+    days = range(len(night.list_journeys()))
+    suites = (suite for day in days for suite in night.suites(day, 0) if suite.name == "journey")
+    assert [suite.arguments[-1] for suite in suites] == night.list_journeys()
+
+
 def test_consecutive_nights_cover_every_backup_scenario():
     days = range(night.NIGHTS_PER_RESTIC_CYCLE)
     suites = (suite for day in days for suite in night.suites(day, 0) if suite.name == "restic")

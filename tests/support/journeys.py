@@ -1,0 +1,125 @@
+"""Runs a guide's own commands on a laptop, against the fleet that its `rmctl setup` installs from real wheels.
+
+A journey runs the blocks that `docs/page_commands.py` runs, and also those that need such a fleet:
+
+    <!-- journey -->            run the block on the laptop; every command must exit with 0
+    <!-- journey: exit 3 -->    the block must exit with 3
+    <!-- journey: as ana -->    run the block as this user, on the machine `a`
+
+With RMCTL_QUICK=1, releases borrow their modules from the checkout, which saves a minute of CPU time per machine.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from docs.page_commands import blocks
+from tests.support.cli_runs import CliResult
+from tests.support.lab import ROOT
+from tests.support.setup_clients import WHEELS, install_client, offer_wheels
+from tests.support.ssh_hosts import Site, a_site
+
+MARKS = [
+    pytest.mark.needs("root", "ssh", "sshd", "sudo", "pip-wheel", "systemd-analyze", "dbus-daemon", "ip"),
+    pytest.mark.night,
+    pytest.mark.timeout(3600),
+]
+BLOCK_TIMEOUT_SECONDS = 1800
+# The machines have no package index, and nobody is there to confirm a plan.
+PROLOGUE = f"""set -eu -o pipefail
+rmctl() {{ if [ "$1" = setup ]; then set -- "$@" --yes --wheels {WHEELS}; fi; command rmctl "$@"; }}
+"""
+INSTALL_CLIENT = f"""set -e
+pip=$(echo {WHEELS}/pip-*.whl)
+python3 -m venv --without-pip /opt/client
+/opt/client/bin/python $pip/pip install -q --no-compile --no-index -f {WHEELS} /srv/shared/rmctl_fleet-*
+chown -R ops /opt/client
+ln -s /opt/client/bin/rmctl /usr/local/bin/rmctl
+"""
+
+
+@dataclass(frozen=True)
+class Journey:
+    """Use `site` only to prepare the world, to break it, and to observe it."""
+
+    site: Site
+
+    def follow(self, page: str, heading: str, values: Mapping[str, str] | None = None) -> str:
+        """Run a guide's blocks from this heading to the next, and return their output.
+
+        `values` replaces the guide's examples, such as a host name, as a reader would.
+        """
+        section = read_section(page, heading).replace("<!-- journey", "<!-- run")
+        for example, value in (values or {}).items():
+            assert example in section, f'"{heading}" in {page} no longer has {example}'
+            section = section.replace(example, value)
+        visible = [block for block in blocks(section) if block.use != "setup"]
+        assert visible, f'"{heading}" in {page} has no commands'
+        output = ""
+        for _, use, argument, text in visible:
+            if use != "run":
+                self.site["laptop"].ok("ops", f"cat {'>' if use == 'file' else '>>'}{argument}", text)
+                continue
+            if argument.startswith("as "):
+                result = self.run(text, user=argument.removeprefix("as "), machine="a")
+            else:
+                result = self.run(text, code=int(argument.removeprefix("exit ") or 0))
+            output += result.out + result.err
+        return output
+
+    def run(self, script: str, stdin: str = "", code: int = 0, user: str = "ops", machine: str = "laptop") -> CliResult:
+        print(f"$ {script.rstrip()}", flush=True)
+        result = self.site[machine].run(user, PROLOGUE + script, stdin, BLOCK_TIMEOUT_SECONDS)
+        print(result.out + result.err, flush=True)
+        assert result.code == code
+        return result
+
+
+@contextmanager
+def a_journey(*machines: str) -> Iterator[Journey]:
+    """Boot empty machines, and a laptop on which rmctl is installed."""
+    with a_site(*machines) as site:
+        if os.environ.get("RMCTL_QUICK"):
+            offer_wheels(site)
+            install_client(site)
+        else:
+            shutil.copytree(ensure_locked_wheels(), site.shared / "wheels")
+            build = (sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", site.shared)
+            subprocess.run(build, cwd=ROOT, check=True)
+            site["laptop"].ok("root", INSTALL_CLIENT, timeout=BLOCK_TIMEOUT_SECONDS)
+        yield Journey(site)
+
+
+def read_section(page: str, heading: str) -> str:
+    text = (ROOT / "docs" / page).read_text()
+    match = re.search(rf"^#+ {re.escape(heading)}\n(.*?)(?=^##+ |\Z)", text, re.MULTILINE | re.DOTALL)
+    assert match, f'{page} has no heading "{heading}"'
+    return match[1]
+
+
+def ensure_locked_wheels() -> Path:
+    """Download the dependencies for the machines' Python, once per lock file."""
+    lock = ROOT / "requirements.lock"
+    cached = ROOT / ".wheels" / hashlib.sha256(lock.read_bytes()).hexdigest()[:12]
+    if not cached.exists():
+        pip = next(Path("/usr/share/python-wheels").glob("pip-*.whl"))
+        with tempfile.TemporaryDirectory() as scratch:
+            wheels = Path(scratch, "wheels")
+            download = ("download", "-q", "--no-deps", "--only-binary", ":all:", "-d", wheels, "-r", lock)
+            subprocess.run(["/usr/bin/python3", pip / "pip", *download], check=True)
+            shutil.copy(pip, wheels)
+            cached.parent.mkdir(exist_ok=True)
+            shutil.move(wheels, cached)
+    return cached
