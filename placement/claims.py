@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from rmctl.placement.amounts import Amounts, total_of
 from rmctl.placement.devices.matching import (
     Ask,
     DeviceRequest,
@@ -160,6 +161,25 @@ class ReservationShare(NamedTuple):
     tenant: str | None = None
     adopted: bool = False
     """True if the job would get the capacity without the reservation too, and so need not leave at its end."""
+    shared: bool = False
+    """True if another project shares the reservation with the job's."""
+    borrowed: bool = False
+    """True if the reservation is held for others, who can recall the capacity."""
+
+
+def amounts_on(request: Request, node: NodeView | None) -> Amounts:
+    """Return the capacity that the request needs on this node. A GPU's share leaves out the node services."""
+    if not request.takes_gpu_share or node is None or node.board is None:
+        return request.asked
+    total = node.board.layout.count("gpu") * WHOLE
+    units = sum(ask.count * ask.units for ask in request.devices if ask.kind == "gpu")
+    if not 0 < units <= total:
+        return request.asked
+    services = [claim.amounts for claim in (*node.claims.values(), *node.awaited()) if claim.service]
+    vcpu, cores, memory = (max(amount, 0) * units // total for amount in node.capacity.minus(total_of(services)))
+    asked = request.asked
+    vcpu = asked.capacity_milli or vcpu
+    return Amounts(vcpu, asked.cores or min(cores, vcpu // 1000), asked.memory_mib or memory)
 
 
 def claim_for(

@@ -11,10 +11,11 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple, cast
 
 from rmctl.placement import wording
-from rmctl.placement.claims import devices_on
+from rmctl.placement.claims import amounts_on, devices_on
 from rmctl.placement.context import PlanContext
 from rmctl.placement.node import NodeView
 from rmctl.placement.request import ANY_VALUE, Request, label_text, spoken, visible_owner_name
+from rmctl.resources.intervals import overlap
 from rmctl.resources.ports import find_overlap
 from rmctl.resources.records.allocation import DRAINING, UNUSABLE
 
@@ -108,6 +109,8 @@ def schedulable(request: Request, node: NodeView, context: PlanContext) -> str |
             continue
         if request.tenant is None or reason != f"{DEDICATED}{request.tenant}":
             return wording.no_schedule_reason(reason)
+    if node.drain_at is not None and request.must_finish and not request.resumes:
+        return wording.drained_at(node.drain_at) if overlap(node.drain_at, None, None, request.end) else None
     return None
 
 
@@ -138,7 +141,11 @@ def labels(request: Request, node: NodeView, context: PlanContext) -> str | None
 
 
 def fits(request: Request, node: NodeView, context: PlanContext) -> str | None:
-    return wording.shortage(node.free, request.asked)
+    shortage = wording.shortage(node.free, request.asked)
+    if shortage or not request.takes_gpu_share or devices_on(request, node, binpack=True).filter:
+        return shortage
+    shortage = wording.shortage(node.free, amounts_on(request, node))
+    return shortage and f"{shortage} as the GPUs' share (--cpu and --memory reserve less)"
 
 
 def ports(request: Request, node: NodeView, context: PlanContext) -> str | None:
@@ -173,6 +180,8 @@ def exclusive(request: Request, node: NodeView, context: PlanContext) -> str | N
         return None
     other_holders = node.holders - request.allies
     if other_holders:
+        if any(claim.owner in other_holders and claim.is_booking and claim.timed for claim in node.claims.values()):
+            return wording.LEASED
         return wording.used_exclusively(visible_owner_name(request, min(other_holders)))
     if request.exclusive and node.owners - request.allies:
         return wording.SHARED

@@ -11,6 +11,7 @@ from rmctl.placement.index.pool_index import PoolIndex
 from rmctl.placement.node import Claim, NodeView, with_new_claim, without_claim
 from rmctl.placement.services import Service, expected_service_claims
 from rmctl.placement.usage import PoolUsage
+from rmctl.resources.records.allocation import holder_names
 
 _NO_CLAIMS: Mapping[str, Claim] = {}
 _NO_NODES: Mapping[str, int] = {}
@@ -78,7 +79,7 @@ class FleetView:
             self._delete_node(old)
         self._store_node(new)
         if self._emptied is not None:
-            self._emptied.put_node(node)
+            self._emptied.put_node(node.like(drain_at=None))
 
     def remove_node(self, name: str) -> None:
         """Remove a node, if present. Its claims remain until they are dropped."""
@@ -93,11 +94,8 @@ class FleetView:
         self.drop_claim(claim.allocation)
         self._claims[claim.allocation] = claim
         self._count_owned(claim, 1)
-        if claim.holder is not None:
-            self._claims_by_holder[claim.holder] = {
-                **self._claims_by_holder.get(claim.holder, _NO_CLAIMS),
-                claim.allocation: claim,
-            }
+        for holder in holder_names(claim.holder):
+            self._claims_by_holder[holder] = {**self._claims_by_holder.get(holder, _NO_CLAIMS), claim.allocation: claim}
         node = self._nodes.get(claim.node)
         if node is None:
             self._set_claims(claim.node, {**self._claims_by_node.get(claim.node, _NO_CLAIMS), claim.allocation: claim})
@@ -112,9 +110,9 @@ class FleetView:
         if claim is None:
             return
         self._count_owned(claim, -1)
-        if claim.holder is not None:
-            held = self._claims_by_holder[claim.holder]
-            self._claims_by_holder[claim.holder] = {key: other for key, other in held.items() if key != allocation}
+        for holder in holder_names(claim.holder):
+            held = self._claims_by_holder[holder]
+            self._claims_by_holder[holder] = {key: other for key, other in held.items() if key != allocation}
         node = self._nodes.get(claim.node)
         if node is None:
             remaining = {key: other for key, other in self._claims_by_node[claim.node].items() if key != allocation}
@@ -213,12 +211,12 @@ class FleetView:
         return self._usage[pool]
 
     def emptied(self) -> FleetView:
-        """Return the same nodes without any claims. This view is also built on first use and then maintained."""
+        """Return the same nodes without claims or scheduled drains. It is built on first use and then maintained."""
         if self._emptied is None:
             self._emptied = FleetView()
             self._emptied.put_services(self.services)
             for node in self._nodes.values():
-                self._emptied.put_node(node)
+                self._emptied.put_node(node.like(drain_at=None))
         return self._emptied
 
     def copy(self) -> FleetView:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rmctl.placement.amounts import Amounts
-from rmctl.placement.claims import claim_for
+from rmctl.placement.claims import amounts_on, claim_for
 from rmctl.placement.fleet import FleetView
 from rmctl.placement.planner import Seed
 from rmctl.placement.policy import PoolPolicy
@@ -119,6 +119,8 @@ def member_request(request: Request, number: int) -> Request:
 def book_member(scratch: FleetView, request: Request, placed: Placed, number: int) -> None:
     """Claim a member's resources in the scratch view, so that later members cannot use them."""
     claim = claim_for(request, placed.node, f"gang/{number}", placed.devices, placed.inside)
+    if request.takes_gpu_share:
+        claim = claim._replace(amounts=amounts_on(request, scratch.node(placed.node)))
     if request.lease:
         node = scratch.node(placed.node)
         assert node is not None

@@ -12,7 +12,7 @@ from rmctl.resources.intervals import Hold, held_at
 def bookings_on(node: NodeView | None) -> Iterator[Claim]:
     """Yield the claims of the node's reservations."""
     claims = node.claims.values() if node is not None and node.timed else ()
-    return (claim for claim in claims if claim.reservation is not None and not claim.inside)
+    return (claim for claim in claims if claim.is_booking)
 
 
 def find_booking(node: NodeView | None, reservation: str | None) -> Claim | None:

@@ -47,7 +47,7 @@ class Claim(NamedTuple):
     inside: bool = False
     """True for a job's claim that uses part of a reservation."""
     holder: str | None = None
-    """For a reservation's claim, the jobs that may use it: PROJECT/BUNDLE, or PROJECT/BUNDLE.ROLE.JOB for one job."""
+    """For a reservation's claim, the jobs that may use it: PROJECT/BUNDLE, PROJECT/BUNDLE.ROLE.JOB or PROJECT,…."""
     service: bool = False
     """True for a node service's claim, which does not make the node count as in use."""
     estimated: bool = False
@@ -65,6 +65,10 @@ class Claim(NamedTuple):
     def timed(self) -> bool:
         """Whether the window matters to a request that starts immediately, which an estimated end does not."""
         return (self.start is not None or self.end is not None) and not self.estimated
+
+    @property
+    def is_booking(self) -> bool:
+        return self.reservation is not None and not self.inside
 
     def overlaps(self, start: float | None, end: float | None) -> bool:
         """Return True if the claim overlaps the window."""
@@ -96,6 +100,8 @@ class NodeView:
     labels: Mapping[str, tuple[str, str]] = field(default_factory=dict)
     """Maps each key to (value, source). Labels with the system prefix are honored only if their source is "system"."""
     no_schedule: tuple[str, ...] = ()
+    drain_at: float | None = None
+    """When a scheduled drain begins."""
     images: frozenset[str] = frozenset()
     spare: Spare | None = None
     board: NodeDevices | None = None
@@ -203,7 +209,9 @@ class NodeView:
 
     @property
     def odd(self) -> bool:
-        """Whether the node has timed claims, and its time windows cover more than just devices, such as CPU."""
+        """Whether a request's time window matters for more than just the node's devices, such as for CPU."""
+        if self.drain_at is not None:
+            return True
         if not self.timed:
             return False
         timed = (claim for claim in self.claims.values() if claim.timed)

@@ -12,7 +12,7 @@ from itertools import accumulate
 from operator import itemgetter
 from typing import NamedTuple
 
-from rmctl.placement.claims import claim_for
+from rmctl.placement.claims import amounts_on, claim_for
 from rmctl.placement.filters import may_host_with_devices
 from rmctl.placement.fleet import FleetView
 from rmctl.placement.node import Claim, NodeView
@@ -21,6 +21,7 @@ from rmctl.placement.request import Request
 from rmctl.placement.result import Outcome, Placed, Unschedulable
 from rmctl.placement.search.search import place
 from rmctl.placement.usage import Demand, demand_of, demand_of_claim
+from rmctl.resources.instants import next_after
 from rmctl.resources.ports import find_conflict
 
 Finder = Callable[[Request, FleetView, PoolPolicy], Outcome]
@@ -47,8 +48,10 @@ def fits_when_empty(requests: Sequence[Request], fleet: FleetView, policy: PoolP
 
 def may_fit_unschedulable_node(request: Request, fleet: FleetView) -> bool:
     """Return True if a node that is not accepting jobs might host the request once it is schedulable and empty."""
-    nodes = (node for node in fleet.pool(request.pool) if node.no_schedule)
-    return any(may_host_with_devices(request, replace(node, no_schedule=(), claims={})) for node in nodes)
+    nodes = (node for node in fleet.pool(request.pool) if node.no_schedule or node.drain_at)
+    return any(
+        may_host_with_devices(request, replace(node, no_schedule=(), drain_at=None, claims={})) for node in nodes
+    )
 
 
 def forecast(
@@ -65,6 +68,12 @@ def forecast(
     searches = [pinned, groups] if len(pinned) == len(groups) else [groups]
     results = (find(search, fleet, policy) for find in (_at_earliest_end, _after_fewest_jobs) for search in searches)
     return next(filter(None, results), None)
+
+
+def next_free_start(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> float | None:
+    """Return the first later start at which a window of the same length is free."""
+    found = _at_earliest_end(requests, fleet, policy)
+    return None if found is None else next_after(requests[0].start or 0.0, [found.start])
 
 
 def jobs_in_the_way(request: Request, node: NodeView) -> list[Claim]:
@@ -197,6 +206,8 @@ def _claim_all(
                 return None
             if isinstance(outcome, Placed):
                 claim = claim_for(request, outcome.node, f"forecast/{number}", outcome.devices)
+                if request.takes_gpu_share:
+                    claim = claim._replace(amounts=amounts_on(request, fleet.node(outcome.node)))
                 claims.append(claim._replace(nominated=True))
                 if number + 1 < len(requests):
                     stack.enter_context(fleet.with_claims(claims[-1:]))

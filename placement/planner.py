@@ -11,6 +11,7 @@ from rmctl.placement.context import PlanContext, context_of
 from rmctl.placement.criteria import ranking_key, violations
 from rmctl.placement.filters import Rejection, first_rejection
 from rmctl.placement.fleet import FleetView
+from rmctl.placement.foreign_use import avoiding_foreign_use
 from rmctl.placement.node import NodeView
 from rmctl.placement.policy import PoolPolicy, Ranking, TierPolicy, seeded_index
 from rmctl.placement.provisioning import NewMachine, NoMachine, machine_for
@@ -41,6 +42,10 @@ def plan(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed =
 
     If a `seed` is given and the ranking allows it, the node is picked at random from among the best few.
     """
+    return avoiding_foreign_use(lambda each: _plan(each, fleet, policy, seed), request, fleet)
+
+
+def _plan(request: Request, fleet: FleetView, policy: PoolPolicy, seed: Seed) -> Plan:
     if policy.archived:
         return Plan(Unschedulable(ARCHIVED), len(fleet.pool(request.pool)))
     survey = FullScan(request, fleet, policy, seed)
@@ -207,8 +212,10 @@ class Cascade:
                 candidates.append((entry, share, tier))
         if not candidates:
             return None
+        # The project is already paying for its own reservations, but not for those that are shared with it.
+        own = [entry for entry in candidates if not entry[1].inside.shared]
         best, share, tier = min(
-            candidates, key=lambda entry: (not entry[1].inside.adopted, *sort_key(entry[0]), entry[1].inside)
+            own or candidates, key=lambda entry: (not entry[1].inside.adopted, *sort_key(entry[0]), entry[1].inside)
         )
         self.special_choice = best
         devices = self._devices_on(share.node, tier)

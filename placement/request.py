@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
@@ -117,7 +117,15 @@ class Request:
     resumes: bool = False
     """True if the job was only paused for its data, and so may return to the `pin` node on the same terms."""
     holders: frozenset[str] = frozenset()
-    """The names under which a reservation can be held for this job: PROJECT/BUNDLE and PROJECT/BUNDLE.ROLE.JOB."""
+    """The names under which a reservation can be held for this job. See `Claim.holder`."""
+    reservation: str | None = None
+    """The uid of the only reservation that the job may use."""
+    lenders: Sequence[str] = ()
+    """The uids of the reservations whose idle capacity the job may borrow."""
+    takes_gpu_share: bool = False
+    """Whether each amount that is 0 stands for the requested GPUs' share of the node."""
+    must_finish: bool = False
+    """True for work that a drain cannot simply move, and that must therefore end before a scheduled one."""
     returns_by: float | None = None
     """The job may borrow capacity that is reserved from this time or later."""
     launch_tier: str | None = None

@@ -11,7 +11,8 @@ from rmctl.placement.claims import ReservationShare
 from rmctl.placement.filters import DEDICATED
 from rmctl.placement.fleet import FleetView
 from rmctl.placement.node import Claim, NodeView
-from rmctl.placement.request import Request
+from rmctl.placement.request import Request, project_of
+from rmctl.resources.records.allocation import names_projects
 
 CORDONED = "cordoned"
 
@@ -29,14 +30,14 @@ def reserved_shares(request: Request, fleet: FleetView) -> Iterator[ReservedShar
     A reservation is skipped if it holds none of the resources that the job needs.
     """
     for node, claims, inside in _own_bookings(request, fleet):
-        if _is_active(claims[0], request.start):
+        if _is_active(claims[0], request.start) and not _is_last_resort(request, claims[0]):
             yield ReservedShare(reserved_share(request, node, claims, inside), inside)
 
 
 def upcoming_shares(request: Request, fleet: FleetView) -> Iterator[ReservedShare]:
     """Yield the parts of nodes that are reserved for this job later on, as far as they are free from now on."""
     for node, claims, inside in _own_bookings(request, fleet):
-        if not _is_active(claims[0], request.start):
+        if not _is_active(claims[0], request.start) and not _is_last_resort(request, claims[0]):
             adopted = inside._replace(end=None, tenant=None, adopted=True)
             share = reserved_share(request, node, claims, adopted._replace(end=request.end))
             yield ReservedShare(share.like(no_schedule=node.no_schedule), adopted)
@@ -54,23 +55,25 @@ def unreserved_nodes(request: Request, fleet: FleetView) -> Iterator[ReservedSha
             yield ReservedShare(view, inside._replace(end=None if is_adopted else end, tenant=None, adopted=is_adopted))
 
 
+def _is_last_resort(request: Request, booking: Claim) -> bool:
+    """The CPU that comes with a project's devices is meant for the jobs that need those."""
+    return names_projects(booking.holder) and bool(booking.devices) and not (request.want or request.reservation)
+
+
 def _own_bookings(request: Request, fleet: FleetView) -> Iterator[tuple[NodeView, list[Claim], ReservationShare]]:
     """Yield the bookings that are held for the job at any time during its run, grouped by reservation and node."""
     groups: dict[tuple[str, str], list[Claim]] = {}
     for claim in fleet.held_for(request.holders) if request.holders else ():
         is_relevant = claim.start is None if request.start is None else claim.overlaps(request.start, request.end)
-        if claim.reservation is not None and is_relevant:
+        if claim.reservation is not None and is_relevant and request.reservation in (None, claim.reservation):
             groups.setdefault((claim.reservation, claim.node), []).append(claim)
     for (reservation, name), claims in groups.items():
         node = fleet.node(name)
         if node is not None and node.pool == request.pool and _needs_any(request, claims):
             ends = [claim.end for claim in claims if claim.end is not None]
-            reservation_name = claims[0].owner.rpartition("/")[2]
-            yield (
-                node,
-                claims,
-                ReservationShare(reservation, reservation_name, min(ends, default=None), claims[0].tenant),
-            )
+            project, _, reservation_name = claims[0].owner.rpartition("/")
+            inside = ReservationShare(reservation, reservation_name, min(ends, default=None), claims[0].tenant)
+            yield node, claims, inside._replace(shared=project != project_of(request.owner))
 
 
 def reserved_share(
@@ -79,7 +82,8 @@ def reserved_share(
     """Return the node as seen by a job that runs in the reservation.
 
     For each resource that the reservation holds, the job can use only what the reservation's other jobs have left.
-    Jobs that are still running past their end time continue to use up capacity.
+    Jobs that are still running past their end time continue to use up capacity. A project's jobs may take further CPU
+    and memory from the node, since the reserved amounts are only an estimate of what they need.
     """
     names = {claim.allocation for claim in reserved_claims}
     other_claims = {name: claim for name, claim in node.claims.items() if name not in names}
@@ -94,7 +98,7 @@ def reserved_share(
     reserved = {
         name: min(totals.get(name, 0), limits.get(name, 0)) for name, amount in held.by_name().items() if amount
     }
-    capacity = Amounts.named(totals | reserved)
+    capacity = view.capacity if names_projects(reserved_claims[0].holder) else Amounts.named(totals | reserved)
     free = view.free_units
     if node.board is not None and any(claim.devices for claim in reserved_claims):
         units = dict.fromkeys(node.board.ids, 0)

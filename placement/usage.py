@@ -75,6 +75,8 @@ class PoolUsage:
                 total -= charge[resource] - (charge_of(staying, node)[resource] if staying else 0)
         holds = [Hold(total)]
         for claim, demand in self._reserved[project].values():
+            if claim.borrowed and exempt and exempt(claim.owner):
+                continue
             end = effective_end(claim.end, now) if claim.inside else claim.end
             holds.append(Hold(demand[resource], claim.start, end, claim.reservation, claim.inside))
         return holds

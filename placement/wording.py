@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 
 from rmctl.placement.amounts import Amounts
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.ports import is_range
 from rmctl.resources.quantities import format_milli
 from rmctl.resources.selectors import Expression, Selector, format_selector
@@ -17,6 +18,7 @@ from rmctl.resources.selectors import Expression, Selector, format_selector
 MAX_LISTED_REASONS = 5
 PLURAL_VERBS = {"has": "have", "is": "are", "lacks": "lack"}
 """Every reason starts with one of these verbs."""
+LEASED = "is reserved as a whole during the requested time"
 SHARED = "is in use by other jobs, but exclusive use is required"
 
 
@@ -85,6 +87,10 @@ def no_schedule_reason(reason: str) -> str:
     if kind == "dedicated":
         return f"is dedicated to tenant {tenant}"
     return f"has {reason}" if reason.startswith("no ") else f"is {reason}"
+
+
+def drained_at(at: float) -> str:
+    return f"is scheduled for maintenance from {rfc3339(at)}"
 
 
 def pinned(node: str, *, by_choice: bool) -> str:

@@ -14,6 +14,8 @@ CLASS = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?", re.ASCII)
 ID_RULE = "1 to 253 printable ASCII characters without spaces or commas"
 CLASS_RULE = "1 to 63 letters, digits, dots, dashes or underscores, starting and ending with a letter or digit"
 MAX_NUMA = 65535
+FOREIGN_USE = "foreignUse"
+"""The attribute of a GPU whose memory is being filled by processes that it was not assigned to."""
 
 
 @dataclass(frozen=True)

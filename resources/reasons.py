@@ -114,7 +114,7 @@ JobReason = (
     | Annotated[Literal["WaitingForVolume"], Meaning("changing", holds_back=True)]  # Stalled unless it ends by itself
     | Annotated[Literal["Queued"], Meaning("waiting", is_quiet=True, needs_capacity=True, slurm="Resources")]
     | Annotated[Literal["WaitingForJob"], Meaning("waiting", holds_back=True, cannot_start=True, slurm="Dependency")]
-    | Annotated[Literal["WaitingForReservation"], Meaning("waiting", holds_back=True)]
+    | Annotated[Literal["WaitingForReservation"], Meaning("waiting", holds_back=True, slurm="Reservation")]
     | Annotated[Literal["WaitingForGang"], Meaning("waiting", holds_back=True, is_collateral=True)]
     | Annotated[Literal["Scheduled"], Meaning("waiting", slurm="BeginTime")]
     | Annotated[Literal["Protected"], Meaning("waiting", is_quiet=True, for_owner="RollingOut")]
@@ -214,6 +214,7 @@ NodeReason = (
     | Annotated[Literal["Unheard"], Meaning("blocked", is_quiet=True)]  # every node is, briefly, after a server restart
     | Annotated[Literal["ProvisionFailed", "NoInventory", "Silent", "Lost"], BLOCKED]
     | Annotated[Literal["AgentFailed", "AddressChanged"], Meaning("needsOperator", needs_agent=True)]
+    | Annotated[Literal["GpuFailed"], Meaning("needsOperator", stays_ready=True, needs_agent=True, alert_seconds=300)]
     | Annotated[Literal["StaleDatabase", "ForeignDatabase"], NEEDS_OPERATOR]
 )
 InterruptionReason = (
@@ -222,7 +223,7 @@ InterruptionReason = (
     | Annotated[Literal["NodeGone", "Lapsed", "Withdrawn"], ENDED]
 )
 DrainReason = (
-    Annotated[Literal["Migrating", "Terminating"], WAITING]
+    Annotated[Literal["Scheduled", "Migrating", "Terminating"], WAITING]
     | Annotated[Literal["Waiting"], BLOCKED]
     | Annotated[Literal["Partial", "TerminateFailed"], NEEDS_OPERATOR]  # not ended, because the node stays cordoned
     | Annotated[Literal["Done", "Cancelled"], ENDED]
@@ -300,7 +301,7 @@ SurvivalReason = Literal[
 DetailType = Literal[
     "Stalled", "Complete", "Available", "CrashLooping", "Unschedulable", "Moving", "RunOverdue", "ProbeFailing",
     "ResilienceDegraded", "NoStandby", "BackupOverdue", "WritesLost", "Contested", "CertificateFailed", "NoHolder",
-    "Schedulable", "Unhealthy", "DevicesUnhealthy", "Interrupted", "ImagesPrefetched", "Retained",
+    "Schedulable", "Unhealthy", "DevicesUnhealthy", "GpuFailed", "Interrupted", "ImagesPrefetched", "Retained",
     "CapacityShort", "CatalogDegraded", "ProviderDegraded", "RemediationHeld", "Survives", "Churn",
     "Underflow", "Flapping", "Unusable", "Abortable", "Booked", "IdleCost", "Preempted", "ServerErrors", "StaleEdge",
 ]

@@ -17,6 +17,7 @@ from rmctl.agent.hardware.gpu_devices import Gpu, GpuHealth, MigInstance, device
 from rmctl.agent.hardware.gpu_usage import GpuMeter
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import MAX_DEVICES, device_to_wire
+from rmctl.resources.devices import FOREIGN_USE
 
 POLL_INTERVAL_SECONDS = 5.0
 MAX_RETRY_SECONDS = 60.0
@@ -107,7 +108,12 @@ class GpuMonitor:
         self.cuda_indices = {gpu.id: gpu.cuda_index for gpu in gpus}
         self.paths = paths_of(gpus, _read_mig_minors() if any(gpu.mig_instances for gpu in gpus) else "")
         self._log_health(gpus)
-        self._report([device_to_wire(device) for device in devices_of(gpus)[:MAX_DEVICES]])
+        devices = [device_to_wire(device) for device in devices_of(gpus)[:MAX_DEVICES]]
+        library.meter.devices = [device.id for device in devices]
+        for device in devices:
+            if device.id in library.meter.in_foreign_use:
+                device.attributes[FOREIGN_USE] = "true"
+        self._report(devices)
 
     def _log_health(self, gpus: Sequence[Gpu]) -> None:
         listed: list[Gpu | MigInstance] = [*gpus, *(instance for gpu in gpus for instance in gpu.mig_instances or ())]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -55,6 +55,8 @@ class UsageSampler:
         self._machine = MachineMeter(logs.parent)
         self._gpus: GpuMeter | None = None
         self._meters: WeakKeyDictionary[JobInstance, Meter] = WeakKeyDictionary()
+        self._idle_since: dict[tuple[str, str], float] = {}
+        """By instance and GPU."""
         self._latest: wire.Usage | None = None
 
     def use_gpu_meter(self, meter: GpuMeter) -> None:
@@ -94,6 +96,7 @@ class UsageSampler:
     def _measure_all(self, meters: dict[JobInstance, Meter]) -> wire.Usage:
         machine = self._machine.measure()
         if not meters:
+            self._measure_gpus({}, {}, boottime())
             return wire.Usage(machine=machine)
         processes, now = ProcessTable(), boottime()
         samples: dict[str, wire.InstanceUsage] = {}
@@ -104,12 +107,22 @@ class UsageSampler:
                 samples[instance.facts.id] = _to_sample(instance, meter, reading, now)
             for device in gpus_of(instance.request.devices):
                 holders[device][instance.facts.id] = meter.pids
-        for instance_id, usage in ({} if self._gpus is None else self._gpus.measure(holders)).items():
-            if instance_id in samples:
-                samples[instance_id].MergeFrom(
-                    wire.InstanceUsage(gpu_milli=usage.milli, gpu_memory_bytes=usage.memory_bytes)
-                )
+        self._measure_gpus(holders, samples, now)
         return wire.Usage(instances=samples.values(), requests=self._count_requests(meters), machine=machine)
+
+    def _measure_gpus(
+        self, holders: Mapping[str, Mapping[str, set[int]]], samples: Mapping[str, wire.InstanceUsage], now: float
+    ) -> None:
+        if self._gpus is None:
+            return
+        usages = self._gpus.measure(holders)
+        self._idle_since = {key: self._idle_since.get(key, now) for key in self._gpus.idle}
+        for instance_id in usages.keys() & samples.keys():
+            milli, memory_bytes = usages[instance_id]
+            since = min((at for (instance, _), at in self._idle_since.items() if instance == instance_id), default=now)
+            samples[instance_id].MergeFrom(
+                wire.InstanceUsage(gpu_milli=milli, gpu_memory_bytes=memory_bytes, gpu_idle_seconds=int(now - since))
+            )
 
     def _count_requests(self, instances: Iterable[JobInstance]) -> wire.Requests | None:
         proxy = next((each.request for each in instances if each.request.proxy == "haproxy"), None)

@@ -28,6 +28,8 @@ class JobUsage(NamedTuple):
     requested: Amounts
     used: Amounts
     consumption: Consumption
+    gpu_idle_seconds: int = 0
+    """The longest time for which one of its GPUs has been idle."""
 
     def plus(self, other: JobUsage) -> JobUsage:
         return self._replace(
@@ -35,6 +37,7 @@ class JobUsage(NamedTuple):
             requested=self.requested.plus(other.requested),
             used=self.used.plus(other.used),
             consumption=self.consumption.plus(other.consumption),
+            gpu_idle_seconds=max(self.gpu_idle_seconds, other.gpu_idle_seconds),
         )
 
 
@@ -109,6 +112,7 @@ def _instance_usage(allocation: Any, sample: wire.InstanceUsage) -> JobUsage:
         Amounts(allocation.capacity_milli, allocation.memory_mib * MIB, _requested_gpu_milli(allocation)),
         used,
         consumption_from_wire(sample.consumption),
+        sample.gpu_idle_seconds,
     )
 
 

@@ -76,6 +76,8 @@ def preview_drain(
     if fleet is None:
         return {"jobs": [], "warnings": []}
     with open_sandbox(tx, fleet) as sandbox:
+        if spec.start_at is not None:
+            return drain_preview.preview_scheduled(sandbox, nodes, spec, spec.start_at)
         if warnings_only and (preview := drain_preview.preview_without_moves(sandbox, nodes, spec)):
             return preview
         preview = drain_preview.preview_drain(sandbox, nodes, spec)

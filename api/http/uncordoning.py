@@ -51,7 +51,8 @@ def uncordon(tx: Tx, name: str, options: WriteOptions, by: str, *, abort_moves: 
         raise conflict(node.ref, f"{requested} and cannot be cancelled; run {quoted('why', node.ref)} for progress")
     drain = resources.by_name(tx, Drain, name)
     is_cordoned = any(row.reason in (DRAINING, *POOL_CORDONS, "cordoned") for row in ledger.block_rows(tx, name))
-    if not is_cordoned and (drain is None or not drain.is_active):
+    scheduled_at = None if drain is None else drain.scheduled_at
+    if not is_cordoned and scheduled_at is None and (drain is None or not drain.is_active):
         return {"node": name, "outcome": "unchanged", "jobs": []}
     outcomes = () if drain is None else tuple(_outcomes(tx, drain, abort_moves=abort_moves))
     for outcome in outcomes:
@@ -65,7 +66,8 @@ def uncordon(tx: Tx, name: str, options: WriteOptions, by: str, *, abort_moves: 
         {"job": job_display_name(outcome.job.name), "project": outcome.job.project, "message": outcome.message}
         for outcome in outcomes
     ]
-    return {"node": name, "outcome": "uncordoned", "jobs": jobs}
+    cancelled = {} if scheduled_at is None else {"cancelledDrainAt": rfc3339(scheduled_at)}
+    return {"node": name, "outcome": "uncordoned", "jobs": jobs, **cancelled}
 
 
 def _write_node(tx: Tx, node: Node, options: WriteOptions) -> None:

@@ -3333,6 +3333,7 @@ class InstanceUsage(_message.Message):
     CONSUMPTION_FIELD_NUMBER: _builtins.int
     GPU_MILLI_FIELD_NUMBER: _builtins.int
     GPU_MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    GPU_IDLE_SECONDS_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     cpu_milli: _builtins.int
     """The average since the previous sample, in thousandths of a vCPU."""
@@ -3340,6 +3341,8 @@ class InstanceUsage(_message.Message):
     gpu_milli: _builtins.int
     """The utilization of the instance's GPUs, in thousandths of a GPU. Absent if the driver does not report it."""
     gpu_memory_bytes: _builtins.int
+    gpu_idle_seconds: _builtins.int
+    """The longest time for which one of the instance's GPUs has been idle in every sample."""
     @_builtins.property
     def consumption(self) -> Global___Consumption: ...
     def __init__(
@@ -3351,10 +3354,11 @@ class InstanceUsage(_message.Message):
         consumption: Global___Consumption | None = ...,
         gpu_milli: _builtins.int | None = ...,
         gpu_memory_bytes: _builtins.int | None = ...,
+        gpu_idle_seconds: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_gpu_memory_bytes", b"_gpu_memory_bytes", "_gpu_milli", b"_gpu_milli", "consumption", b"consumption", "gpu_memory_bytes", b"gpu_memory_bytes", "gpu_milli", b"gpu_milli"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu_memory_bytes", b"_gpu_memory_bytes", "_gpu_milli", b"_gpu_milli", "consumption", b"consumption", "cpu_milli", b"cpu_milli", "gpu_memory_bytes", b"gpu_memory_bytes", "gpu_milli", b"gpu_milli", "instance_id", b"instance_id", "memory_bytes", b"memory_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu_memory_bytes", b"_gpu_memory_bytes", "_gpu_milli", b"_gpu_milli", "consumption", b"consumption", "cpu_milli", b"cpu_milli", "gpu_idle_seconds", b"gpu_idle_seconds", "gpu_memory_bytes", b"gpu_memory_bytes", "gpu_milli", b"gpu_milli", "instance_id", b"instance_id", "memory_bytes", b"memory_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__gpu_memory_bytes: _TypeAlias = _typing.Literal["gpu_memory_bytes"]  # noqa: Y015
     _WhichOneofArgType__gpu_memory_bytes: _TypeAlias = _typing.Literal["_gpu_memory_bytes", b"_gpu_memory_bytes"]  # noqa: Y015

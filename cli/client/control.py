@@ -17,9 +17,11 @@ from rmctl.cli.client.targets import Target
 from rmctl.cli.client.transport.http import STRATEGIC_PATCH
 from rmctl.cli.client.watching import Gone, Topic, follow
 from rmctl.cli.errors import CliError, UsageError
+from rmctl.cli.output.terminal import warn
 from rmctl.cli.views.wire import Document, is_status_stale, spec, status
 from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.durations import format_duration
+from rmctl.resources.instants import timestamp
 from rmctl.resources.labels import BUNDLE_LABEL
 from rmctl.resources.names import entry_name
 from rmctl.resources.status.endings import ending_of
@@ -86,11 +88,23 @@ def set_time_limit(session: Session, job: Target, seconds: float) -> None:
     topic = Topic(job.kind, {"labelSelector": f"{BUNDLE_LABEL}={fields['bundle']}"}, job.project)
     with suppress(TimeoutError), closing(follow(session, [topic], ActionDeadline(CONFIRM_SECONDS))) as updates:
         for update in updates:
-            obstacle = _find_obstacle(_select_affected(job.pinned_to(document), update.documents), seconds)
+            affected = _select_affected(job.pinned_to(document), update.documents)
+            obstacle = _find_obstacle(affected, seconds)
             if not obstacle:
+                _warn_of_reservation_end(session, status(affected[0]), seconds)
                 return
     problem = f"the time limit of {format_duration(seconds)} is stored, but is not in force for {job}"
     raise CliError(f"{problem}: {obstacle}", hint=session.command("describe", job))
+
+
+def _warn_of_reservation_end(session: Session, state: Document, seconds: float) -> None:
+    reservation = state.get("reservation") or {}
+    until = reservation.get("until")
+    if until and state.get("startedAt") and timestamp(until) < timestamp(state["startedAt"]) + seconds:
+        extend = session.command("extend", f"reservation/{reservation['name']}", "DURATION")
+        warn(
+            f"the job must stop earlier, at {until}, when other work needs its place; its reservation needs `{extend}`"
+        )
 
 
 def _advise_longer_retry(session: Session, bundle: Target) -> str:

@@ -9,7 +9,8 @@ from typing import Annotated
 import typer
 
 from rmctl.cli.client import control
-from rmctl.cli.client.fetching import fetch, find_jobs
+from rmctl.cli.client.fetching import fetch, find_jobs, has_bundle
+from rmctl.cli.client.kinds import RESERVATION, find_kind
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.errors import UsageError
@@ -63,15 +64,21 @@ def _act(
 
 def extend(
     context: typer.Context,
-    name: Annotated[str, typer.Argument(metavar="JOB", help=JOB_HELP)],
+    name: Annotated[str, typer.Argument(metavar="JOB", help=f"{JOB_HELP}; or reservation/NAME")],
     duration: Annotated[str, typer.Argument(metavar="DURATION", help="the time to add, such as 30m or 2h")],
 ) -> int:
     """Add time to a job's time limit, without restarting it. This changes timeLimitSeconds in its bundle.
 
     Exits 1 if the new limit is not in force within 10 seconds, for example because a reservation is in the way.
+    A reservation is lengthened in place. If that is impossible, it stays unchanged, and the command exits 6.
     """
     session: Session = context.obj
     session.output()
+    kind, slash, reservation = name.partition("/")
+    if slash and find_kind(kind, [RESERVATION]) and not has_bundle(session, kind):
+        from rmctl.cli.commands.reserve import extend_reservation
+
+        return extend_reservation(session, Target(RESERVATION, reservation, session.project), duration)
     if not (seconds := parse_time_limit(duration, "DURATION")):
         raise UsageError(f'DURATION "{duration}": must be at least 1s')
     for job in _find_one_per_group(session, [name], whole_entry=True):

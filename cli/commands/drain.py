@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from typing import Annotated, Any
@@ -24,10 +25,12 @@ from rmctl.cli.output.formats import emit, emit_all
 from rmctl.cli.output.progress import Progress, open_progress
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out, out_lines, print_info, safe, warn
+from rmctl.cli.output.times import local_time, parse_time, with_local_times
 from rmctl.cli.views.previews import refuse_incomplete
 from rmctl.cli.views.wire import Document, metadata, ready, status, uid_of
 from rmctl.controllers.messages import counted
 from rmctl.resources.commands import command
+from rmctl.resources.instants import timestamp
 from rmctl.resources.names import JobKey
 from rmctl.resources.reasons import PROTECTED
 
@@ -82,6 +85,9 @@ def drain(
         str, typer.Option("--dry-run", metavar="server", help="show where each job would go, without changing anything")
     ] = "",
     wait: Wait = True,
+    at: Annotated[
+        str, typer.Option(metavar="TIME", help="when to begin; until then, admit only batch work that ends in time")
+    ] = "",
 ) -> int:
     """Cordon nodes and move their jobs to other nodes. Exits 8 if any jobs remain at the timeout.
 
@@ -100,6 +106,7 @@ def drain(
         **({"reason": reason} if reason else {}),
         **({"whenEmpty": "keep"} if keep_node else {}),
         **({"moveVolumes": True} if move_volumes else {}),
+        **({"startAt": parse_time(at, "--at", time.time())} if at else {}),
         **_strategies(strategy or ()),
     }
     body["nodes"] = [target.name for target in _targets(session, names or [], selector)]
@@ -117,7 +124,10 @@ def drain(
     _print_job_warnings(preview)
     if preview.get("incomplete"):
         print_info("--dry-run=server allows more time for the check")
-    return _start(session, body, output_format, wait=wait)
+    for job in preview["jobs"] if at else ():
+        if not job["fits"]:
+            warn(f"{_label(job['job'], job)} is in the way: {with_local_times(job['reason'])}")
+    return _start(session, body, output_format, wait=wait and not at)
 
 
 def evict(
@@ -182,6 +192,8 @@ def uncordon(
         return 0
     for item in response["items"]:
         out(f"node/{safe(item['node'])} {'would be ' if dry_run else ''}uncordoned")
+        if at := item.get("cancelledDrainAt"):
+            print_info(f"this cancels its drain at {with_local_times(at)}")
         out_lines(f"  {line}" for line in table_lines([(job["job"], job["message"]) for job in item["jobs"]]))
     return 0
 
@@ -255,6 +267,8 @@ def _start(session: Session, body: Mapping[str, Any], output_format: str, *, wai
             emit_all([item["drain"] for item in items], output_format)
             return 0
         labels = {"created": "started", "tightened": "tightened", "unchanged": "already in progress"}
+        if "startAt" in body:
+            labels["created"] = f"scheduled for {local_time(timestamp(body['startAt']))}"
         for item in items:
             out(f"drain/{safe(item['node'])} {labels.get(item['outcome'], item['outcome'])}")
         print_info("Next: " + session.command("get", f"drain/{items[0]['node']}", "-w"))

@@ -85,7 +85,7 @@ def list_resources(
         if all_projects and not (query or problems or sort_by) and _is_workload(session, requested):
             from rmctl.cli.commands.workload import list_workload
 
-            return list_workload(session, ended=everything, headers=not no_headers)
+            return list_workload(session, requested[0], ended=everything, headers=not no_headers)
     else:
         documents, revision = _documents(session, requested, sent)
         results = list(map(summary_from_condition, documents))
@@ -120,12 +120,12 @@ def list_resources(
 
 
 def _is_workload(session: Session, requested: list[Target]) -> bool:
-    """Return True if a member has asked for everyone's jobs. The role is known only after a first request."""
+    """Return True if a member wants everyone's jobs or reservations. The role is known only after a request."""
     if not session.client.server.knows_member:
         return False
-    from rmctl.cli.commands.workload import ALL_JOBS
+    from rmctl.cli.commands.workload import ALL_JOBS, ALL_RESERVATIONS
 
-    return requested == [ALL_JOBS]
+    return requested in ([ALL_JOBS], [ALL_RESERVATIONS])
 
 
 def _mention_namesake(session: Session, what: list[str], *, all_projects: bool) -> None:

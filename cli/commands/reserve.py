@@ -3,26 +3,34 @@
 from __future__ import annotations
 
 import secrets
+import sys
+import time
 from math import isfinite
 from typing import Annotated, Any
 
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.fetching import fetch
+from rmctl.cli.client.fetching import exists, fetch
 from rmctl.cli.client.kinds import RESERVATION
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
+from rmctl.cli.client.transport.http import MERGE_PATCH
 from rmctl.cli.client.waiting import JsonPathGoal, await_goal
 from rmctl.cli.commands.apply import MANAGER
-from rmctl.cli.errors import UNSCHEDULABLE, UsageError
+from rmctl.cli.errors import FAILED, UNSCHEDULABLE, CliError, UsageError
+from rmctl.cli.manifests.one_off import model_selector, parse_gpus
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
-from rmctl.cli.output.terminal import out, out_lines, print_info
+from rmctl.cli.output.terminal import out, out_lines, print_info, safe, warn
+from rmctl.cli.output.times import parse_time, with_local_times
 from rmctl.cli.views.previews import preview_lines
 from rmctl.cli.views.wire import Document, condition, is_condition_true
+from rmctl.resources.instants import rfc3339, timestamp
+from rmctl.resources.owners import PERSONAL_PREFIX, personal_project
 
 DECISION_TIMEOUT = "1m"
+USER_REVIEWS = "/apis/authentication.k8s.io/v1/selfsubjectreviews"
 
 
 class PlacementDecided(JsonPathGoal):
@@ -47,7 +55,9 @@ def reserve(
     context: typer.Context,
     name: Annotated[str, typer.Argument(metavar="[NAME]", help="name of the reservation [default: generated]")] = "",
     pool: Annotated[str, typer.Option(metavar="POOL", help="pool to reserve in")] = "default",
-    gpus: Annotated[int | None, typer.Option(metavar="N", help="number of whole GPUs on one node")] = None,
+    gpus: Annotated[
+        str, typer.Option(metavar="[MODEL:]N", help="number of whole GPUs on one node, such as 2 or H100:2")
+    ] = "",
     gpu_units: Annotated[int | None, typer.Option(metavar="N", help="share of one GPU, in thousandths")] = None,
     selector: Annotated[
         str, typer.Option(metavar="SELECTOR", help='GPUs to choose from, such as "gpuModel = H100, vramGiB >= 80"')
@@ -65,14 +75,24 @@ def reserve(
         str,
         typer.Option("--for", metavar="DURATION", help="duration of the reservation [default: until it is deleted]"),
     ] = "",
-    start: Annotated[str, typer.Option(metavar="TIME", help="start time in RFC 3339 format [default: now]")] = "",
-    end: Annotated[
-        str, typer.Option("--until", metavar="TIME", help="end time in RFC 3339 format, instead of --for")
+    start: Annotated[
+        str, typer.Option(metavar="TIME", help='start time, such as 22:00 or "2027-01-05 09:00" [default: now]')
     ] = "",
+    end: Annotated[str, typer.Option("--until", metavar="TIME", help="end time, instead of --for")] = "",
     tenant: Annotated[str, typer.Option(metavar="NAME", help="tenant whose dedicated nodes may be used")] = "",
     holder: Annotated[
         str, typer.Option(metavar="BUNDLE", help="bundle, or job as BUNDLE/ROLE/JOB, that may use the reservation")
     ] = "",
+    for_project: Annotated[
+        bool, typer.Option("--for-project", help="let all of the project's jobs use it; the default for a member")
+    ] = False,
+    user: Annotated[str, typer.Option(metavar="MEMBER", help="member in whose personal project to reserve")] = "",
+    share: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME", help="other member who may use it or, outside a personal project, other project; repeatable"
+        ),
+    ] = None,
     binding: Annotated[
         str, typer.Option(metavar="host|node|kubernetes", help="how the devices are used [default: host]")
     ] = "",
@@ -92,37 +112,40 @@ def reserve(
     """Reserve devices and capacity in a pool. Exits 6 if nothing is free, in which case the reservation is queued."""
     session: Session = context.obj
     timeout_seconds = parse_duration(timeout, "--timeout")
-    _check_flags(gpus=gpus, gpu_units=gpu_units, selector=selector, nvlink=nvlink, gang=gang, domain=domain)
-    devices = [_device_request({"count": gpus}, selector, nvlink=nvlink)] if gpus is not None else []
+    model, count = parse_gpus(gpus) if gpus else ("", None)
+    _check_flags(gpus=count, gpu_units=gpu_units, selector=selector, nvlink=nvlink, gang=gang, domain=domain)
+    project = personal_project(user) if user else session.explicit_project
+    is_personal = (project or session.project).startswith(PERSONAL_PREFIX)
+    conditions = ", ".join(filter(None, (model and model_selector(model), selector)))
+    devices = [_device_request({"count": count}, conditions, nvlink=nvlink)] if count is not None else []
     if gpu_units is not None:
         devices.append(_device_request({"units": gpu_units}, selector, nvlink=False))
     amounts = {"vcpuMilli": None if vcpu is None else _milli(vcpu), "memoryMiB": memory, "cores": cores}
     spec = _without_defaults(
         pool=pool,
         holder=holder,
+        forProject=for_project or bool(user or share),
+        sharedWith=[personal_project(name) if is_personal else name for name in share or ()],
         tenant=tenant,
         devices=devices,
         amounts=_without_defaults(**amounts),
-        start=start,
-        end=end,
-        durationSeconds=_whole_seconds(length) if length else None,
+        **_window(start, end),
+        durationSeconds=_whole_seconds(length, "--for") if length else None,
         gang=None if gang is None else _without_defaults(size=gang, domain=domain),
         wholeNode=whole_node,
         binding=binding,
         preemptible=preemptible,
         preempts=preempts,
     )
-    target = Target(RESERVATION, name or f"r-{secrets.token_hex(4)}", session.explicit_project or "")
-    document = {
-        "apiVersion": "rmctl/v1",
-        "kind": "reservation",
-        "metadata": _without_defaults(name=target.name, project=session.explicit_project),
-        "spec": spec,
-    }
+    target = Target(RESERVATION, name or f"r-{secrets.token_hex(4)}", project or "")
+    document = _manifest(target, spec)
     if dry_run not in ("", "server"):
         raise UsageError(f'--dry-run "{dry_run}": must be server')
     if dry_run:
         return _preview(session, document)
+    if name and not _may_replace(session, target):
+        print_info("nothing was changed")
+        return FAILED
     (item,) = session.client.send("POST", paths.BATCH, {"fieldManager": MANAGER, "documents": [document]})["items"]
     if item.get("outcome") == "configured":
         print_info(f"{target} already existed and was updated")
@@ -130,14 +153,81 @@ def reserve(
     return _print_outcome(session, target)
 
 
-def _preview(session: Session, document: dict[str, Any]) -> int:
+def extend_reservation(session: Session, target: Target, length: str) -> int:
+    """Store the later end only if a dry run finds the capacity for it."""
+    stored = fetch(session, target)
+    fields = stored["spec"]
+    seconds = _whole_seconds(length, "DURATION")
+    if stored["status"].get("phase") == "expired":
+        raise CliError(f"{target} has ended, so it cannot be extended", hint="rmctl reserve --help")
+    if fields.get("durationSeconds"):
+        change = {"durationSeconds": fields["durationSeconds"] + seconds}
+    elif fields.get("end"):
+        change = {"end": rfc3339(timestamp(fields["end"]) + seconds)}
+    else:
+        raise UsageError(f"{target} has no end to extend")
+    preview = _plan(session, _manifest(target, fields | change), force=True)
+    if not preview.get("fits"):
+        out(safe(with_local_times(f"{target} is unchanged: {preview.get('reason')}")))
+        return UNSCHEDULABLE
+    path = paths.item(target, target.project or session.project)
+    patched = session.client.send(
+        "PATCH", path, {"spec": change}, query={"fieldManager": MANAGER}, content_type=MERGE_PATCH
+    )
+    await_goal(session, [target.pinned_to(patched)], PLACEMENT_DECIDED, parse_duration(DECISION_TIMEOUT, "--timeout"))
+    return _print_outcome(session, target)
+
+
+def _manifest(target: Target, spec: Document) -> Document:
+    metadata = _without_defaults(name=target.name, project=target.project)
+    return {"apiVersion": "rmctl/v1", "kind": "reservation", "metadata": metadata, "spec": spec}
+
+
+def _window(start: str, end: str) -> dict[str, str]:
+    """A time of day as the end is the first one after the start."""
+    now = time.time()
+    start = start and parse_time(start, "--start", now)
+    is_relative_to_start = start and end[:1].isdigit()
+    return {
+        "start": start,
+        "end": end and parse_time(end, "--until", timestamp(start) if is_relative_to_start else now),
+    }
+
+
+def _may_replace(session: Session, target: Target) -> bool:
+    """Ask before replacing another user's reservation or, without a terminal, warn of it."""
+    if not exists(session, target):
+        return True
+    stored = fetch(session, target)
+    creator = stored["metadata"].get("user")
+    if stored["status"].get("phase") == "expired" or creator is None or creator == _own_name(session):
+        return True
+    state = with_local_times(condition(stored, "Ready").get("message", "is pending"))
+    notice = safe(f"{creator}'s {target}, which {state}")
+    if sys.stdin.isatty():
+        return typer.confirm(f"Replace {notice}?", err=True)
+    warn(f"replacing {notice}")
+    return True
+
+
+def _own_name(session: Session) -> str:
+    review = {"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"}
+    return str(session.client.send("POST", USER_REVIEWS, review)["status"]["userInfo"]["username"])
+
+
+def _plan(session: Session, document: Document, **options: bool) -> Document:
+    body = {"fieldManager": MANAGER, "documents": [document], **options}
+    (item,) = session.client.send("POST", paths.PLAN, body)["items"]
+    return item.get("preview") or {}
+
+
+def _preview(session: Session, document: Document) -> int:
     output_format = session.output("json", "yaml")
-    (item,) = session.client.send("POST", paths.PLAN, {"fieldManager": MANAGER, "documents": [document]})["items"]
-    preview = item.get("preview") or {}
+    preview = _plan(session, document)
     if output_format:
         emit(preview, output_format)
     else:
-        out_lines(preview_lines(preview))
+        out_lines(map(with_local_times, preview_lines(preview)))
     return 0 if preview.get("fits") else UNSCHEDULABLE
 
 
@@ -152,6 +242,10 @@ def _print_outcome(session: Session, target: Target) -> int:
         for allocation in status.get("allocations") or ():
             devices = ", ".join(str(device.get("id")) for device in allocation.get("devices") or ())
             out(f"{target} booked on {allocation.get('node')}" + (f": {devices}" if devices else ""))
+        if period := [
+            f"{word} {status[field]}" for word, field in (("from", "start"), ("until", "end")) if status.get(field)
+        ]:
+            print_info(with_local_times(" ".join(period)))
         if cost := condition(reservation, "IdleCost").get("message"):
             print_info(f"{target} {cost}")
     elif (reservation.get("status") or {}).get("phase") == "expired":
@@ -160,7 +254,7 @@ def _print_outcome(session: Session, target: Target) -> int:
         reason = condition(reservation, "Unschedulable").get("message") or condition(reservation, "Booked").get(
             "message", ""
         )
-        out(f"{target} is waiting: {reason}")
+        out(f"{target} is waiting: {with_local_times(reason)}")
         print_info(
             f"Next: {session.command('wait', target, '--for=condition=Booked')}, or {session.command('delete', target)}"
         )
@@ -191,11 +285,11 @@ def _milli(vcpu: float) -> int:
     return milli
 
 
-def _whole_seconds(length: str) -> int:
+def _whole_seconds(length: str, option: str) -> int:
     """Parse a duration. Raises UsageError unless it is a whole number of seconds."""
-    span = parse_duration(length, "--for")
+    span = parse_duration(length, option)
     if span != int(span):
-        raise UsageError(f"--for {length}: must be a whole number of seconds")
+        raise UsageError(f"{option} {length}: must be a whole number of seconds")
     return int(span)
 
 

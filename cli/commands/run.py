@@ -132,6 +132,9 @@ def run(
     preemptible: Annotated[
         bool, typer.Option("--preemptible", help="let jobs of higher priority evict the command; implies --requeue")
     ] = False,
+    reservation: Annotated[
+        str, typer.Option(metavar="[PROJECT/]NAME", help="reservation to wait for, and run in")
+    ] = "",
     detach: Annotated[bool, typer.Option("--detach", help="do not wait for the command")] = False,
     keep: Annotated[
         str,
@@ -183,6 +186,7 @@ def run(
         warning=_parse_warning(warning) if warning else None,
         requeue=requeue,
         preemptible=preemptible,
+        reservation=reservation,
         submit_dir="" if send or image or like or results else _submit_directory(session),
     )
     _warn_of_directives(one_off)
@@ -385,6 +389,8 @@ def _await_start(session: Session, bundle: Target, timeout_seconds: float | None
         for document in follow_jobs(session, bundle, [job.name], Deadline(timeout_seconds)):
             state, cause = ready(document), blocker(document)
             if _has_started(document):
+                if problem := status(document).get("gpuProblem"):
+                    warn(problem)
                 return
             if stall := stalled_condition(document):
                 raise Stalled(str((cause or stall).get("message")))

@@ -144,7 +144,7 @@ def _job_cells(item: Document) -> tuple[str, ...]:
         title(item).removeprefix("job/"),
         format_number(_claimed(item)),
         format_requirements(spec(item).get("requirements") or {}),
-        format_job_usage(item),
+        "; ".join(filter(None, (format_job_usage(item), status(item).get("gpuProblem")))),
         str(status(item).get("node") or "-"),
         str(integer(restarts.get("lastHour"))),
     )

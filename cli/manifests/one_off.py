@@ -74,6 +74,7 @@ class OneOff(NamedTuple):
     requeue: bool = False
     preemptible: bool = False
     submit_dir: str = ""
+    reservation: str = ""
 
     @property
     def is_batch(self) -> bool:
@@ -158,6 +159,7 @@ def _entry(run: OneOff, resolved: Resolved) -> Document:
         "warning": run.warning and {"signal": run.warning[0], "seconds": run.warning[1]},
         "requeue": run.requeue or None,
         "preemptible": run.preemptible or None,
+        "reservation": run.reservation or None,
         "submitDir": run.submit_dir or None,
         "after": dict(resolved.after) or None,
         "afterUids": dict(resolved.after_uids) or None,
@@ -185,8 +187,11 @@ def _host_ports(run: OneOff, first: int, *, in_container: bool) -> list[str]:
 
 
 def _gpus(run: OneOff) -> Document:
-    models = ", ".join(dict.fromkeys((run.gpu_model, run.gpu_model.upper())))
-    return {"class": "gpu", "count": run.gpus, **({"selector": f"gpuModel in ({models})"} if models else {})}
+    return {"class": "gpu", "count": run.gpus, **({"selector": model_selector(run.gpu_model)} if run.gpu_model else {})}
+
+
+def model_selector(model: str) -> str:
+    return f"gpuModel in ({', '.join(dict.fromkeys((model, model.upper())))})"
 
 
 def _without(variables: Document, names: Collection[str]) -> Document:

@@ -75,10 +75,11 @@ class SlurmNodeView(NamedTuple):
         return bool(status(self.document).get("exclusive"))
 
     def amount(self, resource: str, field: str = "cap") -> float:
-        """As in Slurm, everything on a node in exclusive use is allocated."""
+        """As in Slurm, everything on a node in exclusive use is allocated, and a later reservation is not."""
         if self.is_exclusive:
             return 0.0 if field == "free" else amount(self.document, resource)
-        return amount(self.document, resource, field)
+        upcoming = amount(self.document, resource, "upcoming")
+        return amount(self.document, resource, field) + {"reserved": -upcoming, "free": upcoming}.get(field, 0.0)
 
     def gpus(self, *, used: bool = False) -> dict[str, int]:
         """Count the GPUs by model, which may be empty. One is in use even if only a share of it is allocated."""

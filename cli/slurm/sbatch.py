@@ -256,4 +256,5 @@ def _one_off(options: Options, limit: int) -> OneOff:
         warning=warning,
         requeue="requeue" in options,
         preemptible=is_preemptible,
+        reservation=options.value("reservation", ""),
     )

@@ -111,7 +111,7 @@ def instant(text: str) -> float:
     try:
         return datetime.fromisoformat(text).timestamp()
     except ValueError:
-        from rmctl.cli.slurm.times import start_time
+        from rmctl.cli.output.time_syntax import start_time
 
         return start_time(text, time.time(), is_past=True)
 
@@ -166,7 +166,7 @@ def dependencies(text: str) -> Dependencies:
 
 
 def begin(text: str) -> float:
-    from rmctl.cli.slurm.times import start_time
+    from rmctl.cli.output.time_syntax import start_time
 
     return start_time(text, time.time())
 

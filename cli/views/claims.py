@@ -28,7 +28,7 @@ def node_table(nodes: Sequence[Document]) -> list[Row]:
                 _name(node),
                 str(vcpu) if "vcpu" in reported else "-",
                 _find_unavailability(node) or f"{vcpu.fraction:.0%}",
-                *(_gpu_cells(gpus) if has_gpus else ()),
+                *(_gpu_cells(gpus, [node]) if has_gpus else ()),
                 str(cores) if "cores" in reported else "-",
                 f"{memory} MiB" if "memory" in reported else "-",
                 *(str(_claimed([node], name)) if name in reported else "-" for name in counted),
@@ -54,7 +54,7 @@ def pool_table(pools: Sequence[Document], nodes: Sequence[Document]) -> list[Row
                 _name(pool),
                 str(vcpu),
                 f"{vcpu.fraction:.0%}",
-                *(_gpu_cells(_claimed(members[_name(pool)], "gpu")) if has_gpus else ()),
+                *(_gpu_cells(_claimed(members[_name(pool)], "gpu"), members[_name(pool)]) if has_gpus else ()),
                 _node_count(state),
                 str(integer(state.get("waitingJobs"))),
                 *(_queue_cells(state) if has_queue else ()),
@@ -101,8 +101,10 @@ def _against_limit(project: Document, resource: str) -> str:
     return " of ".join(format_milli(round(_number(amount) * 1000)) for amount in amounts if amount is not None)
 
 
-def _gpu_cells(gpus: Claimed) -> Row:
-    return (str(gpus), f"{gpus.fraction:.0%}") if gpus.capacity else ("-", "")
+def _gpu_cells(gpus: Claimed, nodes: Iterable[Document]) -> Row:
+    foreign = sum(bool(gpu.get("foreignUse")) for node in nodes for gpu in status(node).get("gpus") or ())
+    claimed = f"{gpus} ({foreign} in foreign use)" if foreign else str(gpus)
+    return (claimed, f"{gpus.fraction:.0%}") if gpus.capacity else ("-", "")
 
 
 def _find_unavailability(node: Document) -> str | None:
@@ -136,7 +138,8 @@ def _claimed(nodes: Iterable[Document], resource: str) -> Claimed:
     if resource == "gpu":
         return total_claimed(claimed_gpus(status(node)) for node in nodes)
     amounts = [(status(node).get("capacity") or {}).get(resource) or {} for node in nodes]
-    return Claimed(*(sum(_number(amount.get(field)) for amount in amounts) for field in ("reserved", "cap")))
+    claimed = sum(_number(amount.get("reserved")) - _number(amount.get("upcoming")) for amount in amounts)
+    return Claimed(claimed, sum(_number(amount.get("cap")) for amount in amounts))
 
 
 def _name(item: Document) -> str:

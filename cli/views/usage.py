@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from rmctl.cli.views.wire import Document
+from rmctl.resources.durations import format_age
 from rmctl.resources.quantities import format_bytes, format_number
 
 
@@ -21,4 +22,6 @@ def format_job_usage(job: Document) -> str:
         parts.append(f"{format_number(used['gpu'])} gpu")
     if "gpuMemoryBytes" in used:
         parts.append(f"{format_bytes(used['gpuMemoryBytes'])} GPU memory")
+    if idle_seconds := job["usage"].get("gpuIdleSeconds"):
+        parts.append(f"a GPU idle for {format_age(idle_seconds)}")
     return ", ".join(parts) + ("" if count == 1 else f" (average of {count})")

@@ -33,7 +33,8 @@ def request(tx: Tx, node: str, document: Document) -> DrainResult:
     """Drain a node. `document` is the drain's spec, and may omit the node name.
 
     If a drain is already running, it keeps its start time, uses the earlier of the two deadlines, and is forced if
-    either request is forced. A finished drain is replaced, and so is one with `targets`, which could give up.
+    either request is forced. A finished or scheduled drain is replaced, and so is one with `targets`, which could
+    give up.
     """
     ref = Ref("drain", node)
     existing = resources.find(tx, ref)
@@ -102,5 +103,7 @@ def lift_own_block(tx: Tx, drain: Drain) -> None:
 
 def sync_block(tx: Tx, drain: Drain) -> None:
     """Cordon the drained node, or lift the cordon if the drain was cancelled, without waiting for a reconcile."""
+    if drain.scheduled_at is not None:
+        return
     change = ledger.block if drain.spec.cancel is None else ledger.unblock
     change(tx, drain.spec.node, DRAINING, str(drain.ref))

@@ -122,7 +122,7 @@ class _Meter:
         # A reservation pays for the jobs inside it, except before its window, and for what adopted jobs hold beyond it.
         booked, jobs = [claim for claim in claims if not claim.inside], [claim for claim in claims if claim.inside]
         opens, closes = (booked[0].start or start, booked[0].end or end) if booked else (start, start)
-        adopted = charge_of([claim for claim in jobs if claim.adopted], node)
+        adopted = charge_of([claim for claim in jobs if claim.adopted or claim.borrowed], node)
         self._add(key, charge_of(jobs, node), start, min(end, opens))
         self._add(key, charge_of(booked, node) | adopted, max(start, opens), min(end, closes))
         self._add(key, adopted, max(start, closes), end)

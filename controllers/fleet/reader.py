@@ -29,7 +29,7 @@ from rmctl.resources.kinds.migration import JOB_UID_LABEL, Migration
 from rmctl.resources.kinds.node import Node, NoSchedule
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.pool_queue import PoolQueueStatus
-from rmctl.resources.kinds.reservation import Reservation
+from rmctl.resources.kinds.reservation import Reservation, names_as_holder
 from rmctl.resources.kinds.route import Route
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.kinds.volume import Volume
@@ -246,8 +246,18 @@ class FleetReader(Reader):
         """Return the reservations in the job's pool that are held for it, by name."""
         if not self._fleet.held:
             return ()
-        held = self._fleet.held.get((job.project, job.spec.bundle), ())
-        return [other for other in held if other.spec.pool == job.spec.pool and other.is_held_for(job.ref)]
+        held = (other for name in names_as_holder(job.ref) for other in self._fleet.held.get(name, ()))
+        return sorted((other for other in held if other.spec.pool == job.spec.pool), key=lambda other: other.ref)
+
+    def lenders(self, pool: str) -> Sequence[str]:
+        """Return the uids of the pool's reservations that are lending their idle capacity."""
+        return sorted(uid for uid, its_pool in self._fleet.lenders.items() if its_pool == pool)
+
+    def unplaced_holders(self, reservation: Reservation) -> Sequence[Ref]:
+        """Return the jobs that may use the reservation, and are waiting for it or for capacity, in queue order."""
+        queued = (entry.ref for entry in self._fleet.backlog(reservation.spec.pool))
+        waiting = sorted(self._fleet.waiters.waiting_for(reservation.ref))
+        return [job for job in (*queued, *waiting) if reservation.is_held_for(job)]
 
     def rivals(self, job: Job) -> Sequence[Rival]:
         """Return the waiting jobs and reservations that would go first if the job gave up its capacity."""

@@ -67,7 +67,7 @@ def _drains_and_interruptions(tx: Tx, before: float) -> Iterator[Ref]:
     """Yield the expired drains and interruptions. A drain does not expire while it keeps its node unschedulable."""
     for drain in resources.list_all(tx, "drain"):
         cordoned = any(row.reason == DRAINING for row in ledger.block_rows(tx, drain.spec.node))
-        is_running = isinstance(drain, Drain) and drain.is_active
+        is_running = isinstance(drain, Drain) and (drain.is_active or drain.scheduled_at is not None)
         if not (cordoned or is_running) and _ended_at(drain) < before:
             yield drain.ref
     for notice in resources.list_all(tx, "interruption"):

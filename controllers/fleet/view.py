@@ -33,7 +33,7 @@ from rmctl.resources.kinds.route import Route
 from rmctl.resources.labels import PROXY_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
-from rmctl.resources.records.allocation import Allocation, is_available
+from rmctl.resources.records.allocation import Allocation, holder_names, is_available
 from rmctl.resources.records.daily_usage import DailyUsage
 from rmctl.store import changes, nodes, resource_rows, resources
 from rmctl.store.capacity import device_bookings, ledger, placement_log, project_usage
@@ -101,10 +101,12 @@ class Fleet:
         """The edge's jobs, keyed by uid."""
         self._preempting: dict[str, Reservation] = {}
         """The reservations that are preempting others, keyed by uid."""
-        self.held: dict[tuple[str, str], tuple[Reservation, ...]] = {}
-        """The reservations that have not expired, keyed by the project and name of their holder's bundle."""
-        self._holders: dict[str, tuple[str, str]] = {}
-        """Each of those reservations' key in `held`, by uid."""
+        self.held: dict[str, tuple[Reservation, ...]] = {}
+        """The reservations that have not expired, under each name of their holder."""
+        self._holders: dict[str, list[str]] = {}
+        """Each of those reservations' keys in `held`, by uid."""
+        self.lenders: dict[str, str] = {}
+        """The pool of each reservation that is lending its idle capacity, by uid."""
         self.touched: set[tuple[str, str]] = set()
         """The (kind, name) of each pool and node whose totals have changed since the last refresh."""
 
@@ -410,12 +412,20 @@ class Fleet:
         self.touched.add(("pool", job.spec.pool))
 
     def _index_holder(self, reservation: Reservation, *, exists: bool) -> None:
-        key = self._holders.pop(reservation.uid, None)
-        if key is not None and (others := tuple(each for each in self.held.pop(key) if each.uid != reservation.uid)):
-            self.held[key] = others
-        if exists and reservation.holder_bundle:
-            key = self._holders[reservation.uid] = reservation.project, reservation.holder_bundle
-            self.held[key] = tuple(sorted((*self.held.get(key, ()), reservation), key=lambda each: each.name))
+        uid = reservation.uid
+        for key in self._holders.pop(uid, ()):
+            if others := tuple(each for each in self.held.pop(key) if each.uid != uid):
+                self.held[key] = others
+        was_lending = self.lenders.pop(uid, None) is not None
+        if not exists:
+            return
+        self._holders[uid] = holder_names(reservation.holder)
+        for key in self._holders[uid]:
+            self.held[key] = (*self.held.get(key, ()), reservation)
+        if reservation.status.lends:
+            self.lenders[uid] = reservation.spec.pool
+            if not was_lending:
+                self.backlog(reservation.spec.pool).unblock()
 
     def _on_deleted(self, resource: Any) -> None:
         match resource:
@@ -491,6 +501,7 @@ class Fleet:
                 key: (value, "system" if key.startswith("rmctl/") else "person") for key, value in node.labels.items()
             },
             no_schedule=blocks if capacity else tuple(dict.fromkeys((*blocks, "no inventory"))),
+            drain_at=node.status.drain_at,
             capacity=Amounts.named({resource: allocatable for resource, (_, allocatable) in capacity.items()}),
             images=frozenset(facts.inventory.images) if facts else frozenset(),
             board=self._devices.get(node.name),

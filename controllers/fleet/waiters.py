@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from rmctl.resources.kinds.job import CAPACITY_WAITS, Job, Wait
@@ -28,7 +28,8 @@ AWAITED_STATE: dict[str, Callable[[Any], object]] = {
     "pool": lambda pool: pool.generation,
 }
 """What a waiting job depends on, for the kinds whose status also holds totals. For other kinds, any write counts."""
-CLUSTER_KINDS = ("node/", "drain/", "pool/", "node-service/", "address/")
+CLUSTER_KINDS = ("node/", "drain/", "pool/", "node-service/", "address/", "reservation/")
+"""These are indexed by name alone. A reservation is in a project, but can be shared with the jobs of others."""
 
 
 class Waiters:
@@ -67,7 +68,7 @@ class Waiters:
         """Enqueue the jobs that wait on a resource. If only its totals have changed, pass `for_capacity`."""
         if not self._waits:
             return
-        waiters = self._by_target.get((changed.project, str(changed)), {})
+        waiters = self.waiting_for(changed)
         jobs = [job for job, wait in waiters.items() if not for_capacity or wait.reason in CAPACITY_WAITS]
         delay = (
             min(len(jobs) * DEBOUNCE_SECONDS_PER_WAITER, MAX_DEBOUNCE_SECONDS)
@@ -76,6 +77,9 @@ class Waiters:
         )
         for job in jobs:
             self.woken[job] = min(delay, self.woken.get(job, delay))
+
+    def waiting_for(self, ref: Ref) -> Mapping[Ref, Wait]:
+        return self._by_target.get(_key(ref.project, str(ref)), {})
 
     def wake_all(self) -> None:
         self.woken = dict.fromkeys(self._waits, 0.0)
@@ -93,4 +97,8 @@ class Waiters:
 
 
 def _targets(job: Ref, wait: Wait | None) -> list[tuple[str, str]]:
-    return [("" if name.startswith(CLUSTER_KINDS) else job.project, name) for name in (wait.on if wait else ())]
+    return [_key(job.project, name) for name in (wait.on if wait else ())]
+
+
+def _key(project: str, name: str) -> tuple[str, str]:
+    return "" if name.startswith(CLUSTER_KINDS) else project, name

@@ -37,6 +37,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import PROJECT, job_name_on
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation, ReservationStatus
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_display_name, job_ref
 from rmctl.resources.reasons import PROTECTED
 
@@ -100,10 +101,13 @@ def _affects_others(sandbox: Sandbox, terms: DrainContext) -> bool:
     return sandbox.read(lambda reader: reader.find(proxy)) is not None
 
 
-def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Document:
+def preview_drain(
+    sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec, ended: Collection[tuple[str, Ref]] = ()
+) -> Document:
     """Drain the nodes in the sandbox, and return {jobs, warnings}.
 
     `warnings` lists the outages that a forced drain would cause, and the reservations and volumes left behind.
+    It omits the reservations in `ended`, which holds pairs of node and owner.
     """
     terms = sandbox.read(lambda reader: [_terms(name, spec, reader) for name in nodes])
     jobs, volumes = sandbox.read(partial(_observe, terms))
@@ -165,12 +169,25 @@ def preview_drain(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Do
     ]
     planned = [_as_requeued(job) if job.seen.ref in requeued else job for job in planned]
     outages = _outage_warnings(planned, sandbox, booted) if spec.force else ()
-    staying = [*bookings.values(), *volumes]
+    staying = [*(warning for booking, warning in bookings.items() if booking not in ended), *volumes]
     incomplete = {"incomplete": sandbox.problem} if sandbox.problem else {}
     previews = [asdict(_with_warnings(job, victims.get(job.seen.ref, {}))) for job in planned]
     if not spec.force:  # as a job, so that every client treats it as an obstacle
         previews += [asdict(_held_by_address(node, address)) for node, address in edge.staying.items()]
     return {"jobs": previews, "warnings": [*outages, *edge.warnings(forced=spec.force), *staying], **incomplete}
+
+
+def preview_scheduled(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec, start: float) -> Document:
+    """Preview the drain as if it began now, but leave out the work that will have ended by `start`."""
+    held = sandbox.read(lambda reader: [each for node in nodes for each in reader.allocations(node=node)])
+    lasting = {(each.node, each.owner) for each in held if each.is_reserved or (each.ends_at or math.inf) > start}
+    ended = {(each.node, each.owner) for each in held} - lasting
+    preview = preview_drain(sandbox, nodes, updated(spec, start_at=None), ended)
+    jobs = [job for job in preview["jobs"] if (job["node"], job_ref(job["job"], job["project"])) not in ended]
+    for job in jobs:
+        if job["obstacle"] == "RunningToCompletion":
+            job.update(fits=False, reason=f"it may still be running at {rfc3339(start)}")
+    return preview | {"jobs": jobs}
 
 
 def _as_requeued(planned: _Planned) -> _Planned:

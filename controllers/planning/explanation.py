@@ -9,7 +9,12 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.job.core.conversions import placement_request
 from rmctl.controllers.kinds.job.core.view import JobView, Sibling
 from rmctl.controllers.kinds.node.schedulable import is_drained
-from rmctl.controllers.planning.queue_position import describe_holds, describe_position, suggest_backfill
+from rmctl.controllers.planning.queue_position import (
+    describe_holds,
+    describe_position,
+    suggest_backfill,
+    suggest_time_limit,
+)
 from rmctl.controllers.scheduling.backlog import is_unschedulable
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, owner_of
 from rmctl.controllers.scheduling.schedule import Ask, schedule
@@ -73,12 +78,14 @@ def explain(reader: FleetReader, job: Job) -> Explanation | None:
     scheduled = schedule([Ask(request, "planned")], view, provisioner, ranked=None)
     request, result = scheduled.request, scheduled.plan
     job_trace = trace_of(result, request, view, policy)
-    backfill = suggest_backfill(reader, job, pool, request, view, policy)
+    advice = suggest_backfill(reader, job, pool, request, view, policy)
+    if scheduled.placed is None:
+        advice += suggest_time_limit(job, request, view, policy)
     if position and turn is not None:
         nodes = _nodes(job_trace, describe_holds(turn, request))
-        return Explanation(job_trace.message, nodes, backfill, None, result.rejections, position)
+        return Explanation(job_trace.message, nodes, advice, None, result.rejections, position)
     _mark_drained_as_cordoned(reader, pool, view)
-    suggestions = (*backfill, *would_fit(request, view, policy, size=missing))
+    suggestions = (*advice, *would_fit(request, view, policy, size=missing))
     first_step = next((suggestion.command for suggestion in suggestions if suggestion.command), None)
     return Explanation(job_trace.message, _nodes(job_trace, {}), suggestions, first_step, result.rejections)
 

@@ -63,7 +63,7 @@ def _ideal_pool(reader: FleetReader, pool: Pool) -> _IdealPool:
         board = node.board
         if board is not None and not all(board.layout.usable):
             board = node_devices_of([replace(device, healthy=True) for device in reader.devices(node.name)])
-        view.put_node(replace(node, no_schedule=(), spare=None, board=board, claims={}))
+        view.put_node(replace(node, no_schedule=(), drain_at=None, spare=None, board=board, claims={}))
     policy = replace(reader.provisioner(pool).policy, plugins=())
     return _IdealPool(view, policy, pool.spec.elastic_tier is not None)
 

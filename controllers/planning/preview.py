@@ -323,7 +323,9 @@ class JobPreviews:
         others, pin = [other for other in subject.siblings if other.ref != subject.ref], job.data_node if job else None
         with reader.fleet().without(subject.allocation_ids(reader)) as view:
             request = request_for(subject.ref, subject.spec, others, view, now=reader.now, pin=pin)
-            request = changed(request, returns_by=earliest_return(subject.spec, reader.now))
+            request = changed(
+                request, returns_by=earliest_return(subject.spec, reader.now), lenders=reader.lenders(request.pool)
+            )
             ask, ranked = Ask(request, str(subject.ref)), None if self._traced else 0
             result = schedule([ask], view, provisioner, seed=seed_of(subject.ref, 1), ranked=ranked)
             tree = format_trace(trace_of(result.plan, request, view, policy)) if self._traced else ""

@@ -13,7 +13,7 @@ from rmctl.controllers.scheduling.queue_messages import (
 from rmctl.controllers.scheduling.turn import Turn
 from rmctl.controllers.workloads.disruption.policy import may_preempt
 from rmctl.placement import Amounts, Claim, FleetView, PoolPolicy, Request
-from rmctl.placement.explain.explanation import reserved_for_others_clause
+from rmctl.placement.explain.explanation import find_gap
 from rmctl.placement.explain.suggestions import Suggestion
 from rmctl.placement.filters import may_host_with_devices
 from rmctl.placement.nomination import fits_when_empty, jobs_in_the_way
@@ -27,6 +27,8 @@ from rmctl.resources.quantities import format_milli, milli
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.local_times import format_local_time
 
+MAX_SUGGESTED_MINUTES = 180
+
 
 def describe_position(backlog: Backlog, job: Job, request: Request, now: float) -> str:
     """Return text such as `2 of 38; project nlp is using 8 of its 8 gpu`, or "" if the job is not queued."""
@@ -35,7 +37,9 @@ def describe_position(backlog: Backlog, job: Job, request: Request, now: float) 
         return ""
     nomination, fleet = turn.contender.nomination, backlog.view
     demand = turn.charges(fleet).expected([request] * (job.spec.gang_size or 1))
-    if resource := turn.exceeded_limit(request, demand, fleet):
+    obstacle = None if job.status.queue is None else job.status.queue.obstacle
+    resource = None if obstacle else turn.exceeded_limit(request, demand, fleet)
+    if resource:
         prospect = _describe_usage(turn, resource, demand[resource], request, fleet)
         prospect += turn.charges(fleet).explain(request)
         if nomination is not None and not nomination.nodes and (start := turn.contender.window(now)[0]) is not None:
@@ -47,7 +51,9 @@ def describe_position(backlog: Backlog, job: Job, request: Request, now: float) 
     elif any(nominee.nodes for nominee in turn.ahead):
         prospect = "waiting for capacity that is not held for other jobs"
     else:
-        prospect = "waiting for capacity to become free" + reserved_for_others_clause(request, fleet)
+        prospect = "waiting for capacity to become free"
+    if obstacle is not None:
+        prospect += f"; {obstacle}"
     if not resource and not turn.contender.victims and _has_preemptible_peer(turn):
         prospect += f"; preemptible jobs yield only to a priority above {turn.contender.priority}"
     prospect += describe_beyond_limit(job.status.queue, job.project)
@@ -86,6 +92,18 @@ def _describe_start(nomination: Nomination, request: Request, fleet: FleetView, 
 def _format_start(start: float, now: float) -> str:
     """Round up to the minute."""
     return f"{format_local_time(start + 59.999, now, 'UTC')} UTC"
+
+
+def suggest_time_limit(job: Job, request: Request, fleet: FleetView, policy: PoolPolicy) -> tuple[Suggestion, ...]:
+    """Suggest a time limit that fits before a reservation or a drain, and still does a minute from now."""
+    gap = find_gap([request], fleet, policy) if request.must_finish and job.is_queued else None
+    if gap is None or request.start is None:
+        return ()
+    minutes = int(gap.end - request.start - job.spec.stop_grace_seconds) // 60 - 1
+    if minutes < 1:
+        return ()
+    limit = f"{minutes}m" if minutes < MAX_SUGGESTED_MINUTES else f"{minutes // 60}h"
+    return (Suggestion(f"its time limit was {limit} or less"),)
 
 
 def suggest_backfill(

@@ -176,6 +176,7 @@ def _view(
                     key: (value, "system" if key.startswith("rmctl/") else "person") for key, value in labels.items()
                 },
                 no_schedule=tuple(reasons),
+                drain_at=status.drain_at,
                 capacity=Amounts.named(caps),
                 images=frozenset(status.images),
                 spare=spare_of(spec, status),

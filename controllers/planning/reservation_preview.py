@@ -78,6 +78,8 @@ class ReservationPreviews:
 
 def _reason(status: ReservationStatus) -> str:
     booked = conditions.find(status.conditions, "Booked")
+    if booked is not None and booked.status == "True":  # that is the earlier booking
+        booked = conditions.find(status.conditions, "Unschedulable")
     return "" if booked is None else booked.message
 
 

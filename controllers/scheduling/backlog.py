@@ -19,6 +19,7 @@ from rmctl.controllers.scheduling.queue_messages import victims_of
 from rmctl.controllers.scheduling.turn import Contender, Turn, family_of, is_exempt
 from rmctl.placement import FleetView, Request
 from rmctl.placement.filters import may_host, may_host_with_devices
+from rmctl.placement.loans import bookings_on
 from rmctl.placement.usage import Demand
 from rmctl.resources import conditions
 from rmctl.resources.instants import earliest, whole_milliseconds
@@ -26,7 +27,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool_queue import QueuePolicy
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.reasons import meaning_of
-from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.allocation import Allocation, names_projects
 from rmctl.store import queue
 from rmctl.store.db.transaction import Tx
 
@@ -317,7 +318,7 @@ class Backlog:
     def list_unplaced(self, per_shape: int) -> list[Pending]:
         """Return the first entries of each shape that lacks capacity, by rank."""
         entries = sorted(entry for shape in self._shapes.values() for entry in shape[:per_shape])
-        return [entry.resource for entry in entries if _lacks_capacity(entry.resource)]
+        return [entry.resource for entry in entries if lacks_capacity(entry.resource)]
 
     def possible_rivals(self, job: Job) -> Iterator[BacklogEntry]:
         """Yield the first entry of each shape that lacks capacity and, at some shares, ranks ahead of the job."""
@@ -325,7 +326,7 @@ class Backlog:
         for head in (shape[0] for shape in self._shapes.values()):
             other = head.resource
             may_lead = head.rank < rank or (is_fair and head.rank[:2] == rank[:2] and other.project != job.project)
-            if may_lead and other.uid != job.uid and _lacks_capacity(other):
+            if may_lead and other.uid != job.uid and lacks_capacity(other):
                 yield head
 
     def is_outranked(self, uid: str, now: float) -> bool:
@@ -403,7 +404,7 @@ class Backlog:
 
     def _may_fit(self, entry: BacklogEntry, now: float) -> bool:
         request, job = entry.request, entry.resource
-        if request is None or self._freed_nodes is None:
+        if request is None or self._freed_nodes is None or self.view.held_for(request.holders):
             return True
         if _follows_siblings(request) and (entry.resource.project, request.bundle) in self._freed_bundles:
             return True
@@ -412,6 +413,9 @@ class Backlog:
         if isinstance(job, Job) and (end := estimated_end(job.spec, now)) is not None:
             request = replace(request, start=now, end=end)
         if isinstance(job, Job) and job.spec.preemptible:
+            booked = (booking for name in self._freed_nodes for booking in bookings_on(self.view.node(name)))
+            if any(names_projects(booking.holder) for booking in booked):
+                return True
             request = replace(request, start=now, end=earliest((request.end, earliest_return(job.spec, now))))
         check = may_host if self.policy is None else may_host_with_devices
         return any(node is not None and check(request, node) for node in map(self.view.node, self._freed_nodes))
@@ -458,7 +462,7 @@ def _is_frozen(resource: Pending) -> bool:
     return meaning_of(resource.ref.kind, _reason(resource)).is_frozen
 
 
-def _lacks_capacity(resource: Pending) -> bool:
+def lacks_capacity(resource: Pending) -> bool:
     """Return True if the entry's last placement failed, or if it is a running array that needs more slots."""
     status = resource.status
     has_missed = status.phase != "pending" or status.queue is not None or is_unschedulable(resource)
@@ -489,7 +493,7 @@ def shape_of(
     shape = (
         state,
         (request.amounts, request.ports, request.devices, frozenset(request.labels.items()), request.pin),
-        request.selector,
+        (request.selector, request.must_finish, job.spec.reservation),
         (job.spec.max_run_seconds, job.spec.stopped_by, job.spec.gang_size, job.spec.launch_tier),
         job.spec.preemptible and notice_seconds(job.spec),
         (request.exclusive, request.template, request.override_reservation, request.service, reservations),

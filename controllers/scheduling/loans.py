@@ -1,9 +1,15 @@
-"""The terms on which a preemptible job borrows capacity that a reservation has booked for later."""
+"""The terms on which a preemptible job borrows capacity from a reservation."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+
+from rmctl.controllers.scheduling.turn import Turn
+from rmctl.placement import Claim, FleetView, PoolPolicy, Request, claim_for
+from rmctl.placement.gang import place_all
+from rmctl.placement.loans import find_lender
 from rmctl.resources.kinds.job import JobSpec
-from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.allocation import Allocation, names_projects
 from rmctl.resources.records.exits import MAX_WARNED_STOP_SECONDS
 
 STOP_MARGIN_SECONDS = 5.0
@@ -29,3 +35,37 @@ def gives_way_at(spec: JobSpec, allocation: Allocation) -> float | None:
 def notice_seconds(spec: JobSpec) -> float:
     warning = 0.0 if spec.warning is None else min(spec.warning.seconds, MAX_WARNED_STOP_SECONDS)
     return warning + spec.stop_grace_seconds + STOP_MARGIN_SECONDS
+
+
+def list_loans(bookings: Iterable[Claim], fleet: FleetView) -> list[Claim]:
+    """Return the claims of the jobs that are borrowing from these bookings, or have yet to return a loan."""
+    loans = {}
+    for booking in bookings:
+        node = fleet.node(booking.node)
+        for claim in () if node is None else node.claims.values():
+            if not claim.borrowed:
+                continue
+            if claim.reservation == booking.reservation or (not claim.inside and find_lender(claim, node) == booking):
+                loans[claim.allocation] = claim
+    return list(loans.values())
+
+
+def claim_inside(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy, turn: Turn | None) -> list[Claim]:
+    """Return a job's claims if it could start in one of its reservations now, within its project's limits."""
+    members = place_all(requests, fleet, policy).members
+    if not members or (inside := members[0].inside) is None:
+        return []
+    if turn and turn.exceeded_limit(requests[0], turn.charges(fleet).expected(requests), fleet, inside=inside):
+        return []
+    pairs = zip(requests, members, strict=True)
+    return [claim_for(each, at.node, f"holder/{each.owner}", at.devices, at.inside) for each, at in pairs]
+
+
+def awaits_recall(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy, turn: Turn) -> bool:
+    """Return True if only borrowers keep a job out of its project's reservation, which will send them away."""
+    held = (booking for booking in fleet.held_for(requests[0].holders) if names_projects(booking.holder))
+    loans = list_loans((booking for booking in held if (booking.start or 0.0) <= turn.now), fleet)
+    if not loans:
+        return False
+    with fleet.without([loan.allocation for loan in loans]):
+        return bool(claim_inside(requests, fleet, policy, turn))

@@ -18,6 +18,7 @@ from rmctl.placement import (
     WHOLE,
     Amounts,
     Ask,
+    Claim,
     FleetView,
     Forbid,
     PoolPolicy,
@@ -36,7 +37,7 @@ from rmctl.resources.instants import earliest, next_after, rfc3339
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_entry import WHOLE_GPU
 from rmctl.resources.kinds.pool import InstanceShape, PoolSpec, Tier
-from rmctl.resources.kinds.reservation import Reservation, ReservationSpec
+from rmctl.resources.kinds.reservation import Reservation, ReservationSpec, names_as_holder, ref_within
 from rmctl.resources.names import JobKey, Ref
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.floating import address_driver
@@ -132,6 +133,14 @@ def request_for(
         )
     required_nodes = (job_spec.node for job_spec in (spec, *(member.spec for member in group)))
     pin = pin or spec.data_node or next(filter(None, required_nodes), None)
+    named = _named_bookings(ref, spec, fleet)
+    if named:
+        others = {node.name for node in fleet.pool(spec.pool)} - {booking.node for booking in named}
+        excluded = {
+            **(excluded or {}),
+            **dict.fromkeys(sorted(others), f"the job needs reservation {spec.reservation}"),
+        }
+        second_chance -= others
     request = Request(
         owner=owner_of(ref),
         pool=spec.pool,
@@ -167,11 +176,20 @@ def request_for(
         start=now,
         end=None if now is None else estimated_end(spec, now),
         service=spec.node_service,
-        holders=frozenset({f"{ref.project}/{spec.bundle}", owner_of(ref)}),
+        holders=names_as_holder(ref),
+        reservation=named[0].reservation if named else None,
+        must_finish=spec.runs_to_completion and not (spec.is_cron and spec.time_limit_seconds is None),
     )
     if fleet.proxy_targets and (stale := stale_ports.exclusions(request, fleet)):
         return replace(request, excluded={**request.excluded, **stale}, second_chance=second_chance.difference(stale))
     return request
+
+
+def _named_bookings(ref: Ref, spec: JobSpec, fleet: FleetView) -> list[Claim]:
+    if spec.reservation is None:
+        return []
+    owner = owner_of(ref_within(ref.project, spec.reservation))
+    return [booking for booking in fleet.held_for(names_as_holder(ref)) if booking.owner == owner]
 
 
 def _selector(*group: JobSpec) -> tuple[Expression, ...]:
@@ -198,6 +216,8 @@ def reservation_request(resource: Reservation, now: float, excluded: Mapping[str
         start=start,
         end=end,
         at_once=start <= now,
+        takes_gpu_share=spec.for_project and not spec.lease,
+        must_finish=True,
     )
 
 

@@ -149,7 +149,9 @@ def _candidates(fleet: FleetView, turn: Turn, priority: int, spared: frozenset[s
         is_stopping = job.status.phase == "stopping"
         for unit in [(claim,) for claim in claims] if job.spec.tasks else [tuple(claims)]:
             if unit and not any(claim.inside and _is_shielded(claim, fleet, turn.now) for claim in unit):
-                is_displaced = any(claim.borrowed and claim.inside for claim in unit)
+                is_displaced = any(
+                    claim.borrowed and claim.inside and not claim.overlaps(turn.now, None) for claim in unit
+                )
                 yield Victim(job, unit, is_stopping or is_displaced or unit[0].allocation in chosen)
 
 

@@ -22,13 +22,14 @@ def describe_queued(status: QueueStatus, project: str, limits: Mapping[str, floa
     """
     if status.limit is not None:
         return describe_limit(project, status.limit, limits[status.limit])
+    notes = describe_victims(status) + describe_beyond_limit(status, project)
+    if status.obstacle is not None:
+        notes += f"; {status.obstacle}"
     if status.nomination is None:
-        return f"waiting for capacity to become free{describe_beyond_limit(status, project)}"
+        return f"waiting for capacity to become free{notes}"
     start = status.nomination.start
     expected = "" if start is None else f"; expected start by {rfc3339(float(-(-start // 1)))}"
-    return (
-        describe_held(status.nomination) + expected + describe_victims(status) + describe_beyond_limit(status, project)
-    )
+    return describe_held(status.nomination) + expected + notes
 
 
 def describe_victims(status: QueueStatus | None) -> str:

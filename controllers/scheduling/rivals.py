@@ -24,6 +24,7 @@ class Rival(NamedTuple):
 
     requests: Sequence[Request]
     turn: Turn | None
+    created_at: float
 
 
 def list_rivals(backlog: Backlog, job: Job, now: float) -> Iterator[Rival]:
@@ -43,7 +44,9 @@ def list_rivals(backlog: Backlog, job: Job, now: float) -> Iterator[Rival]:
                 other.ref, other.spec, (), backlog.view, excluded=refused, now=now, pin=other.data_node
             )
             size = other.spec.gang_size or 1
-        yield Rival([member_request(request, number) for number in range(size)], backlog.turn(other, now))
+        yield Rival(
+            [member_request(request, number) for number in range(size)], backlog.turn(other, now), other.created_at
+        )
 
 
 def would_take(rivals: Sequence[Rival], claim: Claim, fleet: FleetView, policy: PoolPolicy, now: float) -> bool:
@@ -70,7 +73,7 @@ def would_take(rivals: Sequence[Rival], claim: Claim, fleet: FleetView, policy: 
 
 
 def _place(rival: Rival, fleet: FleetView, policy: PoolPolicy) -> list[Claim]:
-    requests, turn = rival
+    requests, turn, _ = rival
     if turn is not None and turn.exceeded_limit(requests[0], turn.charges(fleet).expected(requests), fleet):
         return []
     members = zip(requests, place_all(requests, fleet, policy).members, strict=False)

@@ -12,10 +12,11 @@ from rmctl.controllers.messages import counted
 from rmctl.controllers.scheduling.conversions import node_of
 from rmctl.controllers.scheduling.provisioner import Assignment, Provisioner
 from rmctl.placement import CONTAINER, FleetView, Placed, Plan, PoolPolicy, Request, claim_for, driver_label
+from rmctl.placement.claims import ReservationShare
 from rmctl.placement.explain.explanation import launch_blocked_clause, port_conflict_clause, reservation_clause
 from rmctl.placement.explain.trace import describe_plan
 from rmctl.placement.gang import describe_misfit, place_all
-from rmctl.placement.loans import bookings_on
+from rmctl.placement.loans import bookings_on, find_booking
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
@@ -126,7 +127,8 @@ def schedule(
         found = provisioner.assign(request, fleet, identity, seed=seed, first=ranked or 0, full=ranked is None)
         result = Granted((found,)) if isinstance(found, Assignment) else NoFit(request, found, describe_plan(found))
     if asks[0].request.returns_by is not None and isinstance(result, NoFit):
-        return _borrow(asks, fleet, provisioner, seed, ranked) or result
+        loan = _borrow(asks, fleet, provisioner, seed, ranked) or _borrow_idle(asks, fleet, provisioner, seed, ranked)
+        return loan or result
     return result
 
 
@@ -152,6 +154,35 @@ def _borrow(
     if not any(booking.start == end for node in nodes for booking in bookings_on(node)):
         return None
     return Granted(tuple(each._replace(placed=each.placed._replace(borrowed_until=end)) for each in result.assignments))
+
+
+def _borrow_idle(
+    asks: Sequence[Ask], fleet: FleetView, provisioner: Provisioner, seed: int | None, ranked: int | None
+) -> Granted | None:
+    """Find capacity that a project has reserved but is not using. The loan lasts as long as the reservation."""
+    soonest = max(ask.request.returns_by or 0.0 for ask in asks)
+    queue = provisioner.pool.spec.queue
+    for lender in asks[0].request.lenders if queue is not None and queue.backfill else ():
+        nodes = fleet.pool(provisioner.pool.name)
+        booked = [booking for node in nodes for booking in bookings_on(node) if booking.reservation == lender]
+        if not booked or (booked[0].start or 0.0) >= soonest:
+            continue
+        end = booked[0].end and max(booked[0].end, soonest)
+        elsewhere = {node.name: "it has nothing to lend" for node in nodes if not find_booking(node, lender)}
+        confined = []
+        for ask in asks:
+            request = replace(ask.request, end=end, returns_by=None, holders=frozenset(), second_chance=frozenset())
+            confined.append(ask._replace(request=replace(request, excluded={**elsewhere, **request.excluded})))
+        with fleet.without([booking.allocation for booking in booked]):
+            result = schedule(
+                confined, fleet, provisioner.without_launches("it is borrowing"), seed=seed, ranked=ranked
+            )
+        if isinstance(result, Granted):
+            loan = ReservationShare(lender, "", end, borrowed=True)
+            return Granted(
+                tuple(each._replace(placed=each.placed._replace(inside=loan)) for each in result.assignments)
+            )
+    return None
 
 
 def recovery_order(allocations: Iterable[Allocation], specs: Mapping[Ref, JobSpec]) -> list[Ref]:

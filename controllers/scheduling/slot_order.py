@@ -55,7 +55,7 @@ def slot_allowance(backlog: Backlog, job: Job, wanted: int, now: float) -> Allow
     request = _request_of(job, backlog.view, now)
     charges = turn.charges(backlog.view)
     least, expected = charges.least(request), charges.expected([request])
-    inside = next((share.inside.reservation for share in reserved_shares(request, backlog.view)), None)
+    inside = next((share.inside for share in reserved_shares(request, backlog.view)), None)
 
     def is_over_limit(slots: int) -> bool:
         return turn.exceeded_limit(request, times(least, slots), backlog.view, inside=inside) is not None

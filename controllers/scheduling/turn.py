@@ -11,6 +11,7 @@ from typing import NamedTuple
 from rmctl.controllers.scheduling.charges import Charges
 from rmctl.controllers.scheduling.queue_messages import format_amount
 from rmctl.placement import Amounts, Claim, FleetView, PoolPolicy, Request
+from rmctl.placement.claims import ReservationShare
 from rmctl.placement.nomination import StartForecast, fits_when_empty, forecast
 from rmctl.placement.usage import Demand, Exempt, demand_of_claim
 from rmctl.resources.counted import counts_of
@@ -169,7 +170,7 @@ class Turn:
         policy: PoolPolicy,
         *,
         fits: bool,
-        inside: str | None = None,
+        inside: ReservationShare | None = None,
         charge: Demand | None = None,
         replaced: Demand | None = None,
         preempt: Callable[[], StartForecast | None] = lambda: None,
@@ -220,23 +221,26 @@ class Turn:
         demand: Demand,
         fleet: FleetView,
         *,
-        inside: str | None = None,
+        inside: ReservationShare | None = None,
         replaced: Demand | None = None,
         window: tuple[float, float | None] | None = None,
     ) -> str | None:
         """Return a resource whose limit the project would exceed by holding `demand` during the request's window.
 
-        `inside` is the uid of the reservation that supplies the capacity. `replaced` is what the contender gives up in
+        `inside` is the reservation that supplies the capacity. `replaced` is what the contender gives up in
         exchange, and `fleet` must already exclude it. A change that needs no more than that is always allowed.
         `window` replaces the request's start and end.
         """
         start, end = window or (self.now if request.at_once else request.start, request.end)
+        reservation = None if inside is None else inside.reservation
+        if inside is not None and not inside.adopted:  # to stay longer, the job has to pass this check again
+            end = inside.end
         for resource, limit in self.limits.items():
             if demand[resource] <= (replaced or Demand())[resource]:
                 continue
             holds = fleet.usage(request.pool).holds(self.project, resource, self.now, start=start, exempt=self.exempt)
             holds += self._nominated_holds(resource)
-            own = Hold(demand[resource], start, end, inside, inside is not None)
+            own = Hold(demand[resource], start, end, reservation, inside is not None)
             if peak([*holds, own], start, end) > max(milli(limit), peak(holds, start, end)):
                 return resource
         return None
@@ -345,6 +349,7 @@ def family_of(project: str, spec: JobSpec) -> Hashable:
         spec.max_run_seconds,
         spec.stopped_by,
         spec.gang_size,
+        spec.reservation,
     )
 
 

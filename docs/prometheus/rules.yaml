@@ -237,3 +237,10 @@ groups:
         annotations:
           summary: "Route resources that report NotAllowed: {{ $value }}"
           command: rmctl get route -A
+      - alert: RmctlNodeGpuFailed
+        expr: sum by (instance) (rm_resources{kind="node", condition="Ready", reason="GpuFailed"}) > 0
+        for: 300s
+        labels: {severity: ticket}
+        annotations:
+          summary: "Node resources that report GpuFailed: {{ $value }}"
+          command: rmctl get node -A

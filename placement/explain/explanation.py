@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
 from rmctl.placement.context import context_of
-from rmctl.placement.filters import first_rejection, may_host_with_devices
+from rmctl.placement.filters import Rejection, first_rejection, may_host_with_devices
 from rmctl.placement.fleet import FleetView
+from rmctl.placement.gang import place_all
+from rmctl.placement.loans import bookings_on
 from rmctl.placement.node import Claim
 from rmctl.placement.policy import PoolPolicy
 from rmctl.placement.provisioning import NoMachine, machine_for
 from rmctl.placement.request import Request, project_of, spoken
-from rmctl.placement.reservations import reserved_shares
+from rmctl.placement.reservations import ReservedShare, reserved_shares
 from rmctl.placement.services import find_edge_port
-from rmctl.resources.instants import rfc3339
+from rmctl.placement.wording import drained_at
+from rmctl.resources.instants import next_after, rfc3339
 from rmctl.resources.ports import find_overlap, is_range
+from rmctl.resources.records.allocation import holder_names
 
 
 def launch_blocked_clause(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
@@ -44,14 +53,47 @@ def port_conflict_clause(request: Request, fleet: FleetView) -> str:
     return ""
 
 
-def reserved_for_others_clause(request: Request, fleet: FleetView) -> str:
-    """Name a reservation that the job may not use, on a node where it would fit without such reservations, or ""."""
-    booked = [node for node in fleet.index(request.pool).members.values() if node.timed]
-    for node in sorted(booked, key=lambda node: node.name):
+class Gap(NamedTuple):
+    """A job could start now if it ended by `end`, when a reservation or a drain begins."""
+
+    end: float
+    obstacle: str
+
+
+def find_gap(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> Gap | None:
+    """Return the longest gap in which a job, or all members of a gang, would fit."""
+    first = requests[0]
+    index = fleet.index(first.pool)
+    gaps = []
+    for node in (index.members[name] for name in index.timed | index.irregular):
+        starts = {booking.start for booking in bookings_on(node) if booking.start is not None}
+        candidates = [Gap(start, f"{node.name} is reserved from {rfc3339(start)}") for start in starts]
+        if node.drain_at is not None:
+            candidates.append(Gap(node.drain_at, f"{node.name} {drained_at(node.drain_at)}"))
+        for gap in candidates:
+            is_shorter = (first.start or math.inf) < gap.end < (first.end or math.inf)
+            if is_shorter and may_host_with_devices(replace(first, end=gap.end), node):
+                gaps.append(gap)
+    for gap in sorted(gaps, reverse=True):
+        if place_all([replace(request, end=gap.end) for request in requests], fleet, policy).members:
+            return gap
+    return None
+
+
+def describe_obstacle(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> str | None:
+    """Name the reservation or scheduled drain without which the job would fit."""
+    if requests[0].must_finish and (gap := find_gap(requests, fleet, policy)):
+        return f"{gap.obstacle}, so it can start now only with a time limit that ends before then"
+    return _find_reserved_for_others(requests[0], fleet)
+
+
+def _find_reserved_for_others(request: Request, fleet: FleetView) -> str | None:
+    index = fleet.index(request.pool)
+    for node in (index.members[name] for name in sorted(index.timed)):
         reserved = {
             name: claim
             for name, claim in node.claims.items()
-            if claim.reservation is not None and not claim.inside and claim.holder not in request.holders
+            if claim.is_booking and request.holders.isdisjoint(holder_names(claim.holder))
             if claim.overlaps(request.start, request.end)
         }
         if not reserved or may_host_with_devices(request, node):
@@ -59,14 +101,17 @@ def reserved_for_others_clause(request: Request, fleet: FleetView) -> str:
         others = {name: claim for name, claim in node.claims.items() if name not in reserved}
         if may_host_with_devices(request, node.with_claims(others)):
             claim = min(reserved.values(), key=lambda claim: (bool(claim.devices) != bool(request.want), claim.owner))
-            return f"; {_describe_reserved(request, claim)}"
-    return ""
+            return _describe_reserved(request, claim)
+    return None
 
 
 def _describe_reserved(request: Request, claim: Claim) -> str:
+    where = claim.node
+    if start := next_after(request.start or math.inf, [claim.start]):
+        where += f" from {rfc3339(start)}"
     if project_of(claim.owner) != project_of(request.owner):
-        return f"a reservation in another project holds capacity on {claim.node}"
-    held = f"reservation {claim.owner.rpartition('/')[2]} holds capacity on {claim.node}"
+        return f"a reservation in another project holds capacity on {where}"
+    held = f"reservation {claim.owner.rpartition('/')[2]} holds capacity on {where}"
     if claim.holder is None:
         return f"{held}, and no job may use it until its holder names a bundle"
     return f'{held}, and only a bundle or job named "{spoken(claim.holder)}", its holder, may use it'
@@ -77,18 +122,22 @@ def reservation_clause(request: Request, fleet: FleetView, policy: PoolPolicy) -
 
     If neither applies, name a reservation that is in its way, if any.
     """
-    tiers = {tier.name: tier for tier in policy.tiers}
     for share in reserved_shares(request, fleet):
-        tier = tiers.get(share.node.tier)
-        rejection = (
-            first_rejection(request, share.node, context_of(request, fleet, tier, policy.plugins)) if tier else None
-        )
+        rejection = rejection_in(share, request, fleet, policy)
         if rejection is not None:
             return f"; in its reservation {share.inside.name}, {share.node.name} {rejection.text}"
     now = request.start or 0.0
     claims = fleet.held_for(request.holders) if request.holders else ()
     upcoming = [(claim.start, claim.owner.rpartition("/")[2]) for claim in claims if claim.start and claim.start > now]
     if not upcoming:
-        return reserved_for_others_clause(request, fleet)
+        obstacle = describe_obstacle([request], fleet, policy)
+        return "" if obstacle is None else f"; {obstacle}"
     start, name = min(upcoming)
     return f"; its reservation {name} starts at {rfc3339(start)}"
+
+
+def rejection_in(share: ReservedShare, request: Request, fleet: FleetView, policy: PoolPolicy) -> Rejection | None:
+    tier = next((tier for tier in policy.tiers if tier.name == share.node.tier), None)
+    if tier is None:
+        return None
+    return first_rejection(request, share.node, context_of(request, fleet, tier, policy.plugins))

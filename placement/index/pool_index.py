@@ -148,7 +148,9 @@ class PoolIndex:
         key = (node.tier, node.zone, node.cloud, node.booted, node.no_schedule, matched, images, spare, state)
         node_class = self._classes.get(key)
         if node_class is None:
-            exemplar = replace(node, name="", labels={}, images=images, claims={}, services=(), spare=spare, board=None)
+            exemplar = replace(
+                node, name="", labels={}, images=images, claims={}, services=(), spare=spare, board=None, drain_at=None
+            )
             node_class = self._classes[key] = NodeClass(exemplar, matched, state)
             self.ranked_classes.clear()
         return node_class

@@ -7,6 +7,7 @@ from itertools import islice
 
 from rmctl.placement.filters import first_rejection
 from rmctl.placement.fleet import FleetView
+from rmctl.placement.foreign_use import avoiding_foreign_use
 from rmctl.placement.index.classes import BucketKey, NodeClass
 from rmctl.placement.planner import Cascade, Seed, final_rejection, plan, unschedulable
 from rmctl.placement.policy import PoolPolicy
@@ -25,6 +26,10 @@ def place(request: Request, fleet: FleetView, policy: PoolPolicy, *, seed: Seed 
     by_tenant = request.tenant is not None and policy.ranking.by_tenant
     if policy.archived or request.pin is not None or by_tenant or _needs_full_plan(request, policy):
         return plan(request, fleet, policy, seed=seed)
+    return avoiding_foreign_use(lambda each: _search(each, fleet, policy, seed, first), request, fleet)
+
+
+def _search(request: Request, fleet: FleetView, policy: PoolPolicy, seed: Seed, first: int) -> Plan:
     search = TierSearch(request, fleet, policy, seed)
     cascade = Cascade(request, fleet, policy, seed, search)
     result = _plan_from(cascade, search, first)
@@ -40,6 +45,8 @@ def _needs_full_plan(request: Request, policy: PoolPolicy) -> bool:
     The index assumes that the nodes in a bucket are interchangeable, which does not hold for counted resources, plugin
     scorers and device pickers. Admission rules are also run only by the full planner.
     """
+    if request.takes_gpu_share:  # its amounts differ from node to node
+        return True
     kinds = () if request.want is None else request.want.kinds
     return bool(request.asked.counted) or any(
         plugin.scorers or plugin.admit is not None or not plugin.pickers.keys().isdisjoint(kinds)

@@ -7,13 +7,14 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
+from rmctl.resources.instants import is_new
 from rmctl.resources.kinds.migration import JobName, Strategy
-from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Text
+from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Text, Timestamp
 from rmctl.resources.names import Ref, job_ref
 from rmctl.resources.resource import ManagedResource, Spec, Status
 
 DRAIN_TIMEOUT_MS = 600_000
-DrainPhase = Literal["migrating", "waiting", "terminating", "done", "partial", "failed"]
+DrainPhase = Literal["scheduled", "migrating", "waiting", "terminating", "done", "partial", "failed"]
 DRAIN_ENDS: frozenset[str] = frozenset({"done", "partial", "failed"})
 DrainJobState = Literal["migrating", "migrated", "moved", "stuck", "terminated"]
 ObstacleReason = Literal[
@@ -59,6 +60,8 @@ class DrainSpec(Spec):
 
     node: Annotated[Text, Field(min_length=1)]
     """The node to drain. Must equal `metadata.name`, so a node has at most one drain."""
+    start_at: Timestamp | None = None
+    """When to begin. Until then, the node takes no reservation or run-to-completion job that would last beyond it."""
     timeout_ms: Count = DRAIN_TIMEOUT_MS
     """The time allowed for moving the jobs. Without `force`, any jobs that remain at the timeout keep running, and the
     drain ends as `partial`."""
@@ -171,7 +174,7 @@ class DrainStatus(Status):
     """`migrating`: jobs are moving. `waiting`: the remaining jobs cannot currently be moved. `terminating`: the
     instance, or the last jobs of a forced drain, are being terminated. `done`: no jobs remain. `partial`: some jobs
     remained at the timeout. `failed`: the provider rejected the termination, or did not complete it within 10
-    minutes; in a drain with `targets`, also a move that failed or timed out."""
+    minutes; in a drain with `targets`, also a move that failed or timed out. `scheduled`: waiting for `startAt`."""
     started: Instant | None = None
     """When the drain started."""
     timeout_ms: int = DRAIN_TIMEOUT_MS
@@ -210,9 +213,16 @@ class Drain(ManagedResource[DrainSpec, DrainStatus]):
     """A drain resource."""
 
     @property
+    def scheduled_at(self) -> float | None:
+        """`startAt`, until the drain has begun or is called off."""
+        if self.deleting or self.spec.cancel is not None or not is_new(self.spec.start_at, self.status.started):
+            return None
+        return self.spec.start_at
+
+    @property
     def is_active(self) -> bool:
         """Whether the drain still has work to do. A finished drain becomes active again when its spec changes."""
-        if self.deleting or self.spec.cancel is not None:
+        if self.deleting or self.spec.cancel is not None or self.scheduled_at is not None:
             return False
         return not self.status.is_finished or self.generation > self.status.observed_generation
 

@@ -839,6 +839,8 @@ class JobStatus(Status):
     """The IDs of the devices that the job holds."""
     cpus: str | None = None
     """The logical CPUs that the current instance is pinned to, such as `2-3,6`. Passed to the job as `RM_CPUS`."""
+    gpu_problem: str | None = None
+    """Names a device of the running instance that has failed, or that an outside process is filling."""
     unpinned_reason: str | None = None
     """Why the current instance is not pinned, although the job has `requiredCores`."""
     fallback_directories: dict[str, str] | None = None
@@ -1060,6 +1062,16 @@ class Job(ManagedResource[JobSpec, JobStatus]):
         return (status.phase == "pending" and not status.node and not self.is_held_back) or (
             status.tasks is not None and status.tasks.needs_slots
         )
+
+    @property
+    def cut_short_at(self) -> float | None:
+        """The end of the reservation that the job depends on, if that comes before its time limit."""
+        status = self.status
+        if status.reservation is None or status.reservation.until is None or status.started_at is None:
+            return None
+        limit = status.time_limit_seconds or self.spec.time_limit_seconds
+        until = status.reservation.until
+        return until if limit is None or until < status.started_at + limit else None
 
     @property
     def outlasts_stop(self) -> bool:

@@ -769,6 +769,9 @@ class EntryFields(Declared):
     preemptible: Annotated[Bool, Use("live", "revert")] = False
     """Let queued jobs of higher priority evict the job. Implies `requeue`, and lowers the default priority to -100. The
     job is exempt from its project's limits."""
+    reservation: Annotated[Text | None, Field(min_length=1), Use("nextStart", "revert")] = None
+    """Wait for this reservation, and run on its nodes. It is NAME or PROJECT/NAME, and must be held for the job. Once
+    it has ended, the job is placed like any other."""
     pulled: Annotated[PulledImage | None, Use("restart", "revert")] = None
     """The digest that the entry's tag had moved to. A change rolls that digest out. Set by `rmctl apply --pull`, and
     kept by an apply that omits it."""

@@ -77,6 +77,8 @@ class NodeSpec(Spec):
     """The fraction of the node's CPU capacity that can be allocated. Defaults to 1."""
     spare: SpareSpec | None = None
     """Makes the node a hot spare until a job or a reservation starts on it."""
+    retired_gpus: Annotated[tuple[Text, ...], Field(max_length=1024)] = ()
+    """The IDs of failed or removed GPUs that are not to be reported as a problem."""
     taints: tuple[Taint, ...] = ()
     """Restrictions on the work that the node accepts. A dedicated node accepts only its tenant's reservations, their
     jobs, and node services."""
@@ -91,6 +93,8 @@ class Amount(Frozen):
     """The amount that can be allocated."""
     reserved: float = 0
     """The amount that is allocated."""
+    upcoming: float | None = None
+    """The part of `reserved` that is not claimed yet, because it is for reservations that start later."""
     free: float = 0
     """The amount that is still available; never negative."""
 
@@ -108,6 +112,8 @@ class Gpu(Frozen):
     """Whether the GPU can accept new jobs."""
     reserved: float = 0
     """The allocated share of the GPU, from 0 to 1."""
+    foreign_use: bool | None = None
+    """True while processes that it was not assigned to hold at least a tenth of its memory."""
 
 
 class NoSchedule(Frozen):
@@ -235,6 +241,10 @@ class NodeStatus(Status):
     devices_well_since: dict[str, Instant] = Field(default_factory=dict)
     """When each recovering device started reporting as healthy, by ID. A device returns to service after the pool's
     `health.deviceStableMs`."""
+    missing_gpus: tuple[str, ...] | None = None
+    """The GPUs that the driver no longer lists, except for those in `retiredGpus`."""
+    drain_at: Instant | None = None
+    """When a scheduled drain begins."""
     ports: tuple[str, ...] = ()
     """The allocated host ports."""
     images: tuple[str, ...] = ()

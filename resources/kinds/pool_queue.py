@@ -42,6 +42,17 @@ class ProjectPolicy(Frozen):
 NO_POLICY = ProjectPolicy()
 
 
+class MemberReservations(Frozen):
+    """The limits on the reservations that members make for themselves."""
+
+    max_duration_seconds: Annotated[Int, Field(ge=1, le=365 * 86_400)]
+    """The longest reservation, including its extensions."""
+    horizon_seconds: Annotated[Int, Field(ge=0, le=365 * 86_400)]
+    """How far ahead a reservation may start."""
+    max_gpu_hours: Annotated[Number, Field(gt=0, le=1e9)]
+    """The most GPU-hours that may remain in one member's reservations, including the pending ones."""
+
+
 class QueuePolicy(Frozen):
     """How jobs and reservations wait for a pool's capacity."""
 
@@ -59,6 +70,8 @@ class QueuePolicy(Frozen):
     If set, each new attempt of such a job goes to the back of the queue."""
     memory_mib_per_vcpu: Annotated[Int | None, Field(alias="memoryMiBPerVcpu", ge=1, le=1024**2)] = None
     """The memory that a member's job gets per vCPU if it requests none. An exclusive job has all of its node's."""
+    member_reservations: MemberReservations | None = None
+    """Lets members reserve GPUs. If unset, only operators can reserve for them."""
 
     def weight_of(self, project: str) -> int:
         return self.projects.get(project, NO_POLICY).weight or self.projects.get(EVERY_PROJECT, NO_POLICY).weight or 1
@@ -118,6 +131,8 @@ class QueueStatus(Frozen):
     """The capacity that is held for it."""
     beyond_limit: str | None = None
     """For a preemptible job, the resource whose project limit keeps it from launching an instance or taking a spare."""
+    obstacle: str | None = None
+    """The reservation or scheduled drain that keeps the job off a node where it would otherwise fit."""
 
 
 class ProjectStatus(Frozen):

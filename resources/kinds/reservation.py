@@ -9,9 +9,11 @@ from pydantic import Field, model_validator
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.instants import MAX_TIMESTAMP, OUT_OF_RANGE
-from rmctl.resources.kinds.pool_queue import QueueStatus
+from rmctl.resources.kinds.pool_queue import GPU, QueueStatus
 from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Text, Timestamp
-from rmctl.resources.names import Ref
+from rmctl.resources.names import Ref, label_problem
+from rmctl.resources.quoting import quoted
+from rmctl.resources.records.allocation import holder_names
 from rmctl.resources.resource import ManagedResource, Spec, Status
 
 RESERVATION_FINALIZER = "rmctl/bookings"
@@ -46,12 +48,16 @@ class ReservationSpec(Spec):
     """The pool to reserve in."""
     holder: Text | None = None
     """The bundle, or the job as BUNDLE/ROLE/JOB, that may use the reservation. Any other value is informational."""
+    for_project: Bool = False
+    """Let every job of the reservation's project use it, instead of a `holder`. The default in a personal project."""
+    shared_with: Annotated[tuple[Text, ...], Field(max_length=32)] = ()
+    """Other projects whose jobs may use it, such as `user--ben`, within their own limits. Requires `forProject`."""
     tenant: Text | None = None
     """The tenant whose dedicated nodes the reservation may use."""
     devices: Annotated[tuple[DeviceAsk, ...], Field(max_length=8)] = ()
     """The devices to reserve, all on one node."""
     amounts: ReservedAmounts = ReservedAmounts()
-    """The CPU and memory to reserve on the same node."""
+    """The CPU and memory to reserve on the same node. With `forProject`, each defaults to the GPUs' share."""
     start: Timestamp | None = None
     """When the reservation begins. Defaults to the time of booking."""
     end: Timestamp | None = None
@@ -88,12 +94,29 @@ class ReservationSpec(Spec):
             raise InvalidField("durationSeconds", f"the end time {OUT_OF_RANGE}")
         if self.preemptible and self.preempts:
             raise InvalidField("preempts", "a preemptible reservation cannot preempt others")
+        if self.for_project and self.holder is not None:
+            raise InvalidField("holder", "cannot be combined with forProject, which covers all of the project's jobs")
+        if self.shared_with and not self.for_project:
+            raise InvalidField("sharedWith", "requires forProject: true")
+        for project in self.shared_with:
+            if problem := label_problem(project):
+                raise InvalidField("sharedWith", f"{quoted(project)} is not a project name: {problem}")
         return self
 
     @property
     def size(self) -> int:
         """The number of members."""
         return 1 if self.gang is None else self.gang.size
+
+    @property
+    def holder_bundle(self) -> str:
+        """The name of the bundle that `holder` refers to, or "" if there is none."""
+        return (holder_of("", self) or "").partition("/")[2].partition(".")[0]
+
+    @property
+    def gpus(self) -> int:
+        """The number of GPUs that all members request. A share counts as a whole GPU."""
+        return self.size * sum(ask.count or 1 for ask in self.devices if ask.device_class == GPU)
 
     @property
     def lease(self) -> bool:
@@ -150,21 +173,27 @@ class ReservationStatus(Status):
     """Set while the reservation is queued in a pool with `queue`."""
     preempts_jobs: bool = False
     """Whether `preempts` covers preemptible jobs. False until a reservation from 0.4.0 or earlier is changed."""
+    lends: bool | None = None
+    """True while preemptible jobs may borrow what the project is not using."""
 
 
 def holder_of(project: str, spec: ReservationSpec) -> str | None:
-    """Return the reservation's holder as PROJECT/BUNDLE or PROJECT/BUNDLE.ROLE.JOB, the form that the placer uses.
-
-    Returns None if the reservation is not held by a bundle or a job.
-    """
+    """Return the reservation's holder in the form of `Allocation.holder`, or None if no job may use it."""
+    if spec.for_project:
+        return ",".join(dict.fromkeys((project, *spec.shared_with)))
     holder = (spec.holder or "").removeprefix("bundle/").removeprefix("job/")
     names = holder.split("/")
     return f"{project}/{'.'.join(names)}" if holder and len(names) in (1, 3) else None
 
 
+def names_as_holder(job: Ref) -> frozenset[str]:
+    """Return the names under which a reservation can be held for the job: its project, its bundle and its own."""
+    bundle = job.name.partition(".")[0]
+    return frozenset((job.project, f"{job.project}/{bundle}", f"{job.project}/{job.name}"))
+
+
 def is_holder(job: Ref, holder: str | None) -> bool:
-    """Return True if a result of `holder_of` names the job or its bundle."""
-    return job.kind == "job" and holder in (f"{job.project}/{job.name}", f"{job.project}/{job.name.partition('.')[0]}")
+    return job.kind == "job" and not names_as_holder(job).isdisjoint(holder_names(holder))
 
 
 def name_within(project: str, other: Ref) -> str:
@@ -180,11 +209,6 @@ def ref_within(project: str, name: str) -> Ref:
 
 class Reservation(ManagedResource[ReservationSpec, ReservationStatus]):
     """A reservation resource."""
-
-    @property
-    def holder_bundle(self) -> str:
-        """The name of the bundle that `spec.holder` refers to, or "" if there is no holder."""
-        return (self.holder or "").rpartition("/")[2].partition(".")[0]
 
     @property
     def holder(self) -> str | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
@@ -25,12 +26,25 @@ UNUSABLE = (UNREACHABLE, STOPPING, "no inventory", "terminating", "not ready")
 """NoSchedule reasons that rule out all work. Node services run on any other node, even a drained one."""
 Tenure = Literal["borrowed", "adopted"]
 """`borrowed`: a reservation needs the capacity from `ends_at`, and the job gives way before then. `adopted`: the job is
-inside a reservation, but would have the capacity without it too, so the reservation's end does not apply to it."""
+inside a reservation, but would have the capacity without it too, so the reservation's end does not apply to it.
+
+A job that borrows from a project's active reservation is inside it, and is recalled by moving `ends_at` up."""
 
 
 def is_available(no_schedule: Iterable[str]) -> bool:
     """Return True if a node with these NoSchedule reasons can run work. Only such nodes count towards any total."""
     return not any(reason in UNUSABLE for reason in no_schedule)
+
+
+def holder_names(holder: str | None) -> list[str]:
+    """Split an allocation's `holder` into the names under which jobs find it."""
+    if holder is None:
+        return []
+    return holder.split(",") if names_projects(holder) else [holder]
+
+
+def names_projects(holder: str | None) -> bool:
+    return holder is not None and "/" not in holder
 
 
 @dataclass(frozen=True)
@@ -62,7 +76,7 @@ class Allocation:
     lease: bool = False
     """True if a reservation holds the whole node. Such a lease ignores most of the node's NoSchedule reasons."""
     holder: str | None = None
-    """For a reservation, the jobs that may use it, as PROJECT/BUNDLE or PROJECT/BUNDLE.ROLE.JOB."""
+    """For a reservation, the jobs that may use it, as PROJECT/BUNDLE, PROJECT/BUNDLE.ROLE.JOB or PROJECT,PROJECT,…."""
     inside: str | None = None
     """For a job, the uid of the reservation that supplies its capacity."""
     service: bool = False
@@ -106,6 +120,9 @@ class Allocation:
     def timed(self) -> bool:
         """Whether the amounts are held for a time window, rather than for the allocation's whole lifetime."""
         return self.reservation is not None or self.ends_at is not None
+
+    def outlasts(self, other: Allocation) -> bool:
+        return (self.ends_at or math.inf) > (other.ends_at or math.inf)
 
     def must_vacate(self, now: float) -> bool:
         """Return True for a job whose reservation has ended."""

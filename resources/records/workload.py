@@ -93,3 +93,16 @@ class WorkloadRow(TypedDict):
     rank: int
     tasks: WorkloadTasks | None
     details: WorkloadDetails | None
+
+
+class BookingRow(TypedDict):
+    """A reservation's part of one node, or a scheduled drain. It is as anonymous as its project's jobs."""
+
+    kind: str
+    project: str
+    name: str
+    pool: str
+    node: str
+    gpus: int
+    start: float | None
+    end: float | None

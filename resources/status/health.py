@@ -24,6 +24,8 @@ NOT_RENEWED: Final = "NotRenewed"
 """The verdict on a route that is still serving, although it needs a new certificate."""
 SERVER_ERRORS: Final = "ServerErrors"
 """The condition of a route whose jobs are ready but are failing most requests, and the verdict on it."""
+GPU_FAILED: Final = "GpuFailed"
+"""The condition of a node that works but has a failed or missing GPU, and the verdict on it."""
 STALE_EDGE: Final = "StaleEdge"
 """The condition of a route whose latest change has not reached an unresponsive edge node, and the verdict on it."""
 
@@ -81,7 +83,7 @@ class ResourceHealth(NamedTuple):
     @property
     def is_warning(self) -> bool:
         """True for a problem of a resource that is still serving. The Ready condition itself is True."""
-        return self.kind == "route" and self.meaning.stays_ready
+        return self.kind in ("route", "node") and self.meaning.stays_ready
 
     @property
     def is_unready(self) -> bool:
@@ -123,6 +125,8 @@ def assess(
         return ResourceHealth(kind, "False", NOT_RENEWED, f"is serving, but {problem} {on_one_line(renewal.message)}")
     if kind == "route" and STALE_EDGE in by_type and ready.reason == "Serving":
         return ResourceHealth(kind, "False", STALE_EDGE, f"is serving, but {by_type[STALE_EDGE].message}")
+    if kind == "node" and GPU_FAILED in by_type and ready.reason == "Connected":
+        return ResourceHealth(kind, "False", GPU_FAILED, f"is connected, but {by_type[GPU_FAILED].message}")
     return ResourceHealth(kind, ready.status, ready.reason, message, stalled)
 
 

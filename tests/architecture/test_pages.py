@@ -87,7 +87,7 @@ def test_every_guide_begins_with_an_example_that_is_run() -> None:
     """The example is in the introduction or in the first section."""
     guides = (page for page in ROOT.glob("docs/*.md") if page.stem not in NOT_RUN)
     openings = {page.name: "".join(page.read_text(encoding="utf-8").split("\n## ")[:2]) for page in guides}
-    assert sorted(name for name, opening in openings.items() if "<!-- run" not in opening) == []
+    assert sorted(name for name, opening in openings.items() if not re.search("<!-- (run|journey)", opening)) == []
 
 
 @pytest.mark.slow

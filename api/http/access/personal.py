@@ -31,8 +31,13 @@ def check_owner(caller: Caller, project: str, action: str) -> None:
 
 def check_kind(caller: Caller, project: str, kind: str) -> None:
     """A migration is how an operator or a drain moves a job, so the job's owner must not be able to abort one."""
-    if caller.is_personal(project) and kind not in ("bundle", "job") and (kind != "migration" or caller.is_member):
-        raise denied(caller, f"write a {kind} in {project}: a personal project holds only bundles, jobs and secrets")
+    if (
+        caller.is_personal(project)
+        and kind not in ("bundle", "job", "reservation")
+        and (kind != "migration" or caller.is_member)
+    ):
+        rule = "a personal project holds only bundles, jobs, secrets and reservations"
+        raise denied(caller, f"write a {kind} in {project}: {rule}")
 
 
 def check_write(caller: Caller, ref: Ref, live: AnyResource | None, desired: Mapping[str, Any]) -> None:
@@ -44,7 +49,7 @@ def check_write(caller: Caller, ref: Ref, live: AnyResource | None, desired: Map
     controls = {key for key in annotations if key.startswith(SYSTEM) and key != TITLE_ANNOTATION}
     if caller.is_member and controls:  # pausing or protecting a job would keep it from being preempted or drained
         raise denied(caller, f"change the annotation {min(controls)}: ask an operator")
-    if ref.kind == "migration":
+    if ref.kind in ("migration", "reservation"):  # neither runs any code
         return
     if live is None or live.deleting:
         check_owner(caller, ref.project, f"create or restore {ref}")

@@ -35,9 +35,10 @@ SHARED_KINDS: Mapping[str, Fields] = {
         metadata=_METADATA,
         spec=_fields("pool tier zone region provider instanceType cordoned"),
         status=_fields(
-            "observedGeneration phase zone instanceType capacity exclusive capabilities lastHeartbeat agentVersion",
+            "observedGeneration phase zone instanceType capacity exclusive capabilities lastHeartbeat agentVersion "
+            "drainAt",
             noSchedule=_fields("reason since"),
-            gpus=_fields("index model healthy reserved"),
+            gpus=_fields("index model healthy reserved foreignUse"),
             conditions=_CONDITIONS,
         ),
     ),
@@ -47,7 +48,9 @@ SHARED_KINDS: Mapping[str, Fields] = {
         spec=_fields(
             "ranking disconnect maxRestartsPerHour failurePolicies",
             tiers=_fields("name kind scaleOut packingStrategy maxNodes"),
-            queue=_fields("backfill fairShare halfLifeHours maxTimeSeconds memoryMiBPerVcpu projects"),
+            queue=_fields(
+                "backfill fairShare halfLifeHours maxTimeSeconds memoryMiBPerVcpu memberReservations projects"
+            ),
         ),
         status=_fields(
             "observedGeneration nodeCount unavailableNodes usedCapacityFraction claimedCapacity totalCapacity "

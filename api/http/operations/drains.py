@@ -13,18 +13,20 @@ from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.presentation import show
-from rmctl.api.http.problems import bad_request, not_found
+from rmctl.api.http.problems import bad_request, conflict, not_found
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
 from rmctl.api.http.sandboxes import copy_fleet, preview_drain
 from rmctl.controllers.fleet import drains
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.kinds.drain import DrainSpec
+from rmctl.resources.commands import command
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.drain import Drain, DrainSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import parse
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 
-OPTIONS = ("timeoutMs", "force", "reason", "strategy", "strategies", "whenEmpty", "moveVolumes")
+OPTIONS = ("timeoutMs", "force", "reason", "strategy", "strategies", "whenEmpty", "moveVolumes", "startAt")
 """The drain spec fields that a request can set."""
 
 
@@ -45,12 +47,14 @@ class DrainRoutes(RouteGroup):
         def preview(tx: Tx) -> Document:
             fleet = copy_fleet(tx, self._services)
             check_nodes(tx, nodes)
+            _check_start(tx, nodes, spec)
             warnings_only = queries.flag(request.query_params, "warningsOnly")
             outcome = preview_drain(tx, fleet, nodes, spec, warnings_only=warnings_only)
             return {"kind": "DrainPreview", "apiVersion": "rmctl/v1", **outcome}
 
         def drain(tx: Tx) -> tuple[Document, tuple[str, ...]]:
             check_nodes(tx, nodes)
+            _check_start(tx, nodes, spec)
             items = [_drain(tx, node, document, by) for node in nodes]
             return {"kind": "DrainRequest", "apiVersion": "rmctl/v1", "items": items}, pause_warnings(tx)
 
@@ -104,9 +108,21 @@ def check_nodes(tx: Tx, nodes: list[str]) -> None:
             raise not_found(Ref("node", printable(node)))
 
 
+def _check_start(tx: Tx, nodes: list[str], spec: DrainSpec) -> None:
+    if spec.start_at is None:
+        return
+    if spec.start_at <= tx.now:
+        raise bad_request(f"startAt: {rfc3339(spec.start_at)} has passed; omit it to drain now")
+    for node in nodes:
+        if (drain := resources.by_name(tx, Drain, node)) is not None and drain.is_active:
+            raise conflict(drain.ref, "is in progress, so it cannot be scheduled", hint=command("uncordon", node))
+
+
 def _drain(tx: Tx, node: str, document: Document, by: str) -> Document:
     drain, outcome = drains.request(tx, node, document)
     if outcome != "unchanged":
         verb = "started the drain" if outcome == "created" else "escalated the drain"
+        if drain.scheduled_at is not None:
+            verb = f"scheduled the drain for {rfc3339(drain.scheduled_at)}"
         audit.record(tx, drain.ref, drain.uid, verb, by=by, reason=drain.spec.reason)
     return {"node": node, "outcome": outcome, "drain": show(tx, drain)}

@@ -76,6 +76,7 @@ def _document(uid: str, usage: JobUsage, exited: Consumption) -> Document:
         "used": _amounts(usage.used),
         "cpuSeconds": round(overall.cpu_seconds, 3),
         "peakMemoryBytes": overall.peak_memory_bytes,
+        **({"gpuIdleSeconds": usage.gpu_idle_seconds} if usage.gpu_idle_seconds else {}),
     }
 
 

@@ -13,6 +13,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rmctl.api.http import messages, queries
+from rmctl.api.http.bookings import list_bookings
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.services import Caller
 from rmctl.controllers.runtime import pausing
@@ -67,7 +68,7 @@ class Submitter(NamedTuple):
 
 
 class WorkloadRoutes(RouteGroup):
-    """The route behind a member's `rmctl get jobs -A`."""
+    """The route behind a member's `rmctl get jobs -A` and `rmctl get reservations -A`."""
 
     def routes(self) -> list[Route]:
         return [Route(f"{ROOT}/workload", self.workload, methods=["GET"])]
@@ -75,6 +76,9 @@ class WorkloadRoutes(RouteGroup):
     async def workload(self, request: Request) -> Response:
         caller, filters = messages.caller(request), _read_filters(request.query_params)
         header = {"kind": "WorkloadList", "apiVersion": "rmctl/v1", "now": self._services.now()}
+        if queries.flag(request.query_params, "bookings"):
+            bookings = await self._threads.read(lambda tx: list_bookings(tx, caller))
+            return messages.json_response({**header, "bookings": bookings})
         return await self._threads.read(
             lambda tx: messages.json_response({**header, "items": list_workload(tx, caller, filters)})
         )
@@ -181,7 +185,7 @@ def _row(tx: Tx, job: Job, submitter: Submitter, filters: Filters) -> WorkloadRo
         "createdAt": job.created_at,
         "startedAt": started_at,
         "endedAt": ended_at,
-        "timeLimitSeconds": status.time_limit_seconds or spec.time_limit_seconds,
+        "timeLimitSeconds": _time_limit_seconds(job),
         "vcpu": spec.requirements.required_capacity,
         "memoryMiB": spec.requirements.required_memory_mib,
         "gpus": _gpus(job),
@@ -192,6 +196,12 @@ def _row(tx: Tx, job: Job, submitter: Submitter, filters: Filters) -> WorkloadRo
         "tasks": _tasks(tx, job, submitter, filters),
         "details": _details(tx, job) if submitter.is_accessible else None,
     }
+
+
+def _time_limit_seconds(job: Job) -> float | None:
+    if job.cut_short_at is not None and job.status.started_at is not None:
+        return max(int(job.cut_short_at - job.status.started_at), 1)
+    return job.status.time_limit_seconds or job.spec.time_limit_seconds
 
 
 def _gpus(job: Job) -> float:

@@ -33,6 +33,7 @@ from rmctl.api.http.pages.panels import with_panels
 from rmctl.api.http.pages.parts.causes import lost_servers
 from rmctl.api.http.pages.parts.columns import CustomColumn, find_columns
 from rmctl.api.http.pages.parts.failure import Remedy
+from rmctl.api.http.pages.parts.schedule import Schedule, member_schedule
 from rmctl.api.http.pages.parts.usage_graphs import usage_graphs
 from rmctl.api.http.pages.protection_actions import PROTECTION_ACTIONS
 from rmctl.api.http.pages.render import HOME
@@ -161,9 +162,16 @@ class Pages:
         # Each project can define a custom kind differently.
         first_project = min(messages.caller(request).projects or ("",))
         columns = await self._find_columns(kind, params.project or first_project)
-        return await self._show(
-            request, "list", nav_entry_for(kind), lambda tx, lines: lists.list_page(tx, lines, kind, params, columns)
-        )
+        caller = messages.caller(request)
+
+        def calendar(tx: Tx) -> Schedule | None:
+            return member_schedule(tx, caller) if kind.name == "reservation" and caller.is_member else None
+
+        def read(tx: Tx, lines: StatusSnapshot) -> lists.ListPage:
+            page = lists.list_page(tx, lines, kind, params, columns)
+            return page._replace(schedule=calendar(tx) or page.schedule)
+
+        return await self._show(request, "list", nav_entry_for(kind), read, calendar)
 
     async def _find_columns(self, kind: Kind, project: str) -> tuple[CustomColumn, ...]:
         if kind.name in BUILT_IN:

@@ -18,6 +18,7 @@ from rmctl.resources.commands import command, quoted
 from rmctl.resources.counted import BUILT_IN
 from rmctl.resources.devices import WHOLE
 from rmctl.resources.durations import format_duration
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.intervals import held_at
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.node import Node
@@ -59,7 +60,8 @@ class NodePresenter(Presenter[Node]):
         blocks = (f"{reason} ({joined(*by)})" if any(by) else reason for reason, by in causes.items())
         # A redacted node has neither a message nor a list of jobs.
         state = self._usage() if self.ready.reason == "Connected" and self.ready.message else self.ready.message
-        marks = joined("spare" if self.resource.is_spare else "", *blocks)
+        maintenance = "" if status.drain_at is None else f"to be drained at {rfc3339(status.drain_at)}"
+        marks = joined("spare" if self.resource.is_spare else "", *blocks, maintenance)
         return joined(state, marks, separator="; " if self.ready.reason == "Lost" else ", ")
 
     def has_subject(self) -> bool:

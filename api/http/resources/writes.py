@@ -32,6 +32,7 @@ from rmctl.api.http.write_rules import (
     field_ownership,
     generated_names,
     grants,
+    reservations,
     reserved_jobs,
     scaled_counts,
     validation,
@@ -426,6 +427,7 @@ def _store(
         raise invalid([*errors, *checked.errors], ref)
     checked = _without_spent_priority(tx, live, checked, options, lookups)
     spec, warnings = checked.document, list(checked.warnings)
+    warnings += reservations.check_write(tx, options.caller, ref, checked.parsed, live, lookups)
     if live is None:
         system = hooks_of(ref.kind).on_create(tx, ref, spec)
         labels = {**labels, **given, **system.labels}
@@ -492,7 +494,7 @@ def _check_spec(
     if excess := hooks_of(ref.kind).check_counts(ref, spec, live.document if live else {}, lookups):
         return _ValidatedSpec(spec, errors=[excess])
     spec, parsed, malformed, warnings = validation.check_spec(ref.kind, spec, options.validation, new=live is None)
-    if options.caller and (filled := caller_limits.with_defaults(options.caller, spec, parsed, lookups)) != spec:
+    if options.caller and (filled := caller_limits.with_defaults(options.caller, ref, spec, parsed, lookups)) != spec:
         given = parsed
         spec, parsed, malformed, _ = validation.check_spec(ref.kind, filled, options.validation, new=live is None)
         warnings += caller_limits.service_warnings(given, parsed)

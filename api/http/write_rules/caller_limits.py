@@ -22,8 +22,10 @@ MAX_MEMBER_GRACE_SECONDS = 300
 """The grace period follows the time limit, so a long one would get around `maxTimeSeconds`."""
 
 
-def with_defaults(caller: Caller, document: Document, spec: Spec | None, lookups: Lookups) -> Document:
+def with_defaults(caller: Caller, ref: Ref, document: Document, spec: Spec | None, lookups: Lookups) -> Document:
     """Fill in a member's time limits and memory. They are stored, so a later change to the pool affects no job."""
+    if ref.kind == "reservation" and caller.is_personal(ref.project):
+        return {"forProject": True, **document}
     if not (caller.is_member and isinstance(spec, BundleSpec)):
         return document
     queue = _queues(spec, lookups).get(spec.pool, QueuePolicy())

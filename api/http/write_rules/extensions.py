@@ -8,9 +8,11 @@ from collections.abc import Iterator
 from rmctl.api.http.access import personal
 from rmctl.api.http.services import Caller
 from rmctl.controllers.workloads.rollout.spec_fields import ONE_SHOT_FIELDS, changed_fields
+from rmctl.placement.wording import drained_at
 from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.instants import rfc3339, timestamp
 from rmctl.resources.kinds.bundle import Adjustment, Bundle, BundleSpec
+from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool_queue import Nomination
 from rmctl.resources.model import updated
@@ -54,7 +56,7 @@ def _extended_allocations(tx: Tx, bundle: AnyResource, spec: BundleSpec) -> Iter
     """Yield the allocations that would last longer, each with its new end."""
     for job in resources.children(tx, bundle.uid):
         if isinstance(job, Job) and (end := _latest_end(job, spec, tx.now)) > _latest_end(job, bundle.spec, tx.now):
-            yield from ((each, end) for each in ledger.list_allocations(tx, uid=job.uid) if each.has_own_end)
+            yield from ((each, end) for each in ledger.list_allocations(tx, uid=job.uid))
 
 
 def _latest_end(job: Job, spec: BundleSpec, now: float) -> float:
@@ -69,6 +71,11 @@ def _latest_end(job: Job, spec: BundleSpec, now: float) -> float:
 
 def _find_obstacle(tx: Tx, allocation: Allocation, ends_at: float, nominations: list[Nomination]) -> str | None:
     node = allocation.node
+    drain = resources.by_name(tx, Drain, node)
+    if drain is not None and drain.scheduled_at is not None and drain.scheduled_at < ends_at:
+        return f"{node} {drained_at(drain.scheduled_at)}"
+    if not allocation.has_own_end:
+        return None
     for other in ledger.list_allocations(tx, node=node):
         is_foreign = other.owner.kind == "reservation" and other.uid != allocation.inside
         if is_foreign and (allocation.ends_at or 0) <= (other.starts_at or 0) < ends_at:

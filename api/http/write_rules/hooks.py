@@ -182,7 +182,11 @@ HOOKS = {
     "pool": Hooks(
         validate=validate_pool, warnings=warn_of_instances, validate_deletion=deletion_checks.check_pool_unused
     ),
-    "reservation": Hooks(validate=validate_reservation, always_rehearsed=True),  # a rejection must not wait for writes
+    "reservation": Hooks(
+        validate=validate_reservation,
+        always_rehearsed=True,  # a rejection must not wait for writes
+        has_user=True,
+    ),
     "schedule": Hooks(hint=_schedule_hint),
     "spare-pool": Hooks(validate=validate_spare_pool, changes=_spare_changes),
     "template": Hooks(

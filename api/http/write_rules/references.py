@@ -49,6 +49,9 @@ class References:
         self._criteria = criteria
         self._batch = batch or {}
 
+    def is_submitted(self, ref: Ref) -> bool:
+        return ref in self._batch
+
     def pool(self, name: str) -> Document | None:
         return self._spec(Ref("pool", name))
 

@@ -25,6 +25,8 @@ def check_protection(tx: Tx, live: AnyResource, written: AnyResource) -> list[st
         return []
     warnings = []
     for job, allocation in _list_allocations(tx, live):
+        if allocation.tenure == "borrowed" and allocation.inside is not None:
+            raise conflict(live.ref, f"cannot be protected: {_describe_loan(allocation)}")
         if (at := gives_way_at(job.spec, allocation)) is not None and at < protection.until:
             latest = rfc3339(int(at))
             hint = command("protect", live.ref, "--until", latest) if int(at) > tx.now else ""
@@ -54,5 +56,7 @@ def _list_allocations(tx: Tx, resource: AnyResource) -> Iterator[tuple[Job, Allo
 
 
 def _describe_loan(allocation: Allocation) -> str:
+    if allocation.inside is not None:
+        return f"{allocation.owner} is borrowing capacity on {allocation.node} from an active reservation"
     start = rfc3339(int(allocation.ends_at or 0))
     return f"{allocation.owner} is borrowing capacity on {allocation.node} that is reserved from {start}"

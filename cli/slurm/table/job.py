@@ -56,6 +56,7 @@ SUBMISSION = (
     ),
     honored("b,begin=", values.begin),
     honored("H,hold"),
+    honored("reservation=", str, "waits for it; without this option, your jobs use your reservations too"),
     honored("time-min=", values.time_limit, "lets the limit drop to the pool's maximum, but not to start earlier"),
     warned("L,licenses=", "rmctl does not count licenses"),
 )
@@ -96,7 +97,6 @@ UNSUPPORTED = (
     refused("k,no-kill?", "a job ends when one of its nodes fails; use `--requeue` to run it again"),
     refused("oom-kill-step?", "check the exit code of `srun`"),
     refused("priority=", "use `--nice`, or ask an operator to raise the bundle's priority"),
-    refused("reservation=", "a reservation belongs to the bundle that holds it; use `--partition` or `--nodelist`"),
     refused("resv-ports?", "derive a port from `SLURM_JOB_ID`"),
     refused("deadline=", "use `--time`, and `scancel` the job if it starts too late"),
     refused("reboot", "ask an operator to drain and reboot the node"),

@@ -11,7 +11,7 @@ OWN_ONLY = "only for jobs in your projects"
 ONE_CLUSTER = "there is only one cluster"
 QUIET = "there is no further detail to print"
 NO_ACCOUNTS = "jobs have no accounts; use `--user` or `--name`"
-NO_RESERVATIONS = "a reservation belongs to a bundle; see `rmctl get reservations`"
+NO_RESERVATIONS = "use `rmctl reserve`, and `rmctl get reservations -A`"
 
 
 def users(text: str) -> list[str]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from rmctl.controllers.fleet import drains
+from rmctl.controllers.fleet.changes import Block
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volumes.requests import MoveVolume
 from rmctl.controllers.kinds.drain import fixed_targets, jobs, report
@@ -18,12 +19,15 @@ from rmctl.controllers.kinds.drain.view import DrainView, keeps_machine, observe
 from rmctl.controllers.runtime.decision import Apply, Decision, Facts
 from rmctl.controllers.runtime.watches import Hooks, Watches
 from rmctl.controllers.workloads.move_phases import is_irreversible
+from rmctl.resources.conditions import condition
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.drain import DRAIN_ENDS, Drain, DrainCounts, DrainedJob, DrainPhase, DrainStatus
 from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_ref
+from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.values import changed
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -97,6 +101,8 @@ class DrainController:
             return Decision()
         if resource.spec.cancel is not None:
             return _cancelled(resource, view)
+        if (start := resource.scheduled_at) is not None:
+            return _await_start(resource, start, now)
         has_targets = resource.spec.targets is not None
         if has_targets and not resource.is_active:
             return Decision()
@@ -118,6 +124,17 @@ class DrainController:
             enqueue=_refs_to_enqueue(resource, view, status),
             requeue_after=_poll_seconds(status),
         )
+
+
+def _await_start(drain: Drain, start: float, now: float) -> Decision:
+    node = drain.spec.node
+    ready = condition("Ready", False, "Scheduled", f"{node} will be drained at {rfc3339(start)}")
+    status = DrainStatus(node_id=node, phase="scheduled", conditions=(ready,), reason=drain.spec.reason)
+    if now < start:
+        return Decision(status, requeue_after=start - now)
+    begun = _with_limits(changed(drain, status=updated(status, started=now)), now)
+    cordon = Block(node, DRAINING, str(drain.ref))
+    return Decision(begun, changes=(cordon,), enqueue=(Ref("node", node),), requeue_after=0.0)
 
 
 def _poll_seconds(status: DrainStatus) -> float | None:

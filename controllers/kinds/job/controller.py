@@ -131,9 +131,10 @@ STOP: Stage = (
 
 RUN: Stage = (
     run_wanted,
-    # These four need the allocation and the phase that `run_wanted` has recorded.
+    # These five need the allocation and the phase that `run_wanted` has recorded.
     member_turns.watch_new_allocation,
     time_limit.send_change,
+    eviction.warn_of_reservation_end,
     gang.start_together,
     gang.cancel_obsolete_starts,
 )

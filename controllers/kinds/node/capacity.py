@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rmctl.controllers.fleet.changes import SetCapacity
-from rmctl.resources.devices import WHOLE, Device
+from rmctl.resources.devices import FOREIGN_USE, WHOLE, Device
 from rmctl.resources.instants import next_after
 from rmctl.resources.intervals import Hold, held_at, peak
 from rmctl.resources.kinds.node import Amount, Gpu, Node, NodeSpec, NodeStatus
@@ -41,14 +41,13 @@ def amounts(
     withdrawn = {name: 0 for allocation in allocations for name, _ in allocation.counted}
     totals = {"cores": inventory.cores, "memory": inventory.memory_mib, **withdrawn, **inventory.counted}
     return {
-        "vcpu": _amount(inventory.capacity_milli, vcpu, _reserved("vcpu", allocations, now), 1000),
-        **{name: _amount(total, total, _reserved(name, allocations, now)) for name, total in totals.items()},
+        "vcpu": _amount(inventory.capacity_milli, vcpu, _holds("vcpu", allocations, now), now, 1000),
+        **{name: _amount(total, total, _holds(name, allocations, now), now) for name, total in totals.items()},
     }
 
 
-def _reserved(name: str, allocations: Sequence[Allocation], now: float) -> int:
-    holds = [allocation.hold(amount, now) for allocation in allocations if (amount := allocation.amounts.get(name))]
-    return peak(holds, now, None)
+def _holds(name: str, allocations: Sequence[Allocation], now: float) -> list[Hold]:
+    return [allocation.hold(amount, now) for allocation in allocations if (amount := allocation.amounts.get(name))]
 
 
 def ledger_capacity(node: Node, facts: NodeFacts | None, devices: tuple[Device, ...] = ()) -> tuple[SetCapacity, ...]:
@@ -73,9 +72,17 @@ def cap_of(spec: NodeSpec, inventory: Inventory) -> float:
     return inventory.utilization_cap if 0 < inventory.utilization_cap <= 1 else 1.0
 
 
-def _amount(total: int, cap: int, reserved: int, unit: int = 1) -> Amount:
+def _amount(total: int, cap: int, holds: Sequence[Hold], now: float, unit: int = 1) -> Amount:
     """Build an Amount. `free` is never negative, even if the node is overcommitted."""
-    return Amount(total=total / unit, cap=cap / unit, reserved=reserved / unit, free=max(cap - reserved, 0) / unit)
+    reserved = peak(holds, now, None)
+    upcoming = reserved - held_at(holds, now)
+    return Amount(
+        total=total / unit,
+        cap=cap / unit,
+        reserved=reserved / unit,
+        upcoming=upcoming / unit or None,
+        free=max(cap - reserved, 0) / unit,
+    )
 
 
 def devices_for_placement(
@@ -137,6 +144,7 @@ def gpus(devices: Sequence[Device], allocations: Sequence[Allocation], now: floa
             model=gpu.attributes.get("gpuModel") or gpu.attributes.get("gpuProduct"),
             healthy=gpu.healthy,
             reserved=held_at(claimed.get(gpu.id, ()), now) / WHOLE,
+            foreign_use=FOREIGN_USE in gpu.attributes or None,
         )
         for index, gpu in enumerate(gpu_devices)
     )

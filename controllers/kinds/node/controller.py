@@ -53,7 +53,16 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import LaunchBackoff
 from rmctl.resources.values import changed
 
-CONDITIONS = ("Ready", "Schedulable", "Unhealthy", "DevicesUnhealthy", "Interrupted", "ImagesPrefetched", "Retained")
+CONDITIONS = (
+    "Ready",
+    "Schedulable",
+    "Unhealthy",
+    "DevicesUnhealthy",
+    "GpuFailed",
+    "Interrupted",
+    "ImagesPrefetched",
+    "Retained",
+)
 """Condition types, in the order in which the status lists them."""
 EMPTY, UNKNOWN, NO_SHUTDOWN = NodeStatus(), Liveness("prospective"), Shutdown()
 
@@ -190,11 +199,14 @@ def count_capacity(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     devices, recovering, next_check = capacity.devices_for_placement(
         view.facts, view.devices, node.status, view.pool_spec, now
     )
-    report = health.devices_condition(node, devices, recovering)
+    missing = () if view.facts is None else health.missing_gpus(node, view.devices, devices)
+    report = health.devices_condition(node, devices, {*recovering, *missing}.difference(node.spec.retired_gpus))
+    builder = builder.reporting(health.failed_gpus_condition(node, devices, missing))
     builder = builder.with_status(
         capacity=capacity.amounts(node.spec, view.facts, allocations, now, machine.shape_of(node, view.pool_spec)),
         gpus=capacity.gpus(devices, allocations, now),
         devices_well_since=recovering,
+        missing_gpus=missing or None,
         ports=tuple(sorted({port for allocation in allocations for port in allocation.ports})),
         jobs=_job_names(allocations),
         exclusive=any(each.owner.kind == "job" for each in allocations if each.exclusive) or None,
@@ -296,7 +308,8 @@ def block_scheduling(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
         )
     builder = builder.adding(changes=schedulable.block_changes(reasons, view.blocks, node.name))
     report = schedulable.schedulable_condition(node, rows, status.capacity, view.drain)
-    return builder.with_status(no_schedule=rows, released=released).reporting(report)
+    drain_at = None if view.drain is None else view.drain.scheduled_at
+    return builder.with_status(no_schedule=rows, released=released, drain_at=drain_at).reporting(report)
 
 
 def request_drain(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
@@ -358,7 +371,7 @@ def enqueue_dependents(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     if concerns_jobs:
         refs += (peer.ref for peer in view.cohort if status.phase == "lost" and peer.status.phase == "silent")
         refs += recovery_order(view.stranded or view.allocations, view.specs)
-    refs += (*_reservations_of_failed_gpus(node, status, view.allocations), *_services_of(node, status, view))
+    refs += (*_holders_of_changed_gpus(node, status, view.allocations), *_services_of(node, status, view))
     refs += _drain_of(node, view.drain, status)
     if concerns_jobs and view.interruption is not None:
         refs.append(view.interruption.ref)
@@ -507,18 +520,11 @@ def _concerns_jobs(builder: NodeDecisionBuilder) -> bool:
     )
 
 
-def _reservations_of_failed_gpus(node: Node, status: NodeStatus, allocations: Sequence[Allocation]) -> list[Ref]:
-    """Return the reservations whose GPUs have just failed or disappeared, so that they can book replacements."""
-    before, after = ({gpu.id for gpu in snapshot.gpus if gpu.healthy} for snapshot in (node.status, status))
-    booked = (allocation for allocation in allocations if allocation.owner.kind == "reservation")
-    return sorted(
-        {
-            allocation.owner
-            for allocation in booked
-            for booking in allocation.devices
-            if booking.device in before - after
-        }
-    )
+def _holders_of_changed_gpus(node: Node, status: NodeStatus, allocations: Sequence[Allocation]) -> list[Ref]:
+    """A reservation books a replacement for a GPU that has failed or disappeared, and a job reports its GPUs' state."""
+    before, after = ({gpu.id: (gpu.healthy, gpu.foreign_use) for gpu in each.gpus} for each in (node.status, status))
+    different = {name for name, _ in before.items() ^ after.items()}
+    return sorted({each.owner for each in allocations for booking in each.devices if booking.device in different})
 
 
 def _services_of(node: Node, status: NodeStatus, view: ObservedNode) -> tuple[Ref, ...]:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.kinds.node.capacity import GPU
+from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.devices import Device
 from rmctl.resources.durations import format_duration
@@ -16,6 +19,7 @@ from rmctl.resources.kinds.pool import Health
 from rmctl.resources.names import job_display_name
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import NO_CAPACITY, EffectRecord
+from rmctl.resources.records.gpu_variables import GPU_UUID
 from rmctl.resources.values import changed
 
 MAX_REJECTIONS = 3
@@ -154,6 +158,32 @@ def devices_condition(node: Node, devices: Sequence[Device], remembered: Iterabl
     if find(node.status.conditions, "DevicesUnhealthy") is None:
         return None
     return condition("DevicesUnhealthy", False, "Healthy", "all devices are healthy")
+
+
+def missing_gpus(node: Node, before: Sequence[Device], devices: Sequence[Device]) -> tuple[str, ...]:
+    """Return the physical GPUs that the driver no longer lists. A MIG instance stands for its GPU."""
+    known = {device.id for device in before}
+    has_new_file = any(each.kind == GPU and each.id not in known and not _is_from_driver(each) for each in devices)
+    expected = {device.parent or device.id for device in before if _is_from_driver(device) and not has_new_file}
+    expected.update(node.status.missing_gpus or ())
+    return tuple(
+        sorted(expected.difference((device.parent or device.id for device in devices), node.spec.retired_gpus))
+    )
+
+
+def _is_from_driver(device: Device) -> bool:
+    """The agent gives this attribute to every GPU that it has discovered."""
+    return "migCapable" in device.attributes and bool(GPU_UUID.fullmatch(device.id))
+
+
+def failed_gpus_condition(node: Node, devices: Sequence[Device], missing: Sequence[str]) -> Condition | None:
+    retired = node.spec.retired_gpus
+    failed = [each.id for each in devices if each.kind == GPU and not each.healthy and each.id not in retired]
+    problems = [*(f"{name} is unhealthy" for name in failed), *(f"{name} is missing" for name in missing)]
+    if not problems:
+        return None
+    accept = quoted("patch", node.ref, "--patch", json.dumps({"spec": {"retiredGpus": [*retired, *failed, *missing]}}))
+    return condition("GpuFailed", True, "Unhealthy", f"{', '.join(problems)}. To accept the loss, run {accept}")
 
 
 def _counts_from(node: Node, rules: Health, now: float) -> float:

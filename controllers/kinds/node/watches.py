@@ -46,7 +46,7 @@ def _drop_rows(tx: Tx, node: Node) -> None:
 
 
 NODE_WATCHES = (
-    Watches(Drain, lambda _tx, drain: [Ref("node", drain.spec.node)], on=("spec",)),
+    Watches(Drain, lambda _tx, drain: [Ref("node", drain.spec.node)], on=("spec", "removal")),
     Watches(Template, referring("node"), on=("spec", "removal")),
 )
 NODE_HOOKS = Hooks(spec=_sync_blocks, finalizers=_finalizers, removal=_drop_rows)

@@ -8,9 +8,14 @@ from dataclasses import replace
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.scheduling.placement_requests import policy_of, reservation_request
 from rmctl.controllers.scheduling.settings import Scheduling
-from rmctl.placement import Amounts, FleetView, Placed, PoolPolicy
+from rmctl.placement import Amounts, FleetView, NodeView, Placed, PoolPolicy
+from rmctl.placement.claims import amounts_on
 from rmctl.placement.rebooking import CurrentPlacement
+from rmctl.placement.reservations import CORDONED
+from rmctl.placement.wording import drained_at
+from rmctl.resources.commands import quoted
 from rmctl.resources.devices import Booking
+from rmctl.resources.intervals import overlap
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
@@ -25,10 +30,11 @@ TOO_LATE = "expired before capacity became available"
 def allocation(resource: Reservation, placed: Placed, number: int, fleet: FleetView, now: float) -> Allocation:
     spec = resource.spec
     start, end = resource.window(now)
-    amounts = Amounts(spec.amounts.vcpu_milli, spec.amounts.cores, spec.amounts.memory_mib)
+    request = reservation_request(resource, now)
     node = fleet.node(placed.node)
+    amounts = amounts_on(request, node)
     if spec.lease and node is not None:
-        free = node.over(reservation_request(resource, now)).free
+        free = node.over(request).free
         amounts = free.combine(Amounts(), max)
     return Allocation(
         id=f"{resource.uid}.{resource.generation}.{number}",
@@ -67,9 +73,27 @@ def is_damaged(allocations: Sequence[Allocation], fleet: FleetView, lost: Collec
     return False
 
 
-def drained_nodes(allocations: Sequence[Allocation], fleet: FleetView) -> list[str]:
-    nodes = (fleet.node(name) for name in dict.fromkeys(allocation.node for allocation in allocations))
-    return [node.name for node in nodes if node is not None and DRAINING in node.no_schedule]
+def nodes_to_leave(allocations: Sequence[Allocation], fleet: FleetView, now: float) -> list[str]:
+    """Return the booked nodes that are draining and, until the start, those that will not accept the holder's jobs."""
+    names = []
+    for booked in allocations:
+        node = fleet.node(booked.node)
+        if node is None:
+            continue
+        is_upcoming = (booked.starts_at or now) > now
+        if DRAINING in node.no_schedule or (is_upcoming and describe_closure(booked, node)):
+            names.append(node.name)
+    return list(dict.fromkeys(names))
+
+
+def describe_closure(booked: Allocation, node: NodeView | None) -> str | None:
+    if node is None:
+        return None
+    if DRAINING in node.no_schedule or (CORDONED in node.no_schedule and not booked.lease):
+        return f"no job can use it until you run {quoted('uncordon', node.name)}"
+    if node.drain_at is not None and overlap(node.drain_at, None, None, booked.ends_at):
+        return f"{node.name} {drained_at(node.drain_at)}"
+    return None
 
 
 def held_amounts(booked: Allocation) -> Held:
@@ -89,7 +113,12 @@ def jobs_of(reader: FleetReader, resource: Reservation, allocations: Sequence[Al
 
 
 def holder_jobs(reader: FleetReader, resource: Reservation) -> list[Job]:
-    jobs = reader.bundle_jobs(resource.holder_bundle, resource.project) if resource.holder_bundle else ()
+    """Of a project's jobs, which may be many, return only those that hold or need capacity."""
+    if resource.spec.for_project:
+        placed = (each.owner for each in reader.allocations(pool=resource.spec.pool))
+        refs = dict.fromkeys((*filter(resource.is_held_for, placed), *reader.unplaced_holders(resource)))
+        return [job for job in map(reader.find, refs) if isinstance(job, Job)]
+    jobs = reader.bundle_jobs(resource.spec.holder_bundle, resource.project) if resource.spec.holder_bundle else ()
     return [job for job in jobs if resource.is_held_for(job.ref)]
 
 
@@ -122,7 +151,7 @@ def current_placements(
 
 def holder_priority(reader: FleetReader, resource: Reservation) -> int:
     """Return the holder's priority while the reservation is waiting for its first booking, or 0."""
-    name = resource.holder_bundle if resource.is_unbooked else ""
+    name = resource.spec.holder_bundle if resource.is_unbooked else ""
     bundle = reader.by_name(Bundle, name, resource.project) if name else None
     return 0 if bundle is None else bundle.spec.priority
 

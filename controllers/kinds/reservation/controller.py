@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -9,7 +10,15 @@ from typing import Any
 
 from rmctl.controllers.fleet.changes import Absorb, Amend, AwaitOffer, LedgerChange, Preempt, Release, Reserve
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.reservation import bookings, holders, idle_cost, preemption, queueing
+from rmctl.controllers.kinds.reservation import (
+    availability,
+    bookings,
+    extension,
+    holders,
+    idle_cost,
+    preemption,
+    queueing,
+)
 from rmctl.controllers.kinds.reservation.holders import NO_HOLDER, Holder
 from rmctl.controllers.kinds.reservation.placers import (
     PLACERS,
@@ -31,13 +40,15 @@ from rmctl.controllers.kinds.reservation.preemption import (
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Hooks, Watches
+from rmctl.controllers.scheduling.placement_requests import reservation_request
 from rmctl.controllers.scheduling.queue_messages import describe_limit, describe_queued
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.scheduling.turn import TooLarge, Turn
 from rmctl.placement import FleetView
+from rmctl.placement.gang import member_request
+from rmctl.placement.nomination import next_free_start
 from rmctl.placement.result import after_lost_races
 from rmctl.resources import conditions
-from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import earliest, rfc3339
 from rmctl.resources.kinds.drain import Drain
@@ -88,6 +99,8 @@ class ReservationView:
     instances: Sequence[Node] = ()
     holder: Holder = NO_HOLDER
     holder_priority: int = 0
+    loans: Sequence[availability.Loan] = ()
+    extending: extension.Extension | None = None
     turn: Turn | None = None
     """The reservation's standing in its pool's queue. None if the pool has no `queue`."""
     outranked: bool = False
@@ -99,7 +112,11 @@ def _on_drained_node(tx: Tx, drain: Drain) -> list[Ref]:
 
     They are reconciled right away, so that they are rebooked before the drain chooses new nodes for their jobs.
     """
-    allocations = ledger.list_allocations(tx, node=drain.spec.node)
+    return _on_node(tx, drain.spec.node)
+
+
+def _on_node(tx: Tx, node: str) -> list[Ref]:
+    allocations = ledger.list_allocations(tx, node=node)
     uids = dict.fromkeys(filter(None, (allocation.reservation for allocation in allocations)))
     return [reservation.ref for uid in uids if (reservation := resources.by_uid(tx, uid)) is not None]
 
@@ -107,6 +124,10 @@ def _on_drained_node(tx: Tx, drain: Drain) -> list[Ref]:
 def _has_new_obstacles(before: Drain, after: Drain) -> bool:
     old, new = ([(job.job_id, job.obstacle) for job in each.status.jobs if job.obstacle] for each in (before, after))
     return old != new or before.is_active != after.is_active
+
+
+def _has_new_restrictions(before: Node, after: Node) -> bool:
+    return (before.status.no_schedule, before.status.drain_at) != (after.status.no_schedule, after.status.drain_at)
 
 
 def _release_allocations(tx: Tx, reservation: Reservation) -> None:
@@ -119,6 +140,7 @@ class ReservationController:
     watches = (
         Watches(Drain, _on_drained_node, on=("spec",)),
         Watches(Drain, _on_drained_node, on=("status",), when=_has_new_obstacles),
+        Watches(Node, lambda tx, node: _on_node(tx, node.name), on=("status",), when=_has_new_restrictions),
     )
     hooks = Hooks(removal=_release_allocations)
 
@@ -135,7 +157,9 @@ class ReservationController:
             fleet=reader.fleet(),
             scheduling=reader.scheduling(),
             backlog=reader.pending_reservations(resource.spec.pool, resource.ref),
-            occupied=preemption.occupied(reader, resource) if resource.spec.preempts else NOTHING_OCCUPIED,
+            occupied=preemption.displaceable(reader, resource),
+            loans=availability.observe_loans(reader, allocations),
+            extending=extension.observe(reader, resource, allocations),
             preemption_requests=preemption.preempting(reader, resource) if allocations else (),
             jobs=bookings.jobs_of(reader, resource, allocations),
             holder=holders.observe(reader, resource),
@@ -144,7 +168,7 @@ class ReservationController:
 
     def decide(self, resource: Reservation, view: ReservationView, facts: Facts) -> Decision:
         decision = idle_cost.report(resource, view.instances, self._decide(resource, view, facts))
-        return _notify_related(resource, view, decision)
+        return _notify_related(resource, view, _with_availability(resource, view, decision, facts.now))
 
     def _decide(self, resource: Reservation, view: ReservationView, facts: Facts) -> Decision:
         """Keep the current booking if it is intact and matches the spec. Otherwise, rebook or wait for capacity.
@@ -179,6 +203,15 @@ class ReservationController:
         return _place(resource, view, facts, now)
 
 
+def _with_availability(resource: Reservation, view: ReservationView, decision: Decision, now: float) -> Decision:
+    if view.pool is None or not (resource.spec.for_project or view.holder.queued or view.loans):
+        return decision
+    if decision.ledger_changes:  # the fleet view does not have the new booking yet
+        return replace(decision, requeue_after=0.0)
+    context = PlacerContext(view.fleet, bookings.policy_for(view.pool, view.scheduling), now)
+    return availability.report(resource, view.holder.queued, view.loans, context, decision)
+
+
 def _follow_holder(resource: Reservation, view: ReservationView, facts: Facts, now: float) -> Decision | None:
     """Move members to the holder's jobs, and off draining nodes ahead of the jobs that can follow them.
 
@@ -187,7 +220,7 @@ def _follow_holder(resource: Reservation, view: ReservationView, facts: Facts, n
     residents, members = view.holder.residents, view.allocations
     if view.holder.is_waiting:
         residents = [each for each in residents if each.allocation.inside == resource.uid]
-    if not (residents or bookings.drained_nodes(members, view.fleet)):
+    if not (residents or bookings.nodes_to_leave(members, view.fleet, now)):
         return None
     if view.pool is None or facts.conflicts:
         return None
@@ -216,6 +249,17 @@ def _after(view: ReservationView, placed: Placed) -> ReservationView:
 
 
 def _find_place(resource: Reservation, view: ReservationView, placer: Placer, context: PlacerContext) -> Outcome:
+    """An extension takes the reservation elsewhere only if no job is using it."""
+    if view.extending is None:
+        return _find_new_place(resource, view, placer, context)
+    extended = extension.extend(resource, view.extending, context)
+    if isinstance(extended, Placed) or view.extending.jobs:
+        return extended
+    elsewhere = _find_new_place(resource, view, Inline(), context)
+    return elsewhere if isinstance(elsewhere, Placed) else extended
+
+
+def _find_new_place(resource: Reservation, view: ReservationView, placer: Placer, context: PlacerContext) -> Outcome:
     """Book around the holder's running jobs, unless one of its other jobs still needs capacity, and there is some."""
     residents = [each for each in view.holder.residents if not each.is_leaving]
     inside = [each for each in residents if each.allocation.inside == resource.uid]
@@ -242,8 +286,10 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
         return replace(_wait(resource, view, now, "NoFit", message), requeue_after=0.0)
     policy = bookings.policy_for(view.pool, view.scheduling)
     preemption_plan: PreemptionPlan | None = None
-    protection = ""
-    placements = () if view.lost else bookings.current_placements(resource, view.allocations, view.fleet)
+    notes = ""
+    placements = (
+        () if view.lost or view.extending else bookings.current_placements(resource, view.allocations, view.fleet)
+    )
     excluded = {**dict.fromkeys(view.lost, "unreachable"), **facts.excluded}
     with view.fleet.without(_own_allocations(resource, view)) as fleet:
         backlog = _queue_with(resource, view)
@@ -251,17 +297,20 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
         placer = PLACERS[Inline.id if resource.spec.preempts or view.turn else view.scheduling.placer]
         with fleet.with_claims(queueing.held_claims(resource, view.turn, view.allocations)):
             outcome = rebook_in_place(resource, placements, context) or _find_place(resource, view, placer, context)
-        if isinstance(outcome, Pending) and resource.spec.preempts:
-            find_place = partial(_find_place, resource, view, placer)
-            preemption_plan = preemption.plan_preemption(resource, context, view.occupied, find_place)
-            if preemption_plan is None:
-                protection = preemption.protection_clause(resource, context, view.occupied, find_place)
+            if isinstance(outcome, Pending):
+                find_place = partial(_find_place, resource, view, placer)
+                preemption_plan = preemption.plan_preemption(resource, context, view.occupied, find_place)
+                if preemption_plan is None:
+                    notes = preemption.protection_clause(resource, context, view.occupied, find_place)
+                    notes += _next_window_clause(resource, view, context)
         placed = outcome if preemption_plan is None else preemption_plan.placed
         booking = placed.allocations if isinstance(placed, Placed) else ()
         with fleet.without([each.before.id for each in placed.ledger_changes if isinstance(each, Amend)]):
             verdict = queueing.check(resource, view.turn, fleet, policy, booking=booking, current=view.allocations)
     if verdict is not None:
-        return _wait_in_queue(resource, view, now, verdict, protection)
+        if isinstance(outcome, Pending) and not booking and resource.spec.for_project:
+            notes = f"; {outcome.reason}{notes}"
+        return _wait_in_queue(resource, view, now, verdict, notes)
     if booking and view.outranked:
         return Decision(changes=(AwaitOffer(resource.spec.pool),), requeue_after=RETRY_SECONDS, postponed=True)
     match outcome:
@@ -269,15 +318,25 @@ def _place(resource: Reservation, view: ReservationView, facts: Facts, now: floa
             return _take_over(resource, _after(view, preemption_plan.placed), preemption_plan, now)
         case Pending(reason=reason):
             victims = () if preemption_plan is None else preemption_plan.victims
-            message = bookings.unschedulable_message(reason, policy) + protection
+            message = bookings.unschedulable_message(reason, policy) + notes
             waiting = _wait(resource, view, now, "NoFit", message, victims)
             return replace(waiting, ledger_changes=outcome.ledger_changes, enqueue=(*outcome.wake, *waiting.enqueue))
         case Placed(allocations=allocations):
             return _book(view, outcome, _report_booking(resource, _after(view, outcome), allocations, now))
 
 
+def _next_window_clause(resource: Reservation, view: ReservationView, context: PlacerContext) -> str:
+    request = reservation_request(resource, context.now)
+    if request.end is None or view.extending or (request.at_once and resource.spec.duration_seconds is None):
+        return ""
+    members = [member_request(request, number) for number in range(resource.spec.size)]
+    with context.fleet.without([each.id for job in view.occupied.jobs for each in job]) as fleet:
+        start = next_free_start(members, fleet, context.policy)
+    return "" if start is None else f"; the next free window starts at {rfc3339(math.ceil(start))}"
+
+
 def _wait_in_queue(
-    resource: Reservation, view: ReservationView, now: float, verdict: QueueStatus | TooLarge, protection: str
+    resource: Reservation, view: ReservationView, now: float, verdict: QueueStatus | TooLarge, notes: str
 ) -> Decision:
     """Report that the reservation is queued, or is blocked by a limit. One that has a booking is never queued."""
     turn = view.turn
@@ -287,7 +346,7 @@ def _wait_in_queue(
     if view.allocations and verdict.limit is not None:
         message = describe_limit(turn.project, verdict.limit, turn.limits[verdict.limit])
         return _wait(resource, view, now, "ProjectLimit", message)
-    message = describe_queued(verdict, turn.project, turn.limits) + protection
+    message = describe_queued(verdict, turn.project, turn.limits) + notes
     waiting = _wait(resource, view, now, "NoFit", message)
     assert isinstance(waiting.status, ReservationStatus)
     queued = (
@@ -389,12 +448,13 @@ def _report_booking(
         jobs = preemption.stopping_jobs(resource, allocations, view.fleet, now)
         if jobs:
             return _report_stopping(resource, view, allocations, now, jobs, resource.status.victims)
-    drained = bookings.drained_nodes(allocations, view.fleet)
+    drained = bookings.nodes_to_leave(allocations, view.fleet, now)
+    closures = (bookings.describe_closure(each, view.fleet.node(each.node)) for each in allocations)
     staying = (each.allocation.node for each in view.holder.residents if not each.is_leaving)
     if shared := sorted(set(staying).intersection(drained)):
         until += f"; it stays on {', '.join(shared)} until its jobs can leave"
-    elif drained:
-        until += f"; no other node fits, and no job can use it until you run {quoted('uncordon', *drained)}"
+    elif closure := next(filter(None, closures), None):
+        until += f"; no other node fits, and {closure}" if drained else f"; {closure}"
     if apart := _describe_outsiders(resource, view, allocations, now):
         why = "is kept for its jobs that have no node yet" if view.holder.is_waiting else "cannot be booked around it"
         until += f"{apart}, which {why}"

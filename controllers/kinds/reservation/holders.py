@@ -6,7 +6,7 @@ on one node, and adopts them.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import NamedTuple
@@ -16,8 +16,10 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.reservation import bookings
 from rmctl.controllers.kinds.reservation.placers import Placed, PlacerContext
 from rmctl.controllers.runtime.pausing import was_paused
+from rmctl.controllers.scheduling.backlog import lacks_capacity
 from rmctl.controllers.scheduling.conversions import claim_of
 from rmctl.controllers.scheduling.placement_requests import asks_of, request_for, reservation_request
+from rmctl.controllers.scheduling.turn import Turn, family_of
 from rmctl.placement import Claim, Request, place
 from rmctl.placement import Placed as Place
 from rmctl.placement.gang import gang, member_request
@@ -28,7 +30,7 @@ from rmctl.resources.instants import earliest
 from rmctl.resources.intervals import overlap
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.reservation import Reservation, ReservationSpec
+from rmctl.resources.kinds.reservation import Reservation, ReservationSpec, ref_within
 from rmctl.resources.names import job_display_name, job_ref
 from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.values import changed
@@ -43,24 +45,42 @@ class Resident(NamedTuple):
     """Its node is draining, and nothing but capacity keeps the job there."""
 
 
+class WaitingJob(NamedTuple):
+    job: Job
+    turn: Turn | None
+
+
 class Holder(NamedTuple):
     residents: Sequence[Resident] = ()
     is_waiting: bool = False
     """One of its jobs has yet to be placed, so reserved capacity that is idle is not surplus."""
+    queued: Sequence[WaitingJob] = ()
+    """The jobs that lack nothing but capacity, or the start of the reservation."""
 
 
 NO_HOLDER = Holder()
+MAX_QUEUED = 16
+"""How many queued jobs with the same requests are considered."""
 
 
 def observe(reader: FleetReader, resource: Reservation) -> Holder:
     residents, is_waiting = [], False
     start, end = resource.window(reader.now)
+    queued: dict[Hashable, list[WaitingJob]] = {}
     for job in bookings.holder_jobs(reader, resource):
-        if job.deleting or not _is_useful(resource.spec, job):
+        named = job.spec.reservation
+        is_named = named is not None and ref_within(job.project, named) == resource.ref
+        if job.deleting or not (is_named or _is_useful(resource.spec, job)):
             continue
+        if _is_queued(job, is_named=is_named):
+            alike = queued.setdefault(family_of(job.project, job.spec), [])
+            if len(alike) < MAX_QUEUED:
+                alike.append(WaitingJob(job, reader.turn(job)))
         held = reader.allocations(uid=job.uid)
         is_done = job.status.phase == "completed" or job.status.verdict is not None or not job.spec.active
         is_waiting = is_waiting or not (held or is_done)
+        if job.project != resource.project:  # a reservation does not follow the jobs that it is shared with
+            held = [each for each in held if each.inside == resource.uid]
         lost = bookings.lost_nodes(reader, held)
         for allocation in _current(job, held, resource):
             node = reader.fleet().node(allocation.node)
@@ -70,7 +90,15 @@ def observe(reader: FleetReader, resource: Reservation) -> Holder:
                 is_leaving = DRAINING in node.no_schedule and _may_leave(job, reader.by_name(Drain, node.name))
                 residents.append(Resident(allocation, job, is_leaving))
     residents.sort(key=lambda each: (each.allocation.inside != resource.uid, -each.allocation.capacity_milli))
-    return Holder(residents, is_waiting)
+    return Holder(residents, is_waiting, [each for alike in queued.values() for each in alike])
+
+
+def _is_queued(job: Job, *, is_named: bool) -> bool:
+    if was_paused(job) or (job.spec.gang_size is not None and job.spec.rank > 0):  # rank 0 places a gang
+        return False
+    if job.status.wait is not None and job.status.wait.reason in ("Reservation", "Turn"):
+        return is_named
+    return job.is_queued and lacks_capacity(job)
 
 
 def _is_useful(spec: ReservationSpec, job: Job) -> bool:
@@ -180,8 +208,8 @@ class _Arrangement(ExitStack):
         self.enter_context(self._fleet.with_claims([_as_claim(member)]))
 
     def finish(self) -> Placed | None:
-        """Add the members that no job is using. Those on draining nodes are kept only if there is no other place."""
-        drained = bookings.drained_nodes(self._idle, self._fleet)
+        """Add the members that no job is using. Those on closed nodes are kept only if there is no other place."""
+        drained = bookings.nodes_to_leave(self._idle, self._fleet, self._context.now)
         for member in [member for member in self._idle if member.node not in drained][: self._missing]:
             self._add(member)
         for placed in self._place_missing() if self._missing else ():

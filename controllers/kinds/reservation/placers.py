@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from rmctl.controllers.fleet.changes import Amend, Reserve
+from rmctl.controllers.fleet.changes import LedgerChange, Reserve
 from rmctl.controllers.kinds.reservation import bookings
 from rmctl.controllers.scheduling.conversions import claim_of
 from rmctl.controllers.scheduling.placement_requests import reservation_request
@@ -45,7 +45,7 @@ class Placed:
     """
 
     allocations: tuple[Allocation, ...]
-    ledger_changes: tuple[Amend | Reserve, ...]
+    ledger_changes: tuple[LedgerChange, ...]
     wake: tuple[Ref, ...] = ()
 
 
@@ -54,7 +54,7 @@ class Pending:
     """A failed placement. `ledger_changes` are for other reservations that were placed in the same batch."""
 
     reason: str
-    ledger_changes: tuple[Amend | Reserve, ...] = ()
+    ledger_changes: tuple[LedgerChange, ...] = ()
     wake: tuple[Ref, ...] = ()
 
 
@@ -125,7 +125,7 @@ class PoolLease:
         batch = [*others[:position], reservation, *others[position:]][: context.scheduling.max_batch]
         fleet = context.fleet.copy()
         own: Outcome = Pending("not planned yet")
-        ledger_changes: list[Amend | Reserve] = []
+        ledger_changes: list[LedgerChange] = []
         wake: list[Ref] = []
         for queued in batch:
             outcome = Inline().place(

@@ -104,6 +104,15 @@ def occupied(reader: FleetReader, resource: Reservation) -> Occupied:
     )
 
 
+def displaceable(reader: FleetReader, resource: Reservation) -> Occupied:
+    """Without `preempts`, a project's reservation displaces only what a job of default priority would."""
+    if resource.spec.preempts:
+        return occupied(reader, resource)
+    if not resource.spec.for_project:
+        return NOTHING_OCCUPIED
+    return Occupied(jobs=_preemptible_jobs(reader, resource, reader.allocations(pool=resource.spec.pool)))
+
+
 def _is_shielded(reader: FleetReader, allocation: Allocation, preemptor: Reservation) -> bool:
     """Being adopted by a preemptible reservation does not cost a job its protection, or expose it to an old one."""
     job = reader.job_by_uid(allocation.uid) if allocation.tenure == "adopted" else None
@@ -120,8 +129,10 @@ def _preemptible_jobs(
     if turn is None or not turn.policy.backfill:
         return ()
     jobs = turn.preemptible.items()
-    spared = frozenset(name for name, job in jobs if resource.is_held_for(job.ref) or reader.protected_until(job))
-    units = (victim.claims for victim in list_victims(reader.fleet(), turn, sys.maxsize, spared))
+    own = {name for name, job in jobs if job.project == resource.project and resource.is_held_for(job.ref)}
+    spared = frozenset(name for name, job in jobs if name in own or reader.protected_until(job))
+    priority = sys.maxsize if resource.spec.preempts else 0
+    units = (victim.claims for victim in list_victims(reader.fleet(), turn, priority, spared))
     return tuple(
         tuple(by_id[claim.allocation] for claim in claims)
         for claims in units
@@ -190,7 +201,7 @@ def protection_clause(
     plan = plan_preemption(resource, context, occupied._replace(jobs=jobs), place)
     for loan in () if plan is None else plan.loans:
         if loan.before in occupied.protected:
-            return f"; it cannot preempt {_name_job(resource, owner_of(loan.before.owner))}, which is protected"
+            return f"; it cannot preempt {name_job(resource, owner_of(loan.before.owner))}, which is protected"
     return ""
 
 
@@ -205,14 +216,14 @@ def stopping_jobs(
 def stopping_clause(resource: Reservation, allocation_ids: Sequence[str], fleet: FleetView) -> str:
     """Name the jobs that have yet to stop, and a silent node that holds them up."""
     claims = list(filter(None, map(fleet.claim, allocation_ids)))
-    names = abridged(sorted({_name_job(resource, claim.owner) for claim in claims}), MAX_NAMED_VICTIMS)
+    names = abridged(sorted({name_job(resource, claim.owner) for claim in claims}), MAX_NAMED_VICTIMS)
     nodes = filter(None, (fleet.node(claim.node) for claim in claims))
     if silent := min((node.name for node in nodes if UNREACHABLE in node.no_schedule), default=None):
         return f" ({names}); {silent} is not responding, so the stop cannot be confirmed"
     return f" ({names})"
 
 
-def _name_job(resource: Reservation, owner: str) -> str:
+def name_job(resource: Reservation, owner: str) -> str:
     project, _, name = owner.partition("/")
     return job_display_name(name) if project == resource.project else "a job in another project"
 

@@ -170,7 +170,7 @@ def target_within_limits(granted: Granted, turn: Turn | None, fleet: FleetView) 
     """Return the granted node, unless the job would exceed a limit of its project there."""
     if turn is not None:
         charge = turn.charges(fleet).of_placement(granted.assignments)
-        if resource := turn.exceeded_limit(granted.request, charge, fleet, inside=granted.placed.reservation):
+        if resource := turn.exceeded_limit(granted.request, charge, fleet, inside=granted.placed.inside):
             return TargetNode(None, describe_limit(turn.project, resource, turn.limits[resource]))
     return TargetNode(granted.placed.node)
 

@@ -186,6 +186,8 @@ class Survey:
             return "it has only just been launched"  # a finding may be shown for five minutes
         if node is None or view is None or node.status.phase != "running":
             return "it is not running"
+        if view.drain_at is not None:  # the planner's own drain would replace that one
+            return f"it will be drained at {moment(view.drain_at)}"
         if blocks := [reason for reason in view.no_schedule if reason not in POOL_CORDONS]:
             self.awaited.update((node.ref,) if name in self.outdated else ())
             problem = f"it is not schedulable ({', '.join(blocks)})"

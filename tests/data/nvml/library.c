@@ -132,6 +132,7 @@ int nvmlDeviceGetProcessUtilization(Device *d, Sample *out, unsigned *room, unsi
     Sample samples[MOST];
     return (void)since, copy_list(samples, read_processes(d, processes, samples), sizeof *out, out, room, NOT_FOUND);
 }
+int nvmlDeviceGetMinorNumber(Device *d, unsigned *minor) { return *minor = d - cards, OK; }
 int nvmlDeviceGetCudaComputeCapability(Device *d, int *major, int *minor) { return *major = 9, *minor = 0, (void)d, OK; }
 int nvmlDeviceGetArchitecture(Device *d, unsigned *kind) { return *kind = 9, (void)d, OK; }
 int nvmlDeviceGetTotalEccErrors(Device *d, int type, int counter, unsigned long long *errors) {

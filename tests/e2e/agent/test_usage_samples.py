@@ -58,3 +58,5 @@ async def test_whole_gpus_are_measured_per_device_and_shared_ones_per_process(
             (True, 0, 0),
             (False, 0, 0),
         ]
+        assert (await idle.sample(lambda usage: usage.gpu_idle_seconds > 0)).gpu_milli == 0
+        assert (await busy.sample(lambda _: True)).gpu_idle_seconds == 0

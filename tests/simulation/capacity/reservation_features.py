@@ -6,9 +6,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from rmctl.controllers.fleet import drains
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.names import Ref
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
 from tests.simulation import stories
 from tests.simulation.workloads.features import Feature, register
 from tests.support.builders import a_bundle, a_job_entry
@@ -19,11 +23,16 @@ if TYPE_CHECKING:
 ACTIONS: list[Feature] = []
 HOLDER, HELD = Ref("bundle", "held", "default"), Ref("reservation", "held", "default")
 """Each member of the reservation is as large as one job, and a node has capacity for only one."""
+TEAM = Ref("reservation", "team", "team")
+TEAM_WORK = Ref("bundle", "teamwork", "team")
 
 
 def reserve_and_submit(mix: Mix) -> None:
     """The reservation, its holder and preemptible work arrive, and then something happens to them."""
     steps = mix.pick(_any_order, _any_order, _any_order, _behind_fillers, _preempted_gang)(mix)
+    for trait, probability in ((project_holder, 0.4), (dated_drain, 0.3), (extended_booking, 0.15)):
+        if mix.world.traits.select(trait.__name__, probability):
+            steps.insert(mix.pick(0, len(steps)), partial(trait, mix))
     for step in steps:
         step()
         mix.world.scheduler.sleep(mix.pick(0.0, 1.0, 2.0))
@@ -46,6 +55,18 @@ def _behind_fillers(mix: Mix) -> list[Callable[[], None]]:
 def _preempted_gang(mix: Mix) -> list[Callable[[], None]]:
     size = mix.pick(2, mix.world.profile.nodes)
     return [*_holder_steps(mix, size, 0, None, {"preemptible": True}), partial(urgent_reservation, mix)]
+
+
+def project_holder(mix: Mix) -> None:
+    """Another project's preemptible jobs borrow the reservation, until a job of the holder arrives."""
+    entry = _entry(mix, "held", **mix.pick({}, {}, {"reservation": TEAM.name}))
+    reserve = partial(_reserve, mix, TEAM, mix.pick(0, 0, 12), mix.pick(25, None), {"forProject": True})
+    steps: list[Callable[[], None]] = [reserve, partial(_submit_fillers, mix)]
+    mix.world.random.shuffle(steps)
+    for step in steps:
+        step()
+        mix.world.scheduler.sleep(mix.pick(0.0, 3.0))
+    stories.write(mix.world, partial(stories.put, TEAM_WORK, a_bundle(entry)))
 
 
 def _holder_steps(mix: Mix, size: int, delay: int, seconds: int | None, terms: Document) -> list[Callable[[], None]]:
@@ -90,6 +111,35 @@ def drain_holder(mix: Mix) -> None:
     if (running := mix.pick_process(entry=mix.pick("held", "held", "filler"))) is not None:
         mix.movers.drain([running[0].name])
         mix.later(lambda: mix.movers.uncordon(running[0].name), seconds=mix.pick(4.0, 15.0))
+
+
+def dated_drain(mix: Mix) -> None:
+    """A booking that reaches past the date is made before or after the drain is scheduled."""
+    node = mix.pick(*(node.name for node in mix.world.nodes))
+
+    def schedule(tx: Tx) -> None:
+        drain = resources.by_name(tx, Drain, node)
+        if drain is None or not drain.is_active:
+            drains.request(tx, node, {"startAt": rfc3339(int(tx.now) + 10), "timeoutMs": 20_000, "whenEmpty": "keep"})
+
+    ref = Ref("reservation", f"later{mix.next_version()}", "default")
+    steps = [partial(stories.write, mix.world, schedule), partial(_reserve, mix, ref, 8, 8, {})]
+    for step in mix.pick(steps, steps[::-1]):
+        step()
+        mix.world.scheduler.sleep(1.0)
+    mix.later(lambda: mix.movers.uncordon(node), seconds=mix.pick(4.0, 20.0, 20.0))
+
+
+def extended_booking(mix: Mix) -> None:
+    def extend(tx: Tx) -> None:
+        for stored in filter(None, (resources.find(tx, ref) for ref in (HELD, TEAM))):
+            if stored.spec.duration_seconds and not stored.deleting:
+                resources.replace(tx, stored, document=stored.document | {"durationSeconds": 35})
+
+    _reserve(mix, Ref("reservation", f"later{mix.next_version()}", "default"), 26, 8, {})
+    mix.world.scheduler.sleep(1.0)
+    stories.write(mix.world, extend)
+    mix.world.run_fault("window", partial(mix.world.scheduler.sleep, 47))
 
 
 @register(ACTIONS, 1)

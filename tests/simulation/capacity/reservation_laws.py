@@ -3,21 +3,26 @@
 1. A holder starts no later with its reservation than it would without.
 2. No capacity is claimed twice: neither for one job and its reservation, nor by two jobs.
 3. A booked window starts on time.
+4. A project's job does not wait for those that borrow from its reservation.
+5. Nothing is booked into a scheduled drain, and that closes the node no earlier than its date.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import Reserved, ResourceDeleted, ResourceWritten
 from rmctl.store.pauses import PAUSED
 from tests.simulation.batch.queue_laws import nomination_of, vcpu_of
-from tests.simulation.capacity.reservation_features import HELD, HOLDER
+from tests.simulation.capacity.reservation_features import HELD, HOLDER, TEAM
 from tests.simulation.disruptions.stop_laws import is_protected
 from tests.simulation.laws import Grace, Laws
 from tests.simulation.promises import LimitPassed
@@ -37,6 +42,7 @@ class ReservationLaws(Laws):
         self._grace = Grace(world, REACTION_SECONDS)
         self._reservations: dict[str, Reservation] = {}
         self._booked_at: dict[str, float] = {}
+        self._drain_at: dict[str, float | None] = {}
         self._shielded: set[str] = set()
         """The jobs that have been paused, or protected without the API, which refuses that for a borrower."""
 
@@ -46,13 +52,26 @@ class ReservationLaws(Laws):
                 self._reservations[reservation.uid] = reservation
             case ResourceWritten(resource=Job() as job) if PAUSED in job.annotations or is_protected(self.world, job):
                 self._shielded.add(job.uid)
+            case ResourceWritten(resource=Node() as node):
+                self._drain_at[node.name] = node.status.drain_at
+            case ResourceWritten(resource=Drain() as drain) if drain.spec.start_at and drain.status.started:
+                self.world.counts["writes of dated drains"] += 1
+                if drain.status.started < drain.spec.start_at:
+                    self.world.fail(f"{drain.ref} has begun before its date")
             case ResourceDeleted(resource=resource):
                 self._reservations.pop(resource.uid, None)
             case Reserved(allocation=claim) if claim.owner.kind == "reservation":
+                self._check_maintenance(claim)
                 self._booked_at[claim.id] = self.world.scheduler.now
                 self.world.counts["bookings"] += 1
             case Reserved(allocation=claim) if claim.tenure is not None:
                 self.world.counts[f"allocations {claim.tenure}"] += 1
+                if (
+                    claim.tenure == "borrowed"
+                    and claim.inside
+                    and (claim.ends_at or math.inf) > self.world.scheduler.now
+                ):
+                    self.world.counts["loans of active reservations"] += 1
             case _:
                 pass
 
@@ -64,12 +83,28 @@ class ReservationLaws(Laws):
                 self.world.fail(LimitPassed(text))
 
     def check(self) -> None:
-        self._grace.observe((*self._delayed_holders(), *self._double_claims()))
+        self._grace.observe((*self._delayed_holders(), *self._kept_loans(), *self._double_claims()))
         for problem in self._late_windows() if self.world.seconds_since_fault() > NOTICE_SECONDS else ():
             self.world.fail(problem)
 
     def leftovers(self, tx: Tx) -> Iterable[str]:
-        return (*self._delayed_holders(), *self._double_claims())
+        return (*self._delayed_holders(), *self._kept_loans(), *self._double_claims())
+
+    def _check_maintenance(self, booking: Allocation) -> None:
+        drain_at = self._drain_at.get(booking.node)
+        if drain_at is not None and booking.id not in self._booked_at and drain_at < (booking.ends_at or math.inf):
+            self.world.fail(f"{booking.owner} was booked into the maintenance of {booking.node}")
+
+    def _kept_loans(self) -> Iterator[str]:
+        jobs = (job for job in self.world.watcher.jobs.values() if job.project == TEAM.project)
+        if not any(job.status.phase == "pending" and PAUSED not in job.annotations for job in jobs):
+            return
+        for node in self._open_nodes():
+            claims = self._claims_on(node.name)
+            active = {c.uid for c in claims if c.owner == TEAM and (c.starts_at or 0.0) <= self.world.scheduler.now}
+            for claim in claims:
+                if claim.inside in active and self._gives_way(claim):
+                    yield f"{claim.owner} has kept its loan from {TEAM}, whose job is pending"
 
     def _claims_on(self, node: str) -> list[Allocation]:
         return [claim for claim in self.world.watcher.allocations.values() if claim.node == node]

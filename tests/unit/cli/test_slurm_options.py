@@ -14,6 +14,7 @@ import pytest
 
 from rmctl.cli.client.transport.contexts import contexts_file
 from rmctl.cli.errors import CliError
+from rmctl.cli.output.time_syntax import start_time
 from rmctl.cli.slurm import values
 from rmctl.cli.slurm.dependencies import namesakes
 from rmctl.cli.slurm.directives import read_variables
@@ -21,7 +22,6 @@ from rmctl.cli.slurm.partitions import Partition, longest_time, with_known_names
 from rmctl.cli.slurm.request import merge, read_request
 from rmctl.cli.slurm.step_check import find_refusals
 from rmctl.cli.slurm.table.sbatch import SBATCH
-from rmctl.cli.slurm.times import start_time
 from rmctl.resources import selectors
 from rmctl.resources.labels import NODE_NAME
 from tests.slurm.manuals import COMMANDS

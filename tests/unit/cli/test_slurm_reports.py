@@ -9,8 +9,8 @@ import pytest
 
 from rmctl.cli.client import paths
 from rmctl.cli.main import main
+from rmctl.cli.output.time_syntax import start_time
 from rmctl.cli.slurm import sacct, sinfo, squeue
-from rmctl.cli.slurm.times import start_time
 from tests.support.fake_api import Response
 
 DETAILS = {"active": True, "priority": 0, "preemptible": False, "expectedStartAt": None, "expectedNodes": []}

@@ -8,8 +8,10 @@ from itertools import accumulate, pairwise
 from statistics import median
 from typing import NamedTuple
 
+from rmctl.api.http.bookings import list_bookings
 from rmctl.api.http.pages.parts.entries import read_resources
 from rmctl.api.http.pages.render import page_url
+from rmctl.api.http.services import Caller
 from rmctl.controllers.fleet.status_index import StatusEntry
 from rmctl.controllers.messages import counted
 from rmctl.resources.kinds.reservation import Reservation
@@ -49,6 +51,7 @@ class Lane(NamedTuple):
     href: str
     note: str
     bars: tuple[BookingBar, ...] = ()
+    is_device: bool = False
 
 
 class Tick(NamedTuple):
@@ -80,6 +83,23 @@ def reservation_schedule(tx: Tx, lines: Iterable[StatusEntry]) -> Schedule | Non
     return _draw(lanes, tx.now)._replace(more=len(unfinished[MAX_RESERVATIONS:])) if lanes else None
 
 
+def member_schedule(tx: Tx, caller: Caller) -> Schedule | None:
+    """Draw everyone's bookings and the scheduled drains, with links only to the member's own."""
+    rows = list_bookings(tx, caller)
+    lanes = []
+    for row in rows[:MAX_RESERVATIONS]:
+        ref = Ref(row["kind"], row["name"] or row["node"], row["project"])
+        note = f"{counted(row['gpus'], 'GPU')} on {row['node']}"
+        if row["kind"] == "drain":
+            lane = Lane("maintenance", "", note)
+        elif caller.can_access(ref.project):
+            lane = Lane(ref.name, page_url(*ref), note)
+        else:
+            lane = Lane(f"{ref.project}/{ref.name}" if ref.project else "another project", "", note)
+        lanes.append((lane, [Booking(ref, row["start"], row["end"])]))
+    return _draw(lanes, tx.now)._replace(more=len(rows[MAX_RESERVATIONS:])) if lanes else None
+
+
 def device_schedule(tx: Tx, node: str) -> Schedule | None:
     """Draw a node's devices, if any of them is reserved. Devices with the same bookings share a lane."""
     allocations = [allocation for allocation in ledger.list_allocations(tx, node=node) if allocation.devices]
@@ -94,7 +114,10 @@ def device_schedule(tx: Tx, node: str) -> Schedule | None:
     for device in device_bookings.devices_of(tx, node):
         if device.id in bookings or (device.bookable and device.healthy):
             alike.setdefault(tuple(bookings.get(device.id, ())), []).append(device.id)
-    return _draw([(Lane(counted(len(ids), "device"), "", abridged(ids, 2)), own) for own, ids in alike.items()], tx.now)
+    return _draw(
+        [(Lane(counted(len(ids), "device"), "", abridged(ids, 2), is_device=True), own) for own, ids in alike.items()],
+        tx.now,
+    )
 
 
 def _draw(lanes: Sequence[tuple[Lane, Sequence[Booking]]], now: float) -> Schedule:

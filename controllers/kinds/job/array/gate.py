@@ -35,7 +35,9 @@ def end_slot(array: ArrayState, slot: Slot, request: Request) -> SlotEnded | Slo
     state: SlotState = "stopping"
     if request.stored_as == "eviction":
         state = "killing" if slot.state in ("stopping", "evicting") else "evicting"
-    command = SlotCommand(slot.instance, kill=state == "killing", warn=request.cause == "preemption")
+    allocation = array.allocations.get(slot.instance)
+    is_cut_short = state == "evicting" and allocation is not None and allocation.must_vacate(array.builder.now)
+    command = SlotCommand(slot.instance, kill=state == "killing", warn=request.cause == "preemption" or is_cut_short)
     array.send(slot._replace(state=state), command)
     if array.view.job.node(slot.node).lost:
         array.requeue()  # no exit will be reported

@@ -76,6 +76,8 @@ def placement_request(
     )
     if job.spec.preemptible:
         request = changed(request, returns_by=earliest_return(job.spec, now, view.protected_until))
+        if view.lenders and view.protected_until is None:
+            request = changed(request, lenders=view.lenders)
     return changed(request, resumes=True) if status.resuming and request.pin is not None else request
 
 
@@ -114,7 +116,7 @@ def _data_of_group(job: Job, view: JobView) -> str | None:
 def placement_event(placed: Placed, payload: Mapping[str, object]) -> Event:
     nodes = payload["nodes"]
     assert isinstance(nodes, int)
-    reservation = "" if placed.inside is None else f", in reservation {placed.inside.name}"
+    reservation = "" if placed.inside is None or placed.inside.borrowed else f", in reservation {placed.inside.name}"
     origin = "a new instance" if payload["outcome"] == "provision" else f"out of {counted(nodes, 'node')}"
     message = f"assigned to {placed.node} ({origin}), tier {placed.tier}{reservation}"
     return Event("PlacementDecision", message, payload=payload)
@@ -169,7 +171,9 @@ def placement_of(
 
 def reservation_of(placed: Placed) -> TakenFrom | None:
     inside = placed.inside
-    return None if inside is None else TakenFrom(name=inside.name, uid=inside.reservation, until=inside.end)
+    if inside is None or inside.borrowed:
+        return None
+    return TakenFrom(name=inside.name, uid=inside.reservation, until=inside.end)
 
 
 def reservation_around(builder: DecisionBuilder, allocation: Allocation) -> TakenFrom | None:
@@ -187,7 +191,7 @@ def reservation_around(builder: DecisionBuilder, allocation: Allocation) -> Take
 def tenure_of(placed: Placed, own_end: float | None) -> tuple[Tenure | None, float | None]:
     """Return the tenure and the end of a placement's allocation."""
     if placed.inside is not None and not placed.inside.adopted:
-        return None, placed.inside.end
+        return ("borrowed" if placed.inside.borrowed else None), placed.inside.end
     if placed.borrowed_until is not None:
         return ("borrowed" if placed.inside is None else None), placed.borrowed_until
     return (None if placed.inside is None else "adopted"), own_end

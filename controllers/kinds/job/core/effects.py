@@ -11,6 +11,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus
 from rmctl.resources.kinds.job_fields.control import Control
 from rmctl.resources.kinds.job_fields.references import Place, first_port, reference_values
+from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.substitution import (
     EACH_ADDRESS,
@@ -128,6 +129,14 @@ def signal(job: Job, instance: str, node: str, control: Control) -> Effect:
     key = f"signal/{job.resource_version}/{instance.partition('.')[2]}/{control.signal}/{control.task}"
     request = _instance_fields(job, instance) | {"signal": control.signal, "task": control.task}
     return Effect(SIGNAL, key, PROVIDER, request, target=node)
+
+
+def warning(job: Job, allocation: Allocation) -> Effect:
+    """Build the job's warning signal for the end of its reservation. A later end gets another one."""
+    assert job.spec.warning is not None
+    key = f"warning/{allocation.instance.partition('.')[2]}/{int(allocation.ends_at or 0)}"
+    request = _instance_fields(job, allocation.instance) | {"signal": job.spec.warning.signal, "task": None}
+    return Effect(SIGNAL, key, PROVIDER, request, target=allocation.node)
 
 
 def set_time_limit(job: Job, instance: str, node: str) -> Effect:

@@ -221,7 +221,9 @@ class JobView:
     reservations: Sequence[Reservation] = ()
     """The reservations that are held for the job."""
     rivals: Sequence[Rival] = ()
-    """The work that is waiting for capacity. Read only when the job's reservation ends."""
+    """The work that is waiting for capacity. Read only while the job depends on a reservation that will end."""
+    lenders: Sequence[str] = ()
+    """The uids of the reservations whose idle capacity the job may borrow."""
     protected_until: float | None = None
     """Read only for a preemptible job, but also while it has no instance."""
     dependencies: Sequence[Dependency] = ()
@@ -305,7 +307,7 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
     if own.drains and job.spec.failover_seconds is not None:
         own = changed(own, sibling_drains=_read_drains(filter(None, (other.status.node for other in siblings)), reader))
     for allocation in own.allocations:
-        if allocation.inside and allocation.must_vacate(reader.now + 1.0):  # the decision reads the clock again
+        if allocation.reserved_until is not None:
             own = changed(own, rivals=reader.rivals(job))
             break
     essentials = _essentials(siblings)
@@ -337,6 +339,7 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
         unconnected=frozenset() if all_unconnected else unconnected,
         agents_expected=all_unconnected and reader.now < reader.server_started_at + RECONNECT_SECONDS,
         reservations=reader.reservations_for(job),
+        lenders=reader.lenders(job.spec.pool) if job.spec.preemptible else (),
         protected_until=reader.protected_until(job) if job.spec.preemptible else None,
         dependencies=read_dependencies(job, reader) if job.spec.after else (),
         replica_dependencies=[(other, _ready_on(other, reader)) for other in replica_dependencies(job, siblings)],

@@ -44,10 +44,11 @@ from rmctl.placement.nomination import may_fit_unschedulable_node
 from rmctl.placement.result import NO_CAPACITY, NOT_ADMITTED, after_lost_races
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import Condition, condition
-from rmctl.resources.instants import earliest
+from rmctl.resources.instants import earliest, next_after, rfc3339
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.pool_queue import QueueStatus
+from rmctl.resources.kinds.reservation import ref_within
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.reasons import Reason
 from rmctl.resources.records.event import Event
@@ -368,10 +369,24 @@ def _wait_for_data(builder: DecisionBuilder) -> DecisionBuilder | None:
 def _wait_for_new_reservation(builder: DecisionBuilder) -> DecisionBuilder | None:
     """A reservation that is applied with its holder gets one attempt first, since it may be more selective."""
     for reservation in builder.view.reservations:
+        if reservation.spec.for_project:
+            continue
         if not (reservation.status.conditions or builder.status.plans or builder.status.ever_ran):
             waiting = _pending(builder).blocked_by("WaitingForReservation", str(reservation.ref))
             return waiting.holding("Reservation", f"is waiting for {reservation.ref} to be booked", reservation.ref)
     return None
+
+
+def _wait_for_named_reservation(builder: DecisionBuilder) -> DecisionBuilder | None:
+    if (name := builder.job.spec.reservation) is None:
+        return None
+    ref = ref_within(builder.job.project, name)
+    status = next((each.status for each in builder.view.reservations if each.ref == ref), None)
+    if status is None or status.phase == "active":
+        return None
+    start = next_after(builder.now, [status.start])
+    state = "is not active yet" if start is None else f"starts at {rfc3339(start)}"
+    return _pending(builder).holding("Reservation", f"is waiting for reservation {name}, which {state}", ref)
 
 
 GATES: tuple[Callable[[DecisionBuilder], DecisionBuilder | None], ...] = (
@@ -384,6 +399,7 @@ GATES: tuple[Callable[[DecisionBuilder], DecisionBuilder | None], ...] = (
     _wait_for_primary,
     _wait_for_volume,
     _wait_for_data,
+    _wait_for_named_reservation,
     _wait_for_new_reservation,
 )
 """What may keep a job from being scheduled, in order. Each returns None if it does not apply."""

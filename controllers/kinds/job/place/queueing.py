@@ -13,6 +13,7 @@ from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.messages import describe_refusals
 from rmctl.controllers.kinds.job.core.restart_policy import known_refusals
 from rmctl.controllers.scheduling.conversions import claim_of
+from rmctl.controllers.scheduling.loans import awaits_recall
 from rmctl.controllers.scheduling.preemption import nominate_bypassing, plan_preemption
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.queue_messages import (
@@ -25,9 +26,11 @@ from rmctl.controllers.scheduling.queue_messages import (
 from rmctl.controllers.scheduling.schedule import Granted, NoFit
 from rmctl.controllers.scheduling.turn import TooLarge
 from rmctl.placement import Claim, FleetView, Request
+from rmctl.placement.explain.explanation import describe_obstacle
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job_fields.preemption import PREEMPTIBLE_PRIORITY
 from rmctl.resources.kinds.pool_queue import Nomination, QueueStatus
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.reasons import QUEUED, nature_of
 from rmctl.resources.records.event import Event
@@ -99,7 +102,7 @@ def check(
     placed = result.placed
     charge = charges.of_placement(result.assignments) if isinstance(result, Granted) else None
     replaced = charges.of_claims(map(claim_of, builder.ended_allocations))
-    inside = None if placed is None else placed.reservation
+    inside = None if placed is None else placed.inside
     if placed is not None and placed.borrowed_until is not None:
         requests = [replace(request, end=placed.borrowed_until) for request in requests]
     if (start := builder.job.spec.start_date_time) is not None and start > builder.now:
@@ -107,7 +110,7 @@ def check(
         requests = [replace(request, start=start) for request in requests]
     policy = provisioner.policy
     preempt = partial(plan_preemption, requests, fleet, provisioner, turn)
-    return turn.check(
+    verdict = turn.check(
         requests,
         fleet,
         policy,
@@ -117,6 +120,17 @@ def check(
         replaced=replaced,
         preempt=preempt,
     )
+    if not isinstance(verdict, QueueStatus):
+        return verdict
+    if awaits_recall(requests, fleet, policy, turn):
+        return QueueStatus(obstacle="the jobs that have borrowed from its reservation must stop first")
+    if verdict.limit is not None or victims_of(verdict):
+        return verdict
+    index = fleet.index(requests[0].pool)
+    if not (index.timed or index.irregular):
+        return verdict
+    with fleet.with_claims(turn.held_claims()):
+        return updated(verdict, obstacle=describe_obstacle(requests, fleet, policy))
 
 
 def preempt_for_slots(
@@ -203,7 +217,7 @@ def limit_problem(
     if turn is None or allocation is None:
         return None
     charges = turn.charges(fleet)
-    inside = result.placed.reservation if isinstance(result, Granted) else None
+    inside = result.placed.inside if isinstance(result, Granted) else None
     charge = charges.of_placement(result.assignments) if isinstance(result, Granted) else charges.expected([request])
     replaced = charges.of_claims([claim_of(allocation)])
     resource = turn.exceeded_limit(request, charge, fleet, inside=inside, replaced=replaced)
@@ -215,8 +229,8 @@ def is_slot_over_limit(builder: DecisionBuilder, granted: Granted, fleet: FleetV
     turn = builder.view.turn
     if turn is None or not turn.contender.is_charged_whole:
         return False
-    charges = turn.charges(fleet)
-    return charges.exceeds(granted.request, charges.of_placement(granted.assignments))
+    charge = turn.charges(fleet).of_placement(granted.assignments)
+    return turn.exceeded_limit(granted.request, charge, fleet, inside=granted.placed.inside) is not None
 
 
 def report(builder: DecisionBuilder, status: QueueStatus) -> DecisionBuilder:

@@ -136,7 +136,9 @@ def _member_inputs(candidate: Candidate, ask: Ask) -> Document:
     if status.retry is None:
         unset |= {"retry"}
     recorded = status.model_dump(mode="json", include=RECORDED_FIELDS, exclude=unset)
-    loan = {"returns_by": ask.request.returns_by} if candidate.builder.job.spec.preemptible else {}
+    loan: Document = {"returns_by": ask.request.returns_by} if candidate.builder.job.spec.preemptible else {}
+    if ask.request.lenders:
+        loan["lenders"] = ask.request.lenders
     optional = {"pin": ask.request.pin, "prefer": ask.prefer, "overrides": {**candidate.overrides, **loan}}
     if (fleet := candidate.builder.view.fleet).proxy_targets:
         optional["stalePorts"] = stale_ports.exclusions(ask.request, fleet)

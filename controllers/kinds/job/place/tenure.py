@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -12,12 +13,15 @@ from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.start import ranks
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.controllers.scheduling.conversions import claim_of
+from rmctl.controllers.scheduling.loans import gives_way_at
 from rmctl.controllers.scheduling.placement_requests import estimated_end, owner_of
 from rmctl.controllers.scheduling.rivals import would_take
 from rmctl.controllers.scheduling.schedule import Ask, Granted, schedule
 from rmctl.placement import WHOLE, Amounts, Claim, NodeView
 from rmctl.placement.loans import find_booking, find_lender
+from rmctl.placement.request import project_of
 from rmctl.resources.instants import earliest, next_after
+from rmctl.resources.kinds.reservation import names_as_holder
 from rmctl.resources.records.allocation import DRAINING, UNREACHABLE, Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
@@ -61,7 +65,7 @@ def notify_reservations(builder: DecisionBuilder) -> DecisionBuilder:
     """Enqueue the job's reservations if they may have to follow it."""
     before = builder.job.status
     after = builder.status
-    fields = ("observed_generation", "phase", "instance_id", "migration", "protection", "blocker")
+    fields = ("observed_generation", "phase", "instance_id", "migration", "protection", "blocker", "queue", "wait")
     if builder.ledger_changes or any(getattr(before, name) != getattr(after, name) for name in fields):
         return builder.adding(enqueue=(reservation.ref for reservation in builder.view.reservations))
     return builder
@@ -80,13 +84,53 @@ def _amended(builder: DecisionBuilder, allocation: Allocation) -> Allocation:
     node = builder.view.fleet.node(allocation.node)
     if node is None or not (allocation.inside or allocation.tenure):
         return allocation
+    booking = find_booking(node, allocation.inside)
     if allocation.tenure == "borrowed":
-        return _with_longest_loan(builder, allocation)
-    if allocation.tenure == "adopted" and find_booking(node, allocation.inside) is None:
+        return _renewed_loan(builder, allocation, node)
+    if allocation.tenure == "adopted" and booking is None:
         return changed(allocation, inside=None, tenure=None)
-    if allocation.must_vacate(builder.now):
-        return _placed_again(builder, allocation, node) or allocation
+    if (until := allocation.reserved_until) is None:
+        return allocation
+    is_extended = booking is not None and booking.overlaps(until, None)
+    if (until <= builder.now or is_extended) and (amended := _placed_again(builder, allocation, node)):
+        return amended if until <= builder.now or amended.outlasts(allocation) else allocation
+    # A service has no end of its own, so it would keep the capacity from ever being booked again.
+    is_cut_short = builder.job.spec.runs_to_completion and outlasts_reservation(builder, allocation)
+    # The owner of a shared reservation must not be able to stop a colleague's job by shortening it.
+    is_guest = booking is not None and project_of(booking.owner) != builder.job.project
+    if (is_cut_short or is_guest) and builder.now < until and may_outlive(builder, allocation):
+        return changed(allocation, tenure="adopted", ends_at=_own_end(builder))
     return allocation
+
+
+def may_outlive(builder: DecisionBuilder, allocation: Allocation) -> bool:
+    """Return True if the job would have its capacity for its whole run without its reservation."""
+    fleet = builder.view.fleet
+    node = fleet.node(allocation.node)
+    if node is None:
+        return False
+    if builder.status.phase == "starting":  # what was submitted after its placement would have come too late
+        rivals = [rival for rival in builder.view.rivals if rival.created_at <= (allocation.starts_at or 0.0)]
+        builder = changed(builder, view=changed(builder.view, rivals=rivals))
+    held = fleet.held_for(names_as_holder(builder.job.ref))
+    with fleet.without([each.allocation for each in held if each.reservation == allocation.inside]):
+        unreserved = _placed_again(builder, allocation, node)
+    return unreserved is not None and unreserved.inside is None and unreserved.tenure is None
+
+
+def outlasts_reservation(builder: DecisionBuilder, allocation: Allocation) -> bool:
+    until = allocation.reserved_until
+    return until is not None and until < (_own_end(builder) or math.inf)
+
+
+def _renewed_loan(builder: DecisionBuilder, allocation: Allocation, node: NodeView) -> Allocation:
+    """A job whose loan is due stays if it could borrow the same capacity from a project's reservation."""
+    is_lent = find_booking(node, allocation.inside) is not None and claim_of(allocation).overlaps(builder.now, None)
+    loan = allocation if is_lent else _with_longest_loan(builder, allocation)
+    due = gives_way_at(builder.job.spec, loan)
+    if due is None or builder.now < due or not builder.view.lenders:
+        return loan
+    return _placed_again(builder, allocation, node) or loan
 
 
 def _with_longest_loan(builder: DecisionBuilder, allocation: Allocation) -> Allocation:
@@ -116,10 +160,14 @@ def _placed_again(builder: DecisionBuilder, allocation: Allocation, node: NodeVi
     job = builder.job if view.kept is None else view.kept.job
     # A drain and a node's silence have their own rules for when a job has to stop.
     reasons = tuple(reason for reason in node.no_schedule if reason not in (DRAINING, UNREACHABLE))
-    with view.fleet.without([allocation.id]) as fleet, fleet.with_node(replace(node, no_schedule=reasons)):
+    with (
+        view.fleet.without([allocation.id]) as fleet,
+        fleet.with_node(replace(node, no_schedule=reasons, drain_at=None)),
+    ):
         request = replace(
             placement_request(job, builder.status, view, fleet, now=builder.now),
             pin=node.name,
+            reservation=None,
             excluded={},
             amounts=claim.amounts,
             room=None,
@@ -138,7 +186,7 @@ def _placed_again(builder: DecisionBuilder, allocation: Allocation, node: NodeVi
             return None
         if turn is not None:
             charge = turn.charges(fleet).of_placement(result.assignments)
-            if turn.exceeded_limit(result.request, charge, fleet, inside=placed.reservation):
+            if turn.exceeded_limit(result.request, charge, fleet, inside=placed.inside):
                 return None
     tenure, ends_at = tenure_of(placed, request.end)
     amended = changed(allocation, inside=placed.reservation, tenure=tenure, ends_at=ends_at)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job.core import exits
+from rmctl.controllers.kinds.job.core import effects, exits
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder, is_draining_node
-from rmctl.controllers.kinds.job.core.instances import NotStarted, StartSent, StartUnknown
+from rmctl.controllers.kinds.job.core.instances import NotStarted, Running, StartSent, StartUnknown
 from rmctl.controllers.kinds.job.gate import gate
+from rmctl.controllers.kinds.job.place import tenure
 from rmctl.controllers.kinds.job.stop.stopping import KILL_GRACE_SECONDS
 from rmctl.controllers.workloads.disruption.policy import Request
+from rmctl.resources.kinds.reservation import is_holder
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
 
@@ -22,6 +24,30 @@ def leave_ended_reservation(builder: DecisionBuilder) -> DecisionBuilder:
     reason = f"its reservation {end}, so it is leaving {allocation.node}"
     preempted = exits.unreported(builder, allocation.node, "preempted", reason)
     return gate.end_instance(builder, Request("eviction"), successor=preempted).builder
+
+
+def warn_of_reservation_end(builder: DecisionBuilder) -> DecisionBuilder:
+    """Send the warning signal ahead of a reservation's end that will stop the job, as ahead of a time limit."""
+    warning = builder.job.spec.warning
+    if warning is None or not isinstance(builder.wanted_state, Running):
+        return builder
+    allocation = live_allocation(builder)
+    if allocation is None or allocation.ends_at is None or not tenure.outlasts_reservation(builder, allocation):
+        return builder
+    due = allocation.ends_at - warning.seconds
+    if due <= (builder.status.started_at or builder.now):  # it may have no handler yet, so the stop warns it instead
+        return builder
+    if builder.now < due:
+        return builder.requeue_at(due)
+    effect = effects.warning(builder.job, allocation)
+    if effect.key in builder.view.effects or _is_followed_by_own_booking(builder, allocation):
+        return builder
+    return builder if tenure.may_outlive(builder, allocation) else builder.adding(effects=(effect,))
+
+
+def _is_followed_by_own_booking(builder: DecisionBuilder, allocation: Allocation) -> bool:
+    following = tenure.find_lenders(builder, allocation)
+    return bool(following) and is_holder(builder.job.ref, following[0].holder)
 
 
 def leave_failed_machine(builder: DecisionBuilder) -> DecisionBuilder:

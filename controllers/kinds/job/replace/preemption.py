@@ -67,6 +67,8 @@ def report_loans_among(builder: DecisionBuilder, allocations: Iterable[Allocatio
     due = min(loans, default=None)
     if due is None or builder.status.phase not in ("starting", "running"):
         return builder.requeue_at(due)
+    if loans[due].inside is not None:
+        return builder.adding_clause("it is borrowing from a reservation, until the holder needs it").requeue_at(due)
     clause = f"it gives way to {_name_lender(builder, loans[due])} at {rfc3339(int(due))}"
     return builder.adding_clause(clause).requeue_at(due)
 

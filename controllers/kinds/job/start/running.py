@@ -21,6 +21,9 @@ from rmctl.controllers.kinds.job.stop.stopping import (
     wait_for_stop,
 )
 from rmctl.controllers.workloads.disruption.policy import Request
+from rmctl.placement import NodeView
+from rmctl.placement.devices.selection import bits
+from rmctl.placement.foreign_use import list_in_foreign_use
 from rmctl.resources import conditions
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
@@ -196,6 +199,7 @@ def _report_instance(builder: DecisionBuilder, allocation: Allocation, row: Inst
     )
     if row.image_volumes and before.ever_ran:
         builder = _report_added_image_volumes(builder, row)
+    builder = _report_gpu_problem(builder, allocation, node_view)
     has_served = row.state == "ready"
     stalled = None
     if builder.job.spec.unhealthy_after_seconds is not None or builder.status.startup is not None:
@@ -225,6 +229,20 @@ def _report_instance(builder: DecisionBuilder, allocation: Allocation, row: Inst
     )
 
 
+def _report_gpu_problem(builder: DecisionBuilder, allocation: Allocation, node: NodeView | None) -> DecisionBuilder:
+    if not allocation.devices or node is None or node.board is None:
+        return builder
+    layout = node.board.layout
+    devices = [booking.device for booking in allocation.devices]
+    unusable = (node.board.ids[index] for index in bits(layout.by_kind.get("gpu", 0)) if not layout.usable[index])
+    problems = [f"its GPU {name} is out of service" for name in unusable if name in devices]
+    problems += [f"a foreign process is filling its GPU {name}" for name in list_in_foreign_use(node, devices)]
+    problem = ", and ".join(problems) or None
+    if problem is not None and problem != builder.status.gpu_problem:
+        builder = builder.adding(events=(Event("JobUpdated", problem, "Warning"),))
+    return builder.with_status(gpu_problem=problem)
+
+
 def trust_image(builder: DecisionBuilder, node: str) -> DecisionBuilder:
     """Forget the start rejections recorded for the node's machine image, now that the job is running on that image."""
     refusals = builder.status.refusals
@@ -241,8 +259,9 @@ def _ready(job: Job, status: JobStatus, row: Instance, node: str) -> Condition:
     detail = f": {row.not_ready_detail}" if row.not_ready_detail else ""
     match row.state:
         case "ready" if row.ready:
+            gpu = "" if status.gpu_problem is None else f"; {status.gpu_problem}"
             elsewhere = fallback_clause(job) if job.status.fallback_directories else ""
-            return condition("Ready", True, "Running", f"is running on {node}{_in_reservation(status)}{elsewhere}")
+            return condition("Ready", True, "Running", f"is running on {node}{_in_reservation(status)}{elsewhere}{gpu}")
         case "ready":
             return condition("Ready", False, "NotReady", f"is running on {node} but is not ready{detail}")
         case "running" if status.has_slow_start:

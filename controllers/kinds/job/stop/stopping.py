@@ -94,9 +94,17 @@ def _stop(builder: DecisionBuilder, instance: str, node: str, *, kill: bool) -> 
     if refused and builder.now < max(r.completed_at or r.created_at for r in refused) + RESTART_BACKOFF_SECONDS[0]:
         return
     terms = builder.status.preemption
-    warn = terms is not None and terms.preempted_for is not None
+    warn = (terms is not None and terms.preempted_for is not None) or _is_cut_short_unwarned(builder, instance)
     drain = open_requests.drain_for(builder, instance, node)
     yield effects.stop(builder.job, key, node, previous_stops=len(refused), warn=warn, drain=drain)
+
+
+def _is_cut_short_unwarned(builder: DecisionBuilder, instance: str) -> bool:
+    for allocation in builder.view.allocations if builder.job.spec.warning else ():
+        if allocation.instance == instance and allocation.must_vacate(builder.now):
+            record = builder.view.effects.get(effects.warning(builder.job, allocation).key)
+            return record is None or record.state != "applied"
+    return False
 
 
 def _stops_on_lost_nodes(builder: DecisionBuilder) -> list[str]:

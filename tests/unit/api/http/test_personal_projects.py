@@ -18,12 +18,13 @@ from rmctl.cli.server.members import check_store
 from rmctl.resources.kinds.pool_queue import NominatedNode, Nomination, QueueStatus
 from rmctl.resources.names import Ref, label_problem
 from rmctl.resources.owners import account_of, personal_project
+from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.daily_usage import DailyUsage
 from rmctl.resources.records.resource_usage import Consumption
 from rmctl.resources.records.task_rows import TaskCounts, TaskRow
 from rmctl.store import job_usage, resources, tasks
 from rmctl.store.auth.secrets import SecretFiles
-from rmctl.store.capacity import project_usage
+from rmctl.store.capacity import ledger, project_usage
 from rmctl.store.capacity.usage import day_of
 from rmctl.store.errors import Refused
 from tests.support.builders import a_bundle, a_job_entry, a_job_spec, a_pool
@@ -353,7 +354,7 @@ def test_a_member_sees_only_their_own_usage_history(fresh):
 @pytest.mark.parametrize(
     ("document", "problem"),
     [
-        (a_document("template", "t", {}), "holds only bundles, jobs and secrets"),
+        (a_document("template", "t", {}), "holds only bundles, jobs, secrets and reservations"),
         (a_document(spec=a_bundle(a_job_entry(image="nginx"))), "spec.jobs[0].image"),
         (a_document(spec=a_bundle(a_job_entry(routes=[{"host": "a.example", "port": 80}]))), "spec.jobs[0].routes"),
         (a_document(spec=a_bundle(a_job_entry(address="a"))), "spec.jobs[0].address"),
@@ -504,3 +505,22 @@ def test_a_server_with_personal_bundles_needs_members(lab):
         check_store(tx, "lab")
         with pytest.raises(Refused, match="only --members protects"):
             check_store(tx, "")
+
+
+def test_a_member_sees_a_colleagues_booking_but_cannot_change_it(lab):
+    spec = {"pool": "local", "devices": [{"class": "gpu", "count": 2}], "sharedWith": ["user--ben"]}
+    metadata = {"name": "tue", "project": "user--ana"}
+    document = {"apiVersion": "rmctl/v1", "kind": "reservation", "metadata": metadata, "spec": spec}
+    assert lab.apply("operator", document).is_success
+    path = f"{ANA}/reservations/tue"
+    assert lab.send("ben", "PATCH", path, {"spec": {"durationSeconds": 1}}).status_code == 403
+    assert lab.send("ben", "DELETE", path).status_code == 403
+    assert lab.apply("ben", document).status_code == 403
+
+    stored = lab.stored("reservation", "tue")
+    booking = Allocation("tue", stored.uid, stored.ref, "0", "local", "booked", 0)
+    lab.served.store.write(lambda tx: resources.create(tx, Ref("node", "booked"), {"pool": "local"}))
+    lab.served.store.write(lambda tx: ledger.reserve(tx, booking))
+    assert "user--ana/tue" in lab.send("ben", "GET", "/ui/reservations").text
+    assert "user--ana" not in lab.send("shop", "GET", "/ui/reservations").text
+    assert lab.send("shop", "GET", f"{API}/workload", bookings="true").json()["bookings"] == []

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 import pytest
 
+from rmctl.agent.hardware.gpu_devices import Gpu, GpuHealth, MigInstance, devices_of
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources.devices import Booking, Device
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
+from rmctl.resources.status.health import assess
 from tests.support.controllers_node import NOW, NodeStage, an_allocation, facts
+from tests.support.nvml_library import UUIDS
 
 GPUS = tuple(Device(f"gpu-{at}", "gpu", {"gpuModel": "H100"}) for at in range(3))
 
@@ -125,3 +130,35 @@ def test_unhealthy_gpu_sets_a_condition_and_emits_an_event() -> None:
     failed, healthy = ("DevicesUnhealthy", "gpu-1 is unhealthy"), ("DevicesHealthy", "all devices are healthy")
     assert events == [[], [failed], [], [healthy]]
     assert env.condition_tuple("DevicesUnhealthy") == ("False", "Healthy", "all devices are healthy")
+
+
+CARDS = [Gpu(uuid) for uuid in UUIDS]
+
+
+def verdict(env: NodeStage, devices: Sequence[Device], at: float) -> str:
+    env.facts = facts(NOW + at, devices=tuple(devices))
+    env.at(at)
+    return assess("node", env.node.status.conditions).reason
+
+
+@pytest.mark.parametrize("rest", [[], [CARDS[2]._replace(health=GpuHealth("lost"))]], ids=["missing", "failed"])
+@pytest.mark.parametrize("remedy", ["return", "retire"])
+def test_a_lost_gpu_is_a_problem_until_it_returns_or_is_retired(rest: list[Gpu], remedy: str) -> None:
+    env = NodeStage()
+    devices = devices_of([*CARDS[:2], *rest])
+    assert verdict(env, devices_of(CARDS), 0) == "Connected"
+    assert verdict(env, devices, 1) == "GpuFailed"
+    assert verdict(env, devices, 200_000) == "GpuFailed"
+    if remedy == "retire":
+        env.node = replace(env.node, spec=updated(env.node.spec, retired_gpus=(UUIDS[2],)))
+    else:
+        devices = devices_of(CARDS)
+    verdict(env, devices, 200_001)
+    assert verdict(env, devices, 201_000) == "Connected"
+
+
+def test_a_change_of_mig_mode_or_of_the_device_file_is_no_failure() -> None:
+    env = NodeStage()
+    split = CARDS[0]._replace(mig_instances=(MigInstance(UUIDS[0].replace("GPU", "MIG"), "H100 MIG 1g.10gb"),))
+    inventories = (devices_of(CARDS), devices_of([split, *CARDS[1:]]), devices_of(CARDS), GPUS, GPUS[:1])
+    assert {verdict(env, devices, at) for at, devices in enumerate(inventories)} == {"Connected"}

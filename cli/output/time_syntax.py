@@ -1,4 +1,4 @@
-"""Parses the points in time that `sbatch --begin` and `sacct --starttime` take."""
+"""Parses the points in time that `sbatch --begin`, `sacct --starttime`, `reserve` and `drain --at` take."""
 
 from __future__ import annotations
 

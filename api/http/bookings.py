@@ -1,0 +1,46 @@
+"""The calendar of reservations and maintenance, which members see across projects."""
+
+from __future__ import annotations
+
+from rmctl.api.http.services import Caller
+from rmctl.resources.records.workload import BookingRow
+from rmctl.store import resources
+from rmctl.store.capacity import ledger
+from rmctl.store.db.transaction import Tx
+
+
+def list_bookings(tx: Tx, caller: Caller) -> list[BookingRow]:
+    """Return the rows, earliest first."""
+    rows: list[BookingRow] = []
+    for node in resources.list_all(tx, "node"):
+        gpus = {gpu.id for gpu in node.status.gpus}
+        drain = BookingRow(
+            kind="drain",
+            project="",
+            name="",
+            pool=node.spec.pool,
+            node=node.name,
+            gpus=len(gpus),
+            start=node.status.drain_at,
+            end=None,
+        )
+        if node.status.drain_at is not None:
+            rows.append(drain)
+        for booked in ledger.list_allocations(tx, node=node.name):
+            kind, name, project = booked.owner
+            if kind != "reservation" or not (caller.is_member or caller.can_access(project)):
+                continue
+            is_named = caller.can_access(project) or caller.is_personal(project)
+            rows.append(
+                BookingRow(
+                    kind=kind,
+                    project=project if is_named else "",
+                    name=name if is_named else "",
+                    pool=booked.pool,
+                    node=node.name,
+                    gpus=sum(booking.device in gpus for booking in booked.devices),
+                    start=booked.starts_at,
+                    end=booked.ends_at,
+                )
+            )
+    return sorted(rows, key=lambda row: (row["start"] or 0.0, row["node"]))
