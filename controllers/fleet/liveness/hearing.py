@@ -32,7 +32,7 @@ class Hearing:
     @classmethod
     def read(cls, nodes: Iterable[str], reader: FleetReader) -> Hearing:
         facts = {name: each for name in sorted(nodes) if (each := reader.facts(name))}
-        return cls(facts, reader.server_started_at, {name: reader.server_of(name) for name in facts})
+        return cls(facts, reader.listening_since(*facts.values()), {name: reader.server_of(name) for name in facts})
 
     def judge(
         self,

@@ -144,7 +144,7 @@ def abandon(node: Node, liveness: Liveness, now: float, *, terminated: bool, occ
 def is_silent(facts: NodeFacts, pool: PoolSpec | None, reader: FleetReader) -> bool:
     """Return True if the node's heartbeat has timed out."""
     timeouts = Disconnect() if pool is None else pool.disconnect
-    return reader.now >= max(facts.last_heartbeat, reader.server_started_at) + _silent_after(facts, timeouts)
+    return reader.now >= max(facts.last_heartbeat, reader.listening_since(facts)) + _silent_after(facts, timeouts)
 
 
 def ready_condition(node: Node, liveness: Liveness, silence: Silence, facts: NodeFacts | None) -> Condition:

@@ -119,7 +119,7 @@ def observe(node: Node, reader: FleetReader) -> ObservedNode:
         devices=devices,
         pool=pool,
         silence=silence,
-        server_started_at=reader.server_started_at,
+        server_started_at=reader.listening_since(facts),
         blocks=tuple(reader.blocks(node.name)),
         health=health.observe(node, rules, reader),
         single_use=_single_use_jobs(allocations, reader),

@@ -13,7 +13,7 @@ from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER
 from rmctl.resources.records.workflow_run import RunRequest
 from rmctl.store import resources, workflow_runs
 from tests.fixtures.controller_fleets import one_node_fleet  # noqa: F401
-from tests.support.builders import a_pool
+from tests.support.builders import a_job_entry, a_pool
 from tests.support.elastic_fleet import a_tier, ref_of
 from tests.support.gang_bundle import FOLLOWER, LEADER, a_gang
 from tests.support.server_restores import back_up, restore_server, resume_server
@@ -170,3 +170,18 @@ def test_the_audit_names_the_replica_that_becomes_active_and_the_runs_that_go_on
     fleet.advance(6)
     fleet.write(lambda tx: request_switch(tx, owner.ref, SwitchRequest(role="backup", by="me")))
     assert (fleet.get(SHOP).status.active.role, len(announcements(fleet))) == ("backup", 1)
+
+
+@pytest.mark.parametrize("reconnects", [True, False])
+def test_a_node_that_has_not_found_the_restored_server_times_out_only_after_the_resume(fleet, tmp_path, reconnects):
+    deploy(fleet, a_job_entry("db", requirements={"onRuntimeFailure": "avoidSpare"}), network=None)
+    fleet.join("b")
+    back_up(tmp_path)
+    (late,) = restore_server(fleet, tmp_path, without=["a"], resume=False)
+    fleet.advance(200, step=5)
+    if reconnects:
+        fleet._connect(late)
+    resume_server(fleet)
+    fleet.advance(80, step=5)
+    assert running(fleet) == {"a" if reconnects else "b": ["db"]}, fleet.get(DB).status.conditions
+    assert len(late.starts) == 1
