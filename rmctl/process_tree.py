@@ -17,7 +17,7 @@ PR_SET_CHILD_SUBREAPER = 36
 SIGKILL = 9  # importing `signal` would cost each shim time and memory
 KERNEL_LISTS_CHILDREN = os.path.exists("/proc/thread-self/children")
 
-_prctl = ctypes.CDLL(None).prctl
+_libc = ctypes.CDLL(None)  # `prctl` is looked up when it is called, because a client's system may lack it
 
 
 class ProcessStat(NamedTuple):
@@ -31,11 +31,11 @@ class ProcessStat(NamedTuple):
 
 def become_subreaper() -> None:
     """Become the parent of any descendant whose own parent exits."""
-    _prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    _libc.prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 def die_with_parent() -> None:
-    _prctl(PR_SET_PDEATHSIG, SIGKILL, 0, 0, 0)
+    _libc.prctl(PR_SET_PDEATHSIG, SIGKILL, 0, 0, 0)
 
 
 def read_proc(pid: int | str, name: str) -> bytes:

@@ -1,11 +1,15 @@
-"""`rmctl open`: opens the server's web UI, directly or through a proxy to its Unix socket."""
+"""`rmctl open`: opens the server's web UI, directly or through a proxy on loopback."""
 
 from __future__ import annotations
 
 import os
+import ssl
+import sys
 import threading
+from collections.abc import Callable
 from contextlib import closing, suppress
-from http.client import HTTPException, HTTPResponse
+from functools import partial
+from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Annotated
 from urllib.parse import quote, urlencode
@@ -15,7 +19,6 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.name_lookup import find_target
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.transport.address import ServerAddress
 from rmctl.cli.client.transport.http import UnixConnection
 from rmctl.cli.errors import BadEnvironment, UsageError
 from rmctl.cli.output.terminal import out, print_info, safe
@@ -52,7 +55,8 @@ def open_pages(
 ) -> int:
     """Open the web UI in a browser, using a single-use URL.
 
-    If the server is reached through a Unix socket, a proxy on 127.0.0.1 runs until Ctrl-C.
+    A proxy on 127.0.0.1 runs until Ctrl-C if the server is reached through a Unix socket, or if a browser that is
+    started from a terminal would not trust the fleet's CA.
     """
     session: Session = context.obj
     session.output()
@@ -62,11 +66,21 @@ def open_pages(
     token = str(session.client.send("POST", paths.PAGES, {"act": True} if act else {})["token"])
     address = session.address
     query = urlencode({**({"project": session.project} if session.explicit_project else {}), "token": token})
-    if address.scheme != "unix":
-        _open_browser(f"{address}{page}?{query}", print_only)
+    authority = session.client.credentials.authority
+    starts_browser = not print_only and _has_browser()
+    if address.scheme == "unix":
+        proxy = _proxy(partial(UnixConnection, address.host), port)
+    elif address.scheme == "https" and authority and starts_browser and sys.stdout.isatty():
+        # It presents no client certificate, which every local user could then borrow.
+        tls = ssl.create_default_context(cafile=authority)
+        host = address.host.strip("[]")
+        proxy = _proxy(
+            partial(HTTPSConnection, host, address.port, timeout=RESPONSE_TIMEOUT_SECONDS, context=tls), port
+        )
+    else:
+        _show(f"{address}{page}?{query}", starts_browser)
         return 0
-    proxy = _proxy(address, port)
-    _open_browser(f"http://127.0.0.1:{proxy.server_address[1]}{page}?{query}", print_only)
+    _show(f"http://127.0.0.1:{proxy.server_address[1]}{page}?{query}", starts_browser)
     print_info("Proxying to the server until you press Ctrl-C. Use another terminal for other commands.")
     with proxy:
         proxy.serve_forever()
@@ -80,16 +94,20 @@ def _page(session: Session, reference: str) -> str:
     return f"{PAGES}/{target.kind.name}/{quote(target.name)}"
 
 
-def _open_browser(url: str, print_only: bool) -> None:
+def _has_browser() -> bool:
+    return any(map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER"))) or sys.platform == "darwin"
+
+
+def _show(url: str, starts_browser: bool) -> None:
     out(safe(url))
-    if print_only or not any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")):
+    if not starts_browser:
         return
     import webbrowser
 
     threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()
 
 
-def _proxy(server: ServerAddress, port: int) -> ThreadingHTTPServer:
+def _proxy(new_connection: Callable[[], HTTPConnection], port: int) -> ThreadingHTTPServer:
     """Return a proxy that is bound to its port but not yet serving. Raises BadEnvironment."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -111,12 +129,14 @@ def _proxy(server: ServerAddress, port: int) -> ThreadingHTTPServer:
             if self.path != PAGES and not self.path.startswith((f"{PAGES}?", f"{PAGES}/")):
                 self.send_error(404)
                 return
-            connection = UnixConnection(server.host)
+            connection = new_connection()
             try:
                 connection.connect()
                 assert connection.sock is not None
                 connection.sock.settimeout(RESPONSE_TIMEOUT_SECONDS)
                 headers = {name: self.headers[name] for name in REQUEST_HEADERS if name in self.headers}
+                if isinstance(connection, HTTPSConnection) and "Origin" in headers:
+                    headers["Origin"] = headers["Origin"].replace("http://", "https://", 1)
                 connection.request(str(self.command), self.path, body, {**headers, "Rmctl-Door": "listener"})
                 response = connection.getresponse()
                 connection.sock.settimeout(None)  # a followed log may be silent for hours
@@ -132,7 +152,7 @@ def _proxy(server: ServerAddress, port: int) -> ThreadingHTTPServer:
             self.send_response(response.status)
             for name in RESPONSE_HEADERS:
                 for value in response.headers.get_all(name) or ():
-                    self.send_header(name, value)
+                    self.send_header(name, value.replace("; Secure", "") if name == "Set-Cookie" else value)
             self.end_headers()
             with suppress(OSError, HTTPException):  # either side disconnected
                 while chunk := response.read1(CHUNK_BYTES):
