@@ -240,7 +240,9 @@ def _describe_skew(node: str, seconds: int) -> str:
 
 
 def connections(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
-    """Report disconnected nodes, and listeners that they cannot reach. A database mismatch fails the check."""
+    """Report disconnected nodes, and settings that may keep them out. A database mismatch fails the check."""
+    for message in facts.get("overriddenSettings", ()):
+        yield DoctorFinding("warn", "settings", f"{message}; remove one of them")
     for address, ip in facts.get("loopbackOnly", {}).items():
         yield DoctorFinding("warn", "listeners", LOOPBACK_ONLY.format(address=address, ip=ip))
     disconnected: dict[str, str | None] = facts.get("disconnected") or {}

@@ -174,4 +174,5 @@ def write(directory: Path, kind: str) -> int:
         path.write_text(text.format(**substitutions), encoding="utf-8")
         out(str(path.relative_to(directory)))
     print_info(f"Next: start `rmctl server` in this directory, then run {quoted('apply -f', f'{kind}.yaml', '--wait')}")
+    print_info("To send the kind to a fleet instead: rmctl setup SERVER --definitions .rm")
     return 0

@@ -6,13 +6,24 @@ The steps are constants, so no value is ever parsed as shell code. Each script d
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterable
 from ipaddress import ip_address, ip_network
 
 PROGRAM = "/usr/local/bin/rmctl"
 PREFIX = "/opt/rmctl"
 RELEASES = "/opt/rmctl-releases"
-REQUIREMENTS = "/etc/rmctl/requirements.txt"
+CONFIGURATION = "/etc/rmctl"
+REQUIREMENTS = f"{CONFIGURATION}/requirements.txt"
+SETTINGS = f"{CONFIGURATION}/server.toml"
+SETTINGS_HEADER = "# Written by rmctl setup, whose --config replaces it. Scheduled backups include it.\n"
+SENT_FILES = f"{CONFIGURATION}/files"
+DEFINITIONS = f"{CONFIGURATION}/definitions"
+DEFINITION_DIRECTORIES = ("resource-managers", "workflows")
+IN_BACKUP = "setup"
+"""The directory in a scheduled backup for the settings and definitions that `rmctl setup` has sent."""
 SERVER_DATA = "/var/lib/rmctl"
+RELEASE_SERVICE = "rmctl.agent.v1.Release"
 LOCK = "share/rmctl/requirements.lock"
 UNITS = "share/rmctl/systemd"
 PRIVATE_NETWORKS = tuple(
@@ -60,6 +71,16 @@ retry apt_install restic rsync"""
 GRANT_DOCKER = """\
 usermod -aG docker rmctl-agent
 systemctl enable --now docker"""
+
+
+def join_flags(flags: Iterable[str]) -> str:
+    """Return flags as a value for an environment file. They are escaped twice, since systemd unescapes them twice."""
+    return " ".join(escape(escape(flag)) for flag in flags)
+
+
+def escape(text: str) -> str:
+    """Escape a value for an environment file. Line breaks cannot be escaped, so all whitespace becomes a space."""
+    return re.sub(r"""[\\"' ]""", r"\\\g<0>", re.sub(r"\s", " ", text))
 
 
 def is_private(address: str) -> bool:

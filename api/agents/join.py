@@ -67,7 +67,7 @@ def identify(
                 OTHER_NODE.format(node=hello.node, owner=owner, join=command("node join", hello.node))
             )
         return Identified(joined=False)
-    launched_here = machine_token is not None and _is_launched_machine(tx, hello, machine_token)
+    launched_here = machine_token is not None and is_launched_machine(tx, hello.node, hello.join_token, machine_token)
     if launched_here:
         _add_agent_labels(tx, hello)
     elif (rejection := _join(tx, hello)) is not None:
@@ -76,12 +76,12 @@ def identify(
     return Identified(joined=True, credential="" if hello.credential else spare_credential)
 
 
-def _is_launched_machine(tx: Tx, hello: Hello, machine_token: Callable[[str], str]) -> bool:
+def is_launched_machine(tx: Tx, name: str, token: str, machine_token: Callable[[str], str]) -> bool:
     """Return True if the token belongs to the cloud instance launched for this node, which has not connected yet."""
-    node = resources.find(tx, Ref("node", hello.node))
-    if node is None or node.spec.provider == "agent" or nodes.facts(tx, hello.node) is not None:
+    node = resources.find(tx, Ref("node", name))
+    if node is None or node.spec.provider == "agent" or nodes.facts(tx, name) is not None:
         return False
-    return hmac.compare_digest(hello.join_token, machine_token(f"{node.uid}:{LAUNCH_KEY}"))
+    return hmac.compare_digest(token, machine_token(f"{node.uid}:{LAUNCH_KEY}"))
 
 
 def _add_agent_labels(tx: Tx, hello: Hello) -> None:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from rmctl.resources import quoting, registry
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.installation import SERVER_DATA
 from rmctl.resources.kind import Kind
 from rmctl.resources.labels import SYSTEM, label_key_problem, pair_problem
 from rmctl.resources.names import (
@@ -179,6 +180,10 @@ def _custom_kind_hint(kind_name: object) -> str:
     ]
     if not directories:
         return "custom kinds can only be resolved by the server"
+    if len(directories) == 1 and directories[0].startswith(f"{SERVER_DATA}/"):
+        return (
+            f"a custom kind needs {kind_name}.resource_manager.py on the server: rmctl setup SERVER --definitions .rm"
+        )
     more = f" or {len(directories) - MAX_HINT_DIRECTORIES} more" if len(directories) > MAX_HINT_DIRECTORIES else ""
     listed = ", ".join(directories[:MAX_HINT_DIRECTORIES])
     return f"a custom kind is defined by {kind_name}.resource_manager.py in {listed}{more}"

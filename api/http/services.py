@@ -57,6 +57,7 @@ class ServerInfo:
     commit: str = ""
     loopback_only: Mapping[str, str] = field(default_factory=dict)
     """The listeners whose host names resolve to loopback on this machine, each with its bound IP."""
+    overridden_settings: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

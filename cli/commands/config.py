@@ -129,7 +129,7 @@ def kubeconfig(
         raise UsageError("--limited: requires at least one -p PROJECT")
     listener = _tcp_address(session)
     response = _issue_credential(session, name, role, ttl, projects if limited else [])
-    text = _kubeconfig(listener, name, str(response["token"]), _authority(session), session.project)
+    text = _kubeconfig(listener, name, str(response["token"]), fetch_authority(session), session.project)
     out_lines(text.splitlines())
     print_info("This kubeconfig contains a token: store it in a file that only you can read.")
     if projects and not limited:
@@ -320,7 +320,7 @@ def reachable_address(listener: str, server: ServerAddress) -> str:
     return listener
 
 
-def _authority(session: Session) -> str:
+def fetch_authority(session: Session) -> str:
     try:
         return str(session.client.get(paths.AUTHORITY)["pem"])
     except ApiStatusError as error:

@@ -13,9 +13,10 @@ import structlog
 
 from rmctl.api.http.access.audit import SERVER, SERVER_UID
 from rmctl.cli.server.restic import Inaccessible, Repository, host_of
-from rmctl.cli.server.settings import Backup
+from rmctl.cli.server.settings import Backup, user_directory
 from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.resources.backups import Keep
+from rmctl.resources.installation import DEFINITION_DIRECTORIES, DEFINITIONS, IN_BACKUP, SETTINGS_HEADER
 from rmctl.resources.records import retention
 from rmctl.resources.records.copies import GOOD_TAG, describe_missing_config
 from rmctl.store import clock_jumps, events, pauses
@@ -35,11 +36,14 @@ RETRY_SECONDS = 600.0
 class ServerBackups:
     """Takes the first backup immediately. Only one server takes backups, and never while effects are paused."""
 
-    def __init__(self, store: Store, environment: Environment, directory: Path, settings: Backup) -> None:
+    def __init__(
+        self, store: Store, environment: Environment, directory: Path, settings: Backup, config: Path | None = None
+    ) -> None:
+        self._config = config
         self._store = store
         self._directory = directory
         self._settings = settings
-        self._repository = Repository(settings.to, Path(settings.password_file))
+        self._repository = Repository(settings.to, Path(settings.password_file), settings.keys_file)
         self._task = PeriodicTask(environment, "backups", self.back_up_if_due, POLL_SECONDS)
 
     def start(self) -> None:
@@ -141,12 +145,23 @@ class ServerBackups:
         shutil.rmtree(staging, ignore_errors=True)
         try:
             verified = backups.stage(self._store.engine, self._directory, staging)
+            _stage_installation(self._config, staging / IN_BACKUP)
             output = self._repository.run("backup", "--json", f"--host={host}", ".", cwd=staging)
         finally:
             shutil.rmtree(staging, ignore_errors=True)
         self._repository.run("check", "--read-data-subset=10%")
         self._repository.run("tag", f"--add={GOOD_TAG}", json.loads(output.splitlines()[-1])["snapshot_id"])
         return verified
+
+
+def _stage_installation(config: Path | None, target: Path) -> None:
+    """Copy the settings and definitions that `rmctl setup` has sent. Other files may hold keys, and are left out."""
+    shutil.rmtree(target, ignore_errors=True)  # a restore by hand leaves the old ones in the data directory
+    if (user_directory() / DEFINITION_DIRECTORIES[0]).resolve().parent == Path(DEFINITIONS).resolve():
+        shutil.copytree(Path(DEFINITIONS).resolve(), target)
+    if config is not None and config.is_file() and config.read_bytes().startswith(SETTINGS_HEADER.encode()):
+        target.mkdir(exist_ok=True)
+        shutil.copyfile(config, target / "server.toml")
 
 
 def forget_unless_configured(tx: Tx) -> None:

@@ -20,6 +20,7 @@ import uvicorn
 from rmctl.api import identify
 from rmctl.api.agents import service
 from rmctl.api.agents.blob_downloads import BlobDownloads
+from rmctl.api.agents.release_downloads import ReleaseDownloads
 from rmctl.api.agents.streams import Switchboard
 from rmctl.api.http.access import login
 from rmctl.api.http.app import build
@@ -36,10 +37,9 @@ from rmctl.cli.server import experiments, members, memory
 from rmctl.cli.server.backups import ServerBackups, forget_unless_configured
 from rmctl.cli.server.clouds import catalog_sources, drivers
 from rmctl.cli.server.failpoints import Failpoint
-from rmctl.cli.server.settings import ServerSettings, directories
+from rmctl.cli.server.settings import ServerSettings, SettingsOrigin, directories
 from rmctl.cli.server.sockets import find_loopback_names, local_host_names, tcp_socket, unix_socket
 from rmctl.cli.server.step_uploads import upload_directory
-from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.definitions.server.host import DefinitionHost
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.upgrades.charge_upgrade import keep_former_charges
@@ -108,7 +108,9 @@ class Server:
         scheduling: Scheduling = DEFAULT_SCHEDULING,
         plugins: Plugins | None = None,
         clouds: Sequence[Cloud] = (),
+        origin: SettingsOrigin | None = None,
     ) -> None:
+        self._origin = origin or SettingsOrigin()
         self._plugins = plugins
         self._settings = settings
         self._stopping = asyncio.Event()
@@ -152,7 +154,9 @@ class Server:
         self._audit = MachineAudit(self._store, self._environment, machine_drivers)
         self._catalogs = CatalogRefresh(self._store, self._environment, catalog_sources(clouds))
         backup = settings.backup if settings.effects == "apply" else None
-        self._backups = ServerBackups(self._store, self._environment, directory, backup) if backup else None
+        self._backups = (
+            ServerBackups(self._store, self._environment, directory, backup, self._origin.file) if backup else None
+        )
         self._certificates = CertificateDriver(self._store, self._secrets, self._environment)
         aws = next((cloud for cloud in clouds if cloud.provider == "aws"), None)
         others: tuple[EffectDriver, ...] = (
@@ -189,12 +193,7 @@ class Server:
             self._store,
             self._environment,
             directories(definition_settings.projects),
-            RunnerLimits(
-                memory_bytes=definition_settings.memory_mi_b * 1024 * 1024,
-                load_seconds=definition_settings.load_seconds,
-                pass_on=definition_settings.pass_environment,
-                server=f"unix:{self.http_socket}",
-            ),
+            definition_settings.runner_limits(f"unix:{self.http_socket}"),
             upload=partial(upload_directory, self._store, settings.blobs),
             write_path=ApiWritePath(self._store, self._secrets, self._manager.fleet.scheduling.criteria),
             workers=definition_settings.workers,
@@ -230,6 +229,9 @@ class Server:
         credentials = self._authority.grpc_credentials if self._authority else None
         extra_handlers = [BlobDownloads(self._store).handler(), self._switchboard.handler()]
         extra_handlers += [self._relay.handler(), identify.handler(self._store.server)] if self._relay else []
+        if self._authority:
+            downloads = ReleaseDownloads(self._store, self._authority.pem, self._secrets.derive, _build_wheel)
+            extra_handlers.append(downloads.handler())
         await self._agents.start([f"unix:{self.agents_socket}", *self._settings.agents], credentials, extra_handlers)
         if self._cluster:
             await asyncio.to_thread(self._cluster.advertise, self._bound_agent_listeners(), self.agents_socket)
@@ -375,6 +377,7 @@ class Server:
                 version=VERSION,
                 commit=find_commit(),
                 loopback_only=loopback_only,
+                overridden_settings=self._origin.overridden,
                 pid=os.getpid(),
                 data=str(settings.directory.absolute()),
                 started_at=self._manager.started_at,
@@ -430,6 +433,12 @@ def _cluster(settings: ServerSettings, stop: Callable[[], None]) -> Cluster | No
     from rmctl.cli.server.cluster import Cluster
 
     return Cluster(settings, stop)
+
+
+def _build_wheel() -> bytes:
+    from rmctl.cli.setup.wheels import build_own_wheel
+
+    return build_own_wheel()
 
 
 def _secret_files(store: Store, directory: Path) -> SecretFiles:

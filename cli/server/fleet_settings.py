@@ -23,7 +23,7 @@ FLEET_WIDE = (
     "nodeServices",
     "removeStoppedNodesAfter",
 )
-LOCAL_FIELDS = ("passwordFile", "oldPasswordFile", "credentials", "profile", "metadata", "config")
+LOCAL_FIELDS = ("passwordFile", "oldPasswordFile", "keysFile", "credentials", "profile", "metadata", "config")
 """Fields that say where a machine keeps its credentials, and so may differ."""
 
 

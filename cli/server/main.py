@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import os
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -18,7 +19,7 @@ from rmctl.cli.client.transport.address import MAX_SOCKET_PATH_BYTES, data_direc
 from rmctl.resources.commands import command
 
 if TYPE_CHECKING:
-    from rmctl.cli.server.settings import ServerSettings
+    from rmctl.cli.server.settings import ServerSettings, SettingsOrigin
     from rmctl.controllers.plugins.host import PluginHost
     from rmctl.controllers.providers.machines.cloud import Cloud
     from rmctl.controllers.scheduling.settings import Scheduling
@@ -76,10 +77,16 @@ def run(
         return _fail(problem, 2)
     try:
         flags = {"data": str(data), "http": tuple(http), "agents": tuple(agents), "log": log, "store": store}
-        settings = server_settings.read(flags | {"members": members}, config=config)
+        flags["members"] = members
+        settings = server_settings.read(flags, config=config)
+        origin = server_settings.SettingsOrigin(
+            config, tuple(server_settings.list_overridden(flags, config, os.environ))
+        )
         server_log.configure(settings.log, settings.log_level)
     except Invalid as invalid:
         return _fail("; ".join(map(str, invalid.errors)), 2)
+    for message in origin.overridden:
+        print(f"rmctl: warning: {message}", file=sys.stderr, flush=True)
     with closing(PluginHost(settings.placement.plugins, time.monotonic)) as plugins:
         try:
             scheduling = server_settings.scheduling(settings, plugins.load())
@@ -90,11 +97,16 @@ def run(
                 scheduling = replace(scheduling, regions=regions, catalogs=frozenset(regions))
         except Invalid as invalid:
             return _fail("; ".join(map(str, invalid.errors)), 2)
-        return _serve(data, settings, scheduling, plugins, clouds)
+        return _serve(data, settings, scheduling, plugins, clouds, origin)
 
 
 def _serve(
-    data: Path, settings: ServerSettings, scheduling: Scheduling, plugins: PluginHost, clouds: Sequence[Cloud]
+    data: Path,
+    settings: ServerSettings,
+    scheduling: Scheduling,
+    plugins: PluginHost,
+    clouds: Sequence[Cloud],
+    origin: SettingsOrigin,
 ) -> int:
     from rmctl.api.listeners import InvalidListenAddress
     from rmctl.cli.server import composition
@@ -103,7 +115,7 @@ def _serve(
 
     async def serve() -> None:
         asyncio.get_running_loop().set_exception_handler(server_log.LoopErrorHandler())
-        await composition.Server(settings, scheduling, plugins, clouds).serve()
+        await composition.Server(settings, scheduling, plugins, clouds, origin).serve()
 
     try:
         asyncio.run(serve())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -46,11 +47,17 @@ def host_of(epoch: Epoch) -> str:
     return f"{epoch.store_id}.{epoch.number}"
 
 
+def parse_keys(text: str) -> dict[str, str]:
+    """Parse AWS_… assignments, as written for a shell or for systemd."""
+    return dict(re.findall(r"""(?m)^[ \ufeff]*(?:export +)?(AWS_\w+) *= *["']?([^\s"']+)""", text))
+
+
 class Repository:
     """A restic repository. Every method raises Refused if restic fails."""
 
-    def __init__(self, url: str, password_file: Path) -> None:
+    def __init__(self, url: str, password_file: Path, keys_file: str | None = None) -> None:
         self.url = url
+        self._keys_file = keys_file
         self._password_file = password_file.absolute()
         self._process: subprocess.Popen[str] | None = None
         self._interrupted = False
@@ -73,9 +80,10 @@ class Repository:
 
     def has_lost_config(self) -> bool:
         if self.url.startswith("s3:"):
-            keys = [os.environ.get(name, "") for name in (*S3_KEYS, "AWS_SESSION_TOKEN")]
-            region = os.environ.get("AWS_DEFAULT_REGION", "")
-            return all(keys[:2]) and lost_config.is_lost_on_s3(self.url, lost_config.Credentials(*keys), region)
+            variables = self.read_environment()
+            keys = [variables.get(name, "") for name in (*S3_KEYS, "AWS_SESSION_TOKEN")]
+            region = variables.get("AWS_DEFAULT_REGION", "")
+            return lost_config.is_lost_on_s3(self.url, lost_config.Credentials(*keys), region)
         if self.url.startswith("sftp:"):
             return lost_config.is_lost_on_sftp(self._list_over_sftp())
         path = Path(self.url)
@@ -136,12 +144,24 @@ class Repository:
             raise Refused("the server was stopped")
         if shutil.which("restic") is None:
             raise Refused("restic is not installed on this machine")
-        if self.url.startswith("s3:") and not all(map(os.environ.get, S3_KEYS)):
-            raise Refused(f"{self.url} needs {' and '.join(S3_KEYS)} in the environment")
         options = (f"--repo={self.url}", f"--password-file={password_file or self._password_file}", "--no-cache")
         argv, pipe = ("restic", command, *options, "--quiet", *arguments), subprocess.PIPE
-        self._process = subprocess.Popen(argv, cwd=cwd, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, text=True)
+        self._process = subprocess.Popen(
+            argv, cwd=cwd, env=self.read_environment(), stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, text=True
+        )
         return self._process
+
+    def read_environment(self) -> dict[str, str]:
+        """Return restic's variables. The file's keys replace the server's own, which may be for another account."""
+        variables = dict(os.environ)
+        if self._keys_file is not None:
+            for name in (*S3_KEYS, "AWS_SESSION_TOKEN"):
+                variables.pop(name, None)
+            variables |= parse_keys(Path(self._keys_file).read_text(encoding="utf-8-sig", errors="replace"))
+        if self.url.startswith("s3:") and not all(map(variables.get, S3_KEYS)):
+            place = "backup.keysFile" if self._keys_file else "the environment, or for a server, in backup.keysFile"
+            raise Refused(f"{self.url} needs {' and '.join(S3_KEYS)} in {place}")
+        return variables
 
     def interrupt(self) -> None:
         """End the running command from another thread, and refuse further ones."""

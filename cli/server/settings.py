@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NamedTuple
 
 from pydantic import AfterValidator, Field
 
@@ -20,6 +20,7 @@ from rmctl.api.listeners import InvalidListenAddress, listener
 from rmctl.cli.server.store_url import store_problem
 from rmctl.controllers.definitions import shipped
 from rmctl.controllers.definitions.files.discovery import SearchPath
+from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.placement.plugins.interface import Plugin
 from rmctl.resources.backups import BackupPolicy
@@ -101,6 +102,9 @@ class Definitions(Frozen):
     projects: dict[str, Text] = Field(default_factory=dict)
     """Each project's directory. For `default`, it defaults to the server's working directory if that contains `.rm`."""
 
+    def runner_limits(self, server: str = "") -> RunnerLimits:
+        return RunnerLimits(self.memory_mi_b * MIB, self.load_seconds, pass_on=self.pass_environment, server=server)
+
 
 class Aws(Frozen):
     """EC2 settings. Credentials come from the server's files or environment, following boto3's usual lookup."""
@@ -147,6 +151,8 @@ class Backup(BackupPolicy):
     """The file that contains the repository's password."""
     old_password_file: Annotated[Text, Field(min_length=1)] | None = None
     """The file with the previous password. If that still opens the repository, the next backup changes it."""
+    keys_file: Annotated[Text, Field(min_length=1)] | None = None
+    """A file with an S3 repository's keys, as NAME=VALUE lines. If unset, they come from the environment."""
 
 
 class Experimental(Frozen):
@@ -249,22 +255,16 @@ class ServerSettings(Frozen):
         return Path(self.data)
 
 
+class SettingsOrigin(NamedTuple):
+    file: Path | None = None
+    overridden: tuple[str, ...] = ()
+
+
 def read(
     flags: Mapping[str, Any], *, config: Path | None = None, environment: Mapping[str, str] | None = None
 ) -> ServerSettings:
     """Read the settings from all sources. Raises Invalid."""
-    variables = os.environ if environment is None else environment
-    merged: dict[str, Any] = {}
-    if config is not None:
-        try:
-            merged.update(toml_value(config.read_bytes()))
-        except (OSError, NotToml) as error:
-            raise Invalid([FieldError(str(config), str(error))]) from error
-    overrides = _read_environment(variables)
-    if isinstance(merged.get("cadence"), dict):
-        overrides["cadence"] = {**merged["cadence"], **overrides.get("cadence", {})}
-    merged.update(overrides)
-    merged.update({key: value for key, value in flags.items() if value not in (None, ())})
+    merged = merge(_read_file(config), os.environ if environment is None else environment, flags)
     problems = _experiment_problems(merged)
     try:
         settings = parse(ServerSettings, merged, path="settings")
@@ -276,6 +276,49 @@ def read(
     if problems:
         raise Invalid(problems)
     return settings
+
+
+def _read_file(config: Path | None) -> dict[str, Any]:
+    try:
+        return {} if config is None else toml_value(config.read_bytes())
+    except (OSError, NotToml) as error:
+        raise Invalid([FieldError(str(config), str(error))]) from error
+
+
+def merge(file: Mapping[str, Any], variables: Mapping[str, str], flags: Mapping[str, Any]) -> dict[str, Any]:
+    overrides = _read_environment(variables)
+    if isinstance(file.get("cadence"), dict):
+        overrides["cadence"] = {**file["cadence"], **overrides.get("cadence", {})}
+    return {**file, **overrides, **{key: value for key, value in flags.items() if value not in (None, ())}}
+
+
+def list_overridden(flags: Mapping[str, Any], config: Path | None, variables: Mapping[str, str]) -> Iterator[str]:
+    """Describe the file's settings that do not apply. Their values are left out, because a URL may hold a password."""
+    if config is None or not config.is_file():  # a pipe cannot be read again
+        return
+    file = _read_file(config)
+    effective = flatten(merge(file, variables, flags))
+    for name, value in flatten(file).items():
+        if name in effective and effective[name] != value:
+            source = f"--{name}" if flags.get(name) else variable_name(name)
+            if name == "data":
+                source = "--data, or its default,"
+            yield f"{name} in {config} has no effect, because {source} overrides it"
+
+
+def flatten(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values by their dotted names."""
+    flat: dict[str, Any] = {}
+    for key, value in settings.items():
+        if value and isinstance(value, dict):
+            flat |= {f"{key}.{name}": inner for name, inner in flatten(value).items()}
+        else:
+            flat[key] = list(value) if isinstance(value, tuple) else value
+    return flat
+
+
+def variable_name(setting: str) -> str:
+    return PREFIX + setting.replace(".", "_").upper()
 
 
 def _store_problems(settings: ServerSettings) -> Iterator[FieldError]:

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import PurePath
 
 from rmctl.cli.errors import REFUSED, CliError
 from rmctl.cli.setup.host.facts import REHEARSAL_PARENT
 from rmctl.cli.setup.host.releases import requirement_names
 from rmctl.cli.setup.host.server_api import FleetFacts
-from rmctl.cli.setup.plan import AGENT_PORT, API_PORT, HostPlan, SetupPlan, list_candidate_addresses
+from rmctl.cli.setup.plan import AGENT_PORT, WILDCARDS, HostPlan, SetupPlan, list_candidate_addresses, parse_endpoints
 from rmctl.cli.setup.wheels import list_missing_wheels
-from rmctl.resources import selectors
+from rmctl.controllers.definitions.files.discovery import DIRECTORY
+from rmctl.controllers.definitions.files.loading import SUFFIX
+from rmctl.resources import registry, selectors
 from rmctl.resources.commands import quoted
-from rmctl.resources.installation import PREFIX, PROGRAM, RELEASES, REQUIREMENTS, UNITS
+from rmctl.resources.installation import PREFIX, PROGRAM, RELEASES, REQUIREMENTS, SERVER_DATA, UNITS
 from rmctl.resources.kinds.pool import Disconnect
 from rmctl.resources.names import label_problem, to_display_name
 from rmctl.resources.quantities import format_bytes
@@ -32,6 +34,9 @@ MIN_AGENT_TIMEOUT_SECONDS = 8.0
 RECONNECT_SECONDS = 10.0
 """The old server's shutdown, and the longest pause between an agent's connection attempts."""
 MAX_NAMED = 5
+MIN_OWNER_SYSTEMD_VERSION = 252
+DISABLE_SERVER = "`systemctl disable --now rmctl-server`"
+NOT_RESTORED = "nothing was restored, and no node was changed"
 
 
 class SetupRefused(CliError):
@@ -53,6 +58,10 @@ def list_problems(plan: SetupPlan) -> list[str]:
         _packages,
         _installation,
         _server,
+        _restore,
+        _repair,
+        _settings,
+        _owners,
         _identity,
         _membership,
         _network,
@@ -91,6 +100,7 @@ def _packages(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
     wanted = [
         *host.venv_packages,
         *host.proxy_packages,
+        *(("restic",) if host.installs_restic else ()),
         *(("docker", "restic", "rsync") if host.installs_docker else ()),
     ]
     if wanted and "apt-get" not in facts.programs:
@@ -98,7 +108,7 @@ def _packages(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
     if host.stages and files is not None and (missing := list_missing_wheels(lock, files, facts.python)):
         platform = f"Python 3.{facts.python.minor} on {facts.python.architecture}"
         yield f"--wheels lacks {abridged(missing, MAX_NAMED)} for {platform}; see {REFERENCE}#hosts-without-an-index"
-    lost = set(facts.added_packages) - requirement_names(lock) - requirement_names(facts.requirements)
+    lost = set(facts.added_packages) - requirement_names("\n".join((lock, facts.requirements, *host.extras)))
     if lost and facts.versions.keys() != {host.release}:
         yield f"the new release would lack {', '.join(sorted(lost))}; add a line for each to {REQUIREMENTS} there"
 
@@ -128,15 +138,15 @@ def _installation(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
 def _server(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
     server = host.facts.server
     if host is not plan.head:
-        if server:
-            yield "it has a server; name it first, or leave it out"
+        if server and (server.running or not server.is_disabled or host.agent is None):
+            remedy = f"name it first, or leave it out, or if it has been replaced, run {DISABLE_SERVER} there"
+            yield f"it has a server; {remedy}"
     elif server is None:
-        for port in sorted({API_PORT, AGENT_PORT}.intersection(host.facts.listening_ports)):
+        listeners = parse_endpoints([*plan.settings.after["http"], *plan.settings.after.get("agents", ())])
+        for port in sorted({listener.port for listener in listeners}.intersection(host.facts.listening_ports)):
             yield f"port {port} is in use; stop the program that `ss -ltnp` shows for it"
-    elif server.has_store_url or (plan.fleet and plan.fleet.uses_postgres):
+    elif server.has_store_url or plan.settings.before.get("store") or (plan.fleet and plan.fleet.uses_postgres):
         yield f"the server uses PostgreSQL, whose servers must all stop together; use the steps in {REFERENCE}"
-    elif host.server == "start":
-        yield "the server is stopped, so its fleet cannot be checked; run `systemctl start rmctl-server` there"
     elif plan.fleet and plan.fleet.version != (own := plan.request.wheel.version):
         nodes = plan.unnamed_nodes.items()
         if old := [name for name, node in nodes if node.version and is_older(node.version, _previous_version(own))]:
@@ -147,6 +157,95 @@ def _server(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
 def _previous_version(version: str) -> str:
     major, minor = map(int, re.findall(r"\d+", version)[:2])
     return f"{major}.{minor - 1}" if minor else str(major - 1)
+
+
+def _restore(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
+    source = plan.request.restore
+    server = host.facts.server
+    if host is not plan.head or server is None:
+        return
+    if source is None:
+        if server.restored_from and host.server == "install":
+            yield "a restore was interrupted there; repeat that command, with its --restore"
+    elif host.server != "install":
+        is_finished = plan.fleet and not plan.fleet.is_paused and not any(each.is_redirected for each in plan.hosts)
+        if server.restored_from != source.name or is_finished:
+            yield "it already has a database, which setup never replaces; name an empty machine, or omit --restore"
+    elif server.data != SERVER_DATA:
+        yield f"its server is set up for {server.data}; name an empty machine, or see docs/upgrading.md#restore"
+
+
+def _repair(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
+    """A stopped server is started only on evidence that it has not been replaced."""
+    server = host.facts.server
+    if host.server != "start" or server is None or plan.request.restore:
+        return
+    version = host.facts.versions.get(host.facts.linked or "")
+    others = set(plan.stored.database.nodes if plan.stored.database else ()) - {host.facts.name}
+    if server.is_disabled:
+        remedy = "name the server that has replaced it, or if none has, run `systemctl enable rmctl-server` there"
+        yield f"the server is stopped and disabled; {remedy}"
+    elif version != plan.request.wheel.version:
+        remedy = "run `systemctl start rmctl-server` there, after reinstalling its Python if that is gone"
+        yield f"the server is stopped, and has another version, whose upgrade cannot be rehearsed; {remedy}"
+    elif others and others.isdisjoint(each.facts.name for each in plan.hosts if each.facts.agent):
+        remedy = f"name them too: {abridged(sorted(others), MAX_NAMED)}"
+        yield f"the server is stopped, and only its nodes can tell whether another has replaced it; {remedy}"
+
+
+def _settings(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
+    if host is not plan.head:
+        return
+    if plan.settings.files and host.facts.server and host.facts.server.has_own_command:
+        yield "a drop-in replaces the server's ExecStart; move its flags to RMCTL_SERVER_FLAGS in /etc/rmctl/server.env"
+    if plan.request.members not in ("", plan.settings.owner_group):
+        yield "the server's settings file is not valid TOML; send a correct one with --config"
+    if plan.settings.changes("agents") and plan.fleet:
+        yield from _dropped_listeners(plan, plan.fleet)
+    if plan.fleet and plan.added_nodes and plan.fleet.takes_own_machines.get(plan.request.pool) is False:
+        yield f"pool/{plan.request.pool} has no fixed tier for your own machines; add one, or choose another --pool"
+    if plan.stored.database:
+        yield from list_kinds_in_use(plan, plan.stored.database.kinds)
+
+
+def _dropped_listeners(plan: SetupPlan, fleet: FleetFacts) -> Iterator[str]:
+    """A server that comes back without its nodes would replace their jobs. Unnamed nodes may use any listener."""
+    named = [server for host in plan.hosts if host.facts.agent for server in host.facts.agent.servers]
+    listeners = parse_endpoints(plan.settings.after.get("agents", ()))
+    for used in sorted(set(parse_endpoints(fleet.agent_listeners if plan.unnamed_nodes else named))):
+        # A loopback listener has no TLS, so a wildcard does not replace it.
+        hosts = (used.host,) if used.is_loopback else (used.host, *WILDCARDS)
+        if not any(listener.port == used.port and listener.host in hosts for listener in listeners):
+            yield f'the new settings would cut off the nodes that connect to {used}; keep "{used}" in agents'
+
+
+def list_kinds_in_use(plan: SetupPlan, stored_kinds: Sequence[str]) -> Iterator[str]:
+    """Report each kind that has resources, and whose definition would be removed."""
+    if plan.new_definitions is None:
+        return
+    for kind in sorted(_defined_kinds(plan.stored.definitions) - _defined_kinds(plan.new_definitions)):
+        if kind in stored_kinds:
+            remedy = f"add its file, or first delete what {quoted('get', kind, '-A')} lists"
+            yield f"--definitions lacks the kind {kind}, which still has resources; {remedy}"
+
+
+def _defined_kinds(files: Iterable[str]) -> set[str]:
+    paths = (path for path in map(PurePath, files) if str(path.parent) == DIRECTORY and path.name.endswith(SUFFIX))
+    return {registry.stored_name(path.name.removesuffix(SUFFIX)) for path in paths}
+
+
+def _owners(_plan: SetupPlan, host: HostPlan) -> Iterator[str]:
+    if not host.gains_owners:
+        return
+    if host.facts.systemd_version < MIN_OWNER_SYSTEMD_VERSION:
+        yield f"an owner node needs systemd {MIN_OWNER_SYSTEMD_VERSION} or newer; upgrade the host, or leave it out"
+    if host.node and host.node.job_count:
+        yield describe_busy_node(host)
+
+
+def describe_busy_node(host: HostPlan) -> str:
+    remedy = f"run {quoted('drain', host.facts.name)} first, and {quoted('uncordon', host.facts.name)} afterwards"
+    return f"it cannot become an owner node while it has jobs; {remedy}"
 
 
 def _identity(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
@@ -165,12 +264,15 @@ def _identity(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
 
 
 def _membership(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
-    if host.agent is None or plan.is_fleet_unknown:
+    if problem := _find_database_mismatch(plan, host):
+        yield problem
+    if problem or host.agent is None or plan.is_fleet_unknown:
         return
     agent, node, ref = host.facts.agent, host.node, f"node/{host.facts.name}"
-    rejoin = "rejoin it by hand (see docs/nodes.md#add-a-machine)"
+    rejoin = "rejoin it by hand (see docs/nodes.md#join-by-hand)"
     if agent and _has_other_server(plan, host):
-        yield f"its agent belongs to a server that is not on {plan.head.target}; name that server first, or restore it"
+        remedy = "name that server first, or add --restore"
+        yield f"its agent belongs to a server that is not on {plan.head.target}; {remedy}"
     elif node is None:
         if agent and agent.has_jobs:
             yield f"the server has no {ref}, so joining would remove the jobs that are left on this host; {rejoin}"
@@ -182,11 +284,27 @@ def _membership(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
         yield f"{ref} exists, but rmctl-agent.service does not have its credential; {rejoin}"
 
 
+def _find_database_mismatch(plan: SetupPlan, host: HostPlan) -> str | None:
+    agent = host.facts.agent
+    database = plan.stored.database
+    if agent is None or database is None or not agent.store_id:
+        return None
+    if agent.store_id != database.store_id:
+        origin = "the backup" if plan.request.restore else f"the server on {plan.head.target}"
+        return f"its agent belongs to another fleet than {origin}; leave it out"
+    if agent.epoch > database.epoch:
+        remedy = f"name that server first, and run {DISABLE_SERVER} on {plan.head.target}"
+        return f"its agent now uses a server that was restored later, at {', '.join(agent.servers)}; {remedy}"
+    return None
+
+
 def _has_other_server(plan: SetupPlan, host: HostPlan) -> bool:
     agent = host.facts.agent
     assert agent is not None
     if plan.fleet is None:
         return agent.has_credential or (agent.is_adopted and host is plan.head and host.facts.server is None)
+    if plan.request.restore and agent.store_id:  # it has matched the backup's, which may lack the CA
+        return False
     return agent.authority not in ("", plan.fleet.authority)
 
 
@@ -201,10 +319,8 @@ def _network(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
             if endpoint and endpoint.is_loopback:
                 yield "a loopback network has only one host; pass a --network that all hosts share"
         elif endpoint is None or endpoint.is_loopback:
-            yield (
-                f"the server has no address for other hosts' agents; add `--agents PRIVATE_IP:{AGENT_PORT}` "
-                f"to /etc/rmctl/server.env on {plan.head.target}, and restart rmctl-server"
-            )
+            remedy = f'add "PRIVATE_IP:{AGENT_PORT}" to the setting agents, with --config'
+            yield f"the server has no address for other hosts' agents; {remedy}"
 
 
 def _describe_addresses(plan: SetupPlan, host: HostPlan) -> str:
@@ -218,10 +334,12 @@ def _describe_addresses(plan: SetupPlan, host: HostPlan) -> str:
 
 
 def _edge(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
-    if not host.joins_edge:
+    if not host.joins_edge or plan.is_fleet_unknown:
         return
     if host.agent is None:
         yield "the server's host has no agent, so it cannot be an edge node; pass another host to --edge"
+    if host.facts.agent and host.facts.agent.owner_group:
+        yield "it is an owner node, on which the proxy would run as root; pass another host to --edge"
     if not selectors.parse(plan.edge.nodes).matches({**(host.node.labels if host.node else {}), "edge": "yes"}):
         yield f'the edge selects "{plan.edge.nodes}"; add the host without --edge, label its node, and then pass --edge'
     for port in sorted({plan.edge.http_port, plan.edge.https_port}.intersection(host.facts.listening_ports)):

@@ -6,10 +6,12 @@ import os
 import re
 import sys
 from contextlib import ExitStack
+from dataclasses import replace
 from importlib.metadata import distribution
+from io import TextIOWrapper
 from ipaddress import IPv4Network
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -18,16 +20,20 @@ from rmctl.cli.commands.config import read_contexts
 from rmctl.cli.errors import CliError, UsageError
 from rmctl.cli.output.terminal import out, out_lines, print_info, safe, warn
 from rmctl.resources.commands import command_line
+from rmctl.resources.names import label_problem
 
 if TYPE_CHECKING:
-    from rmctl.cli.setup.plan import SetupPlan
+    from rmctl.cli.setup.plan import SetupPlan, SetupRequest
 
 ACME_PATCH = '{"spec": {"acme": {"agreeToTerms": true}}}'
 
 
 def setup(
     context: typer.Context,
-    server: Annotated[str, typer.Argument(metavar="SERVER", help="SSH target of the server; a new one is also a node")],
+    server: Annotated[
+        str | None,
+        typer.Argument(metavar="SERVER", help="SSH target of the server; a new one is also a node", show_default=False),
+    ] = None,
     nodes: Annotated[list[str] | None, typer.Argument(metavar="[NODE]...", help="SSH targets of the nodes")] = None,
     edge: Annotated[list[str] | None, typer.Option(metavar="HOST", help="node that serves routes; repeatable")] = None,
     docker: Annotated[bool, typer.Option("--docker", help="install Docker, which gives process jobs root")] = False,
@@ -36,6 +42,31 @@ def setup(
     ] = None,
     wheels: Annotated[
         Path | None, typer.Option(metavar="DIR", help="wheels of the dependencies, for hosts without a package index")
+    ] = None,
+    config: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="settings to send, with the credential files that they name")
+    ] = None,
+    definitions: Annotated[
+        Path | None, typer.Option(metavar="DIR", help="custom kinds and workflows to send, such as .rm")
+    ] = None,
+    pool: Annotated[
+        str, typer.Option("--pool", metavar="POOL", help="pool of new nodes; created if it is missing")
+    ] = "",
+    agent_option: Annotated[
+        list[str] | None, typer.Option(metavar="OPTION", help="option of `rmctl agent` for new nodes; repeatable")
+    ] = None,
+    members: Annotated[
+        str, typer.Option(metavar="GROUP", help="Unix group that shares the nodes, each member under their own account")
+    ] = "",
+    restore: Annotated[
+        str | None, typer.Option(metavar="SOURCE", help="backup repository or file to restore on an empty SERVER")
+    ] = None,
+    password_file: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="the repository's password [default: the one in --config]")
+    ] = None,
+    remove: Annotated[
+        list[str] | None,
+        typer.Option(metavar="HOST", help="drain, delete and uninstall this node of the current context"),
     ] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="only check the hosts and print the plan")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="do not ask for confirmation")] = False,
@@ -46,6 +77,22 @@ def setup(
     """
     session: Session = context.obj
     session.output()
+    if isinstance(sys.stdout, TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)  # a log shows how far an interrupted run came
+    if remove:
+        _check_removal(context, remove)
+        from rmctl.cli.setup.removal import remove_node
+
+        remove_node(context, _check_target(remove[0]), lambda: not dry_run and (yes or _confirm()))
+        return 0
+    if server is None:
+        raise UsageError("missing argument SERVER", hint="rmctl setup --help")
+    if password_file and restore is None:
+        raise UsageError("--password-file applies only to --restore")
+    if pool and (problem := label_problem(pool)):
+        raise UsageError(f'--pool "{pool}": {problem}')
+    if not re.fullmatch(r"(\w[\w.@-]*)?", members):
+        raise UsageError(f'--members "{members}": expected the name of a Unix group')
     if session.flags.server or session.flags.context:
         raise UsageError("--server and --context do not apply to setup", hint="name the server's host first")
     named = [server, *(nodes or ())]
@@ -53,31 +100,65 @@ def setup(
     targets = list(dict.fromkeys(map(_check_target, (*named, *edges))))
     subnet, wheel_files = _parse_network(network), _list_wheels(wheels)
 
-    from rmctl.cli.setup.context import ensure_context
-    from rmctl.cli.setup.fitness import list_warnings
+    from rmctl.cli.setup import inputs
     from rmctl.cli.setup.host.releases import DISTRIBUTION
     from rmctl.cli.setup.plan import SetupRequest
-    from rmctl.cli.setup.steps import Installer
-    from rmctl.cli.setup.summary import describe_plan
-    from rmctl.cli.setup.survey import survey
     from rmctl.cli.setup.wheels import rebuild_wheel
 
-    request = SetupRequest(rebuild_wheel(distribution(DISTRIBUTION)), edges, docker, subnet, wheel_files)
+    settings = None if config is None else inputs.read_settings(config)
+    request = SetupRequest(
+        edges=edges,
+        docker=docker,
+        network=subnet,
+        wheel_files=wheel_files,
+        settings=settings,
+        definitions=None if definitions is None else inputs.read_definitions(definitions),
+        restore=None if restore is None else inputs.read_backup_source(restore, password_file, settings),
+        pool=pool,
+        agent_options=inputs.parse_agent_options(agent_option or ()),
+        members=members,
+        wheel=rebuild_wheel(distribution(DISTRIBUTION)),
+    )
+    _install(request, targets, wheels, dry_run=dry_run, yes=yes)
+    return 0
+
+
+def _install(request: SetupRequest, targets: list[str], wheels: Path | None, *, dry_run: bool, yes: bool) -> None:
+    from rmctl.cli.setup.connection import resolve_host_name
+    from rmctl.cli.setup.context import ensure_context
+    from rmctl.cli.setup.fitness import list_warnings
+    from rmctl.cli.setup.restoring import print_audit
+    from rmctl.cli.setup.steps import carry_out
+    from rmctl.cli.setup.summary import describe_plan
+    from rmctl.cli.setup.survey import connect, survey
+
     with ExitStack() as cleanup:
-        plan, connections = survey(request, targets, cleanup)
+        connections, problems = connect(targets, cleanup)
+        if connections:
+            request = replace(request, public_name=resolve_host_name(targets[0]))
+        plan = survey(request, connections, "nothing was changed", problems)
         out_lines(describe_plan(plan))
         for host in plan.hosts:
             for warning in list_warnings(request, host):
                 warn(safe(warning))
         if dry_run:
-            return 0
+            return
         out()
-        if not yes and any(host.has_changes for host in plan.hosts):
+        if not yes and plan.has_changes:
             _confirm()
-        Installer(plan, connections, wheels).run()
-        if name := ensure_context(plan, connections[server]):
+        plan = carry_out(plan, connections, wheels)
+        name = ensure_context(plan, connections[targets[0]])
+        if request.restore and plan.fleet and plan.fleet.is_paused:
+            print_audit(plan, connections[targets[0]])
+        if name:
             _print_next_steps(plan, name)
-    return 0
+
+
+def _check_removal(context: typer.Context, hosts: list[str]) -> None:
+    given = {name for name, value in context.params.items() if value}
+    if len(hosts) > 1 or given - {"remove", "dry_run", "yes", "wheels"}:
+        hint = command_line((), "setup --remove", hosts[:1])
+        raise UsageError("--remove takes one host, and cannot be combined with other hosts or changes", hint=hint)
 
 
 def _match_target(host: str, targets: list[str]) -> str:
@@ -107,13 +188,13 @@ def _list_wheels(directory: Path | None) -> tuple[str, ...] | None:
     return tuple(path.name for path in directory.glob("*.whl"))
 
 
-def _confirm() -> None:
+def _confirm() -> Literal[True]:
     if not sys.stdin.isatty():
         raise UsageError("nothing was changed, because there is no terminal to confirm the plan", hint="add --yes")
-    sys.stdout.flush()
     print("Continue? [y/N] ", end="", file=sys.stderr, flush=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         raise CliError("cancelled; nothing was changed")
+    return True
 
 
 def _print_next_steps(plan: SetupPlan, context: str) -> None:
@@ -122,7 +203,9 @@ def _print_next_steps(plan: SetupPlan, context: str) -> None:
     if plan.request.edges and not (plan.fleet and plan.fleet.edge):
         patch = command_line(flags, "patch", ("edge/edge", "--patch", ACME_PATCH))
         print_info(safe(f"For automatic HTTPS certificates, accept Let's Encrypt's terms: {patch}"))
-    if any("upgrade" in (host.server, host.agent) for host in plan.hosts):
+    if plan.request.restore and plan.fleet and plan.fleet.is_paused:
+        verb = "resume server"
+    elif plan.request.settings or any("upgrade" in (host.server, host.agent) for host in plan.hosts):
         verb = "doctor"
     elif plan.request.docker:
         verb = "apply -f compose.yaml"

@@ -21,13 +21,38 @@ from pydantic import TypeAdapter
 
 from rmctl.cli.errors import BadEnvironment, CliError
 from rmctl.cli.output.terminal import safe
-from rmctl.cli.setup.host import facts, rehearsal, releases, server_api, services, system
+from rmctl.cli.setup.host import (
+    backups,
+    configuration,
+    database,
+    env_files,
+    facts,
+    rehearsal,
+    releases,
+    server_api,
+    services,
+    system,
+    uninstall,
+)
 from rmctl.resources import installation
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-HOST_MODULES = (installation, system, releases, facts, server_api, rehearsal, services)
+HOST_MODULES = (
+    installation,
+    system,
+    env_files,
+    releases,
+    facts,
+    database,
+    server_api,
+    rehearsal,
+    configuration,
+    services,
+    backups,
+    uninstall,
+)
 SSH_OPTIONS = ("-T", "-oConnectTimeout=30", "-oServerAliveInterval=15", "-oClearAllForwardings=yes")
 SSH_FAILED, NO_PYTHON, NO_SUDO = 255, 90, 91
 LOGIN_TIMEOUT_SECONDS = 300

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import getpass
-import re
 import shlex
 import socket
 import ssl
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from contextlib import closing, suppress
-from itertools import count
+from itertools import product
 from pathlib import Path
 
 from rmctl.cli.client import paths
@@ -22,7 +21,7 @@ from rmctl.cli.output.terminal import out, safe, warn
 from rmctl.cli.setup.connection import Connection, resolve_host_name
 from rmctl.cli.setup.host import server_api
 from rmctl.cli.setup.host.facts import CONNECT_TIMEOUT_SECONDS
-from rmctl.cli.setup.plan import API_PORT, WILDCARDS, Endpoint, SetupPlan
+from rmctl.cli.setup.plan import API_PORT, WILDCARDS, Endpoint, SetupPlan, parse_endpoints, unused_name
 from rmctl.resources.commands import quoted
 
 
@@ -31,7 +30,7 @@ def ensure_context(plan: SetupPlan, server: Connection) -> str | None:
     fleet = server.call(server_api.read_fleet, plan.server_data)
     listener = preferred_listener(list(fleet.api_listeners))
     if listener is None:
-        remedy = f"add `--http ADDRESS:{API_PORT}` to /etc/rmctl/server.env, restart rmctl-server, and run this again"
+        remedy = f'send the setting http = ["0.0.0.0:{API_PORT}"] with --config'
         warn(f"no context was added, because the server has no TCP listener for clients; {remedy}")
         return None
     scheme, endpoint = listener.partition(":")[0], Endpoint.parse(listener)
@@ -42,19 +41,20 @@ def ensure_context(plan: SetupPlan, server: Connection) -> str | None:
     machine_id = plan.head.facts.machine_id
     name = next((name for name, entry in contexts.items() if _is_for(entry, fleet.authority, machine_id)), None)
     if name is None:
-        name = _unused_name(plan.head.facts.name, {*contexts, LOCAL})
+        name = unused_name(plan.head.facts.name, {*contexts, LOCAL})
         user, token = _issue_token(plan, server)
         identity = {"authority": _save_authority(name, fleet.authority)} if fleet.authority else {"machine": machine_id}
         contexts[name] = {"server": direct or tunnel, "token": token, **identity}
         current = document.setdefault("current-context", name)
-        if direct and contexts.get(current, {}).get("server") == direct:  # the fleet was installed anew at its address
+        is_reinstalled = direct and contexts.get(current, {}).get("server") == direct
+        if is_reinstalled or plan.request.restore:
             document["current-context"] = name
         write_contexts(document)
         out(safe(f"context {name} added: {direct or tunnel}, as the admin {user}"))
-    elif direct and contexts[name].get("server") == tunnel:
-        contexts[name]["server"] = direct
+    elif plan.request.restore or plan.settings.changes("http") or (direct and contexts[name].get("server") == tunnel):
+        contexts[name]["server"] = direct or tunnel
         write_contexts(document)
-        out(safe(f"context {name} now connects to {direct}"))
+        out(safe(f"context {name} now connects to {direct or tunnel}"))
     if contexts[name].get("server") == tunnel and tunnel != direct:
         remote = Endpoint("127.0.0.1", endpoint.port) if endpoint.host in WILDCARDS else endpoint
         out(safe(f"This machine cannot reach the API at {listener}, so context {name} needs a tunnel:"))
@@ -71,14 +71,25 @@ def _find_direct_address(target: str, listener: Endpoint, authority: str) -> str
         hosts.append(socket.gethostbyname(hosts[0]))
     if listener.host not in WILDCARDS and not listener.is_loopback:
         hosts.append(listener.host)
+    endpoints = (Endpoint(host, listener.port) for host in dict.fromkeys(hosts))
+    return next((f"https://{endpoint}" for endpoint in endpoints if _is_answering(endpoint, authority)), None)
+
+
+def list_answering_contexts(authorities: Collection[str]) -> Iterator[str]:
+    """Return the addresses in this client's contexts at which a server with one of these CAs is running."""
+    for entry, authority in product(read_contexts().get("contexts", {}).values(), authorities):
+        if _is_for(entry, authority, machine_id=""):
+            endpoints = parse_endpoints(entry.get("server", "").split(","))
+            yield from (str(endpoint) for endpoint in endpoints if _is_answering(endpoint, authority))
+
+
+def _is_answering(endpoint: Endpoint, authority: str) -> bool:
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.load_verify_locations(cadata=authority)
-    for host in dict.fromkeys(hosts):
-        endpoint = Endpoint(host, listener.port)
-        with suppress(OSError, ValueError), socket.create_connection(endpoint, CONNECT_TIMEOUT_SECONDS) as plain:
-            tls.wrap_socket(plain, server_hostname=host).close()
-            return f"https://{endpoint}"
-    return None
+    with suppress(OSError, ValueError), socket.create_connection(endpoint, CONNECT_TIMEOUT_SECONDS) as plain:
+        tls.wrap_socket(plain, server_hostname=endpoint.host).close()
+        return True
+    return False
 
 
 def _is_for(entry: dict[str, str], authority: str, machine_id: str) -> bool:
@@ -93,24 +104,17 @@ def _is_for(entry: dict[str, str], authority: str, machine_id: str) -> bool:
 def _issue_token(plan: SetupPlan, server: Connection) -> tuple[str, str]:
     """Return a new user and its token. Reusing a name would revoke another client's token."""
     users = server.call(server_api.request, plan.server_data, "tokens/users")["items"]
-    name = _unused_name(
+    name = unused_name(
         f"{getpass.getuser()}-{socket.gethostname().partition('.')[0]}", {user["name"] for user in users}
     )
     response = server.call(server_api.request, plan.server_data, "tokens/users", {"name": name, "role": "admin"})
     return name, response["token"]
 
 
-def _unused_name(wanted: str, taken: Collection[str]) -> str:
-    base = re.sub(r"[^a-z0-9]+", "-", wanted.lower())[:50].strip("-") or "setup"
-    if base not in taken:
-        return base
-    return next(name for number in count(2) if (name := f"{base}-{number}") not in taken)
-
-
 def _save_authority(context: str, authority: str) -> str:
     directory = contexts_file().absolute().parent
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    path = directory / f"{_unused_name(f'{context}-ca', {path.stem for path in directory.iterdir()})}.pem"
+    path = directory / f"{unused_name(f'{context}-ca', {path.stem for path in directory.iterdir()})}.pem"
     path.write_text(f"{authority}\n")
     return str(path)
 

@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
-from dataclasses import dataclass
+import re
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Network, ip_address
+from itertools import count
+from pathlib import Path
 from typing import Literal, NamedTuple
 
-from rmctl.cli.setup.host.facts import HostFacts, Service
+from rmctl.cli.setup.host import env_files
+from rmctl.cli.setup.host.database import Database
+from rmctl.cli.setup.host.facts import OWNERS_DROP_IN, HostFacts, Service
 from rmctl.cli.setup.host.server_api import FleetFacts, FleetNode
+from rmctl.cli.setup.host.system import env_file
+from rmctl.cli.setup.inputs import BackupSource, UserSettings
+from rmctl.cli.setup.settings import SettingsPlan, plan_settings
 from rmctl.cli.setup.wheels import OwnWheel
 from rmctl.resources import selectors
 from rmctl.resources.installation import RELEASES, SERVER_DATA, is_private
@@ -19,8 +27,10 @@ from rmctl.resources.records.proxies import PROGRAMS
 
 API_PORT, AGENT_PORT = 7443, 7444
 WILDCARDS = ("0.0.0.0", "::")  # noqa: S104
+CERTIFICATE_NAME = re.compile(r"[a-z0-9]+([.-]+[a-z0-9]+)*|[0-9a-f:]+")
 EDGE_LABEL = "edge=yes"
 RESTART_TIMEOUT_SECONDS = 20.0
+OWNERS_UNIT = (Path(__file__).parents[1] / "units/with-owners.conf").read_text(encoding="utf-8")
 
 Change = Literal["install", "start", "restart", "upgrade", "unchanged"]
 """An agent is installed until its node exists, and a server until it has a database."""
@@ -32,7 +42,7 @@ class Endpoint(NamedTuple):
 
     @classmethod
     def parse(cls, listener: str) -> Endpoint:
-        host, _, port = listener.rpartition("://")[2].rpartition(":")
+        host, _, port = listener.rstrip("/").rpartition("://")[2].rpartition(":")
         return cls(host.strip("[]"), int(port))
 
     @property
@@ -51,6 +61,22 @@ class SetupRequest:
     network: IPv4Network | None = None
     wheel_files: tuple[str, ...] | None = None
     """The file names in `--wheels`, or None if the hosts use their package index."""
+    public_name: str = ""
+    """The name or address at which ssh reaches the server."""
+    settings: UserSettings | None = None
+    definitions: dict[str, str] | None = None
+    restore: BackupSource | None = None
+    pool: str = ""
+    agent_options: tuple[str, ...] = ()
+    members: str = ""
+
+
+@dataclass(frozen=True)
+class StoredFacts:
+    """What the server's host has on its disk. Each part is read only if the request depends on it."""
+
+    database: Database | None = None
+    definitions: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,6 +96,15 @@ class HostPlan:
     grants_docker: bool
     lowers_port_limit: bool
     joins_edge: bool
+    is_edge: bool
+    extras: tuple[str, ...]
+    """The requirements that the server's settings imply."""
+    installs_restic: bool
+    agent_files: dict[str, str] = field(default_factory=dict, repr=False)
+    """The agent's files that change."""
+    is_redirected: bool = False
+    """True if the agent has to be pointed at a restored server."""
+    gains_owners: bool = False
 
     @property
     def stages(self) -> bool:
@@ -96,6 +131,22 @@ class SetupPlan:
     """None unless the server is running."""
     edge: EdgeSpec
     hosts: tuple[HostPlan, ...]
+    settings: SettingsPlan
+    stored: StoredFacts
+
+    @property
+    def has_changes(self) -> bool:
+        return self.new_definitions is not None or any(host.has_changes for host in self.hosts)
+
+    @property
+    def new_definitions(self) -> dict[str, str] | None:
+        if self.request.definitions == self.stored.definitions and self.head.server != "install":
+            return None
+        return self.request.definitions
+
+    @property
+    def added_nodes(self) -> list[HostPlan]:
+        return [host for host in self.hosts if host.agent == "install"]
 
     @property
     def head(self) -> HostPlan:
@@ -104,8 +155,8 @@ class SetupPlan:
 
     @property
     def is_fleet_unknown(self) -> bool:
-        """True if there is a server that cannot be queried, which the checks refuse."""
-        return self.fleet is None and self.head.server != "install"
+        """True if there is a server that has to be repaired or restored before its nodes can be checked."""
+        return self.fleet is None and (self.head.server != "install" or self.request.restore is not None)
 
     @property
     def server_data(self) -> str:
@@ -119,10 +170,10 @@ class SetupPlan:
     @property
     def agent_endpoint(self) -> Endpoint | None:
         """Where new agents connect. It is a loopback address only if the server has no other."""
-        address, configured = self.head.address, self.fleet or self.head.facts.server
-        if configured is None:
-            return Endpoint(address, AGENT_PORT) if address else None
-        endpoints = [Endpoint.parse(each) for each in configured.agent_listeners if not each.startswith("unix:")]
+        address = self.head.address
+        endpoints = parse_endpoints(self.settings.after.get("agents", ()))
+        if self.fleet and not self.settings.changes("agents"):
+            endpoints = parse_endpoints(self.fleet.agent_listeners)
         best = min(endpoints, key=lambda each: (each.is_loopback, each.host != address), default=None)
         if best is None or best.host not in WILDCARDS:
             return best
@@ -131,17 +182,59 @@ class SetupPlan:
         return Endpoint(address, best.port) if address else None
 
 
-def make_plan(request: SetupRequest, hosts: Mapping[str, HostFacts], fleet: FleetFacts | None) -> SetupPlan:
+def make_plan(
+    request: SetupRequest, hosts: Mapping[str, HostFacts], fleet: FleetFacts | None, stored: StoredFacts | None = None
+) -> SetupPlan:
     """`hosts` is keyed by SSH target, with the server first. The plan has yet to pass the checks."""
-    edge, head = EdgeSpec.model_validate((fleet and fleet.edge) or {"nodes": EDGE_LABEL}), next(iter(hosts))
-    plans = (_plan_host(request, fleet, edge, target, facts, is_head=target == head) for target, facts in hosts.items())
-    return SetupPlan(request, fleet, edge, tuple(plans))
+    stored = stored or StoredFacts()
+    first, head = next(iter(hosts.items()))
+    if stored.database and head.name in stored.database.nodes and not (head.server or head.agent):
+        # The lost machine's node stays until the user declares it lost.
+        hosts = {**hosts, first: replace(head, name=unused_name(head.name, stored.database.nodes))}
+    settings = plan_settings(
+        head.server, _relocated_settings(request, head), request.members, _default_settings(request, head)
+    )
+    edge = EdgeSpec.model_validate((fleet and fleet.edge) or {"nodes": EDGE_LABEL})
+    plan = SetupPlan(request, fleet, edge, (), settings, stored)
+    plan = replace(
+        plan, hosts=tuple(_plan_host(plan, target, hosts[target], is_head=target == first) for target in hosts)
+    )
+    return replace(plan, hosts=tuple(_with_agent_files(plan, host) for host in plan.hosts))
 
 
-def _plan_host(
-    request: SetupRequest, fleet: FleetFacts | None, edge: EdgeSpec, target: str, facts: HostFacts, *, is_head: bool
-) -> HostPlan:
-    release = _release_directory(request.wheel, facts)
+def _relocated_settings(request: SetupRequest, head: HostFacts) -> UserSettings | None:
+    """In a restore, move the listeners from the lost machine's addresses to this one's."""
+    if request.settings is None or request.restore is None:
+        return request.settings
+
+    def relocate(listener: str) -> str:
+        endpoint = Endpoint.parse(listener)
+        if endpoint.is_loopback or endpoint.host in (*WILDCARDS, *head.addresses):
+            return listener
+        return f"{_find_address(head, request.network)}:{endpoint.port}"
+
+    values = dict(request.settings.values)
+    for key in values.keys() & {"http", "agents"}:
+        values[key] = list(dict.fromkeys(map(relocate, values[key])))
+    return replace(request.settings, values=values)
+
+
+def _default_settings(request: SetupRequest, head: HostFacts) -> dict[str, list[str]]:
+    settings = {"http": [f"0.0.0.0:{API_PORT}"]}
+    if address := _find_address(head, request.network):
+        settings["agents"] = [f"{address}:{AGENT_PORT}"]
+    if CERTIFICATE_NAME.fullmatch(request.public_name):
+        settings["publicNames"] = [request.public_name]
+    return settings
+
+
+def _plan_host(plan: SetupPlan, target: str, facts: HostFacts, *, is_head: bool) -> HostPlan:
+    request = plan.request
+    fleet = plan.fleet
+    edge = plan.edge
+    settings = plan.settings
+    extras = tuple(requirement for requirement, extra in request.wheel.extras if is_head and extra in settings.extras)
+    release = _release_directory(request.wheel, facts, extras)
     node = fleet.nodes.get(facts.name) if fleet else None
     is_node = facts.agent is not None or facts.server is None  # an existing server never gains an agent
     # A second engine could replace the one that the node's containers are running on.
@@ -149,7 +242,10 @@ def _plan_host(
     grants_docker = wants_docker and not (facts.agent and (facts.agent.is_adopted or facts.agent.in_docker_group))
     docker_programs = {"dockerd", "docker", "restic", "rsync"} if "apt-get" in facts.programs else {"dockerd"}
     server = _change(facts.server if facts.server and facts.server.database_bytes else None, facts, release)
-    agent = _change(facts.agent if node else None, facts, release)
+    if server == "unchanged" and settings.files:
+        server = "restart"
+    has_joined = node if fleet else facts.agent and facts.agent.has_credential
+    agent = _change(facts.agent if has_joined else None, facts, release)
     if agent == "unchanged" and grants_docker:
         agent = "restart"
     needs_pip = request.wheel_files is None and release not in facts.releases and not facts.python.has_ensurepip
@@ -169,12 +265,70 @@ def _plan_host(
         grants_docker=grants_docker,
         lowers_port_limit=is_edge and facts.first_unprivileged_port > min(edge.http_port, edge.https_port),
         joins_edge=is_edge and not in_edge,
+        is_edge=is_edge or in_edge,
+        extras=extras,
+        installs_restic=is_head and _needs_restic(request, settings) and "restic" not in facts.programs,
     )
 
 
-def _release_directory(wheel: OwnWheel, facts: HostFacts) -> str:
+def _needs_restic(request: SetupRequest, settings: SettingsPlan) -> bool:
+    if request.restore and request.restore.file is None:
+        return True
+    return bool(settings.files) and "backup.to" in settings.after
+
+
+def _with_agent_files(plan: SetupPlan, host: HostPlan) -> HostPlan:
+    """An agent that has joined keeps its files, unless it follows a restored server or becomes an owner node."""
+    if host.agent is None:
+        return host
+    request = plan.request
+    agent = host.facts.agent
+    server = str(plan.agent_endpoint)
+    env = agent.env if agent else env_files.with_variables(env_files.ENV_HEADER, {"RM_AGENTS": server})
+    files = {}
+
+    options = ["--pool", request.pool, *request.agent_options] if request.pool else request.agent_options
+    # A failed join is repeated with corrected options.
+    if agent is None or (host.agent == "install" and env_files.ENV_HEADER in env and options):
+        # The unit's default is the host name, which may change, while the credential is for one node.
+        env = env_files.with_flags(env, "agent", ["--node", host.facts.name, "--address", str(host.address), *options])
+
+    if request.restore and agent:
+        if agent.servers != (server,):
+            env = env_files.with_variables(env, {"RM_AGENTS": server})
+            env = env_files.with_flags(
+                env, "agent", env_files.without_flags(env_files.list_flags(env, "agent"), {"--server"})
+            )
+        if plan.fleet and agent.has_credential and agent.authority != plan.fleet.authority:
+            files[f"{agent.data}/ca.pem"] = f"{plan.fleet.authority}\n"
+        host = replace(host, is_redirected=agent.servers != (server,) or bool(files))
+
+    group = plan.settings.owner_group if host.agent == "install" else request.members
+    if group and not host.is_edge and not (agent and agent.owner_group == group):  # a proxy must not run as root
+        files[OWNERS_DROP_IN] = OWNERS_UNIT
+        env = env_files.with_variables(env, {env_files.OWNER_GROUP: group})
+        host = replace(host, gains_owners=True)
+
+    if agent is None or env != agent.env:
+        files[str(env_file("agent"))] = env
+    return replace(host, agent_files=files, agent="restart" if files and host.agent == "unchanged" else host.agent)
+
+
+def parse_endpoints(addresses: Sequence[str]) -> list[Endpoint]:
+    """Skip sockets, and whatever is malformed in a file that was edited by hand."""
+    return [Endpoint.parse(address) for address in addresses if re.fullmatch(r"(?!unix:).+:\d+/?", str(address))]
+
+
+def unused_name(wanted: str, taken: Collection[str]) -> str:
+    base = re.sub(r"[^a-z0-9]+", "-", wanted.lower())[:50].strip("-") or "setup"
+    if base not in taken:
+        return base
+    return next(name for number in count(2) if (name := f"{base}-{number}") not in taken)
+
+
+def _release_directory(wheel: OwnWheel, facts: HostFacts, extras: Sequence[str]) -> str:
     """Another Python or other requirements make another release, so that none changes under a running process."""
-    inputs = repr((wheel.digest, facts.python.executable, facts.python.minor, facts.requirements))
+    inputs = repr((wheel.digest, facts.python.executable, facts.python.minor, facts.requirements, *extras))
     return f"{RELEASES}/{wheel.version}-{hashlib.sha256(inputs.encode()).hexdigest()[:8]}"
 
 

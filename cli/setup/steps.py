@@ -6,8 +6,6 @@ There is no progress file: after an interruption, the next plan has what is left
 from __future__ import annotations
 
 import base64
-import re
-import sys
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -15,20 +13,59 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from rmctl.cli.errors import CliError
-from rmctl.cli.output.terminal import out, safe, warn
-from rmctl.cli.setup.checks import SetupRefused, find_outage_problem
-from rmctl.cli.setup.connection import Connection, HostError, resolve_host_name
+from rmctl.cli.output.terminal import out, out_lines, safe, warn
+from rmctl.cli.setup.checks import (
+    NOT_RESTORED,
+    SetupRefused,
+    describe_busy_node,
+    find_outage_problem,
+    list_kinds_in_use,
+)
+from rmctl.cli.setup.connection import Connection, HostError
 from rmctl.cli.setup.fitness import list_warnings
-from rmctl.cli.setup.host import facts, rehearsal, releases, server_api, services, system
-from rmctl.cli.setup.plan import API_PORT, EDGE_LABEL, RESTART_TIMEOUT_SECONDS, HostPlan, SetupPlan
-from rmctl.cli.setup.survey import wait_for_agents
+from rmctl.cli.setup.host import (
+    backups,
+    configuration,
+    database,
+    facts,
+    rehearsal,
+    releases,
+    server_api,
+    services,
+    system,
+)
+from rmctl.cli.setup.plan import EDGE_LABEL, RESTART_TIMEOUT_SECONDS, HostPlan, SetupPlan
+from rmctl.cli.setup.restoring import unpack_backup
+from rmctl.cli.setup.summary import describe_configuration
+from rmctl.cli.setup.survey import survey, wait_for_agents
 from rmctl.cli.setup.wheels import is_compatible
-from rmctl.resources.installation import GRANT_DOCKER, INSTALL_DOCKER
+from rmctl.resources.defaults import DEFAULT_POOL_SPEC
+from rmctl.resources.installation import GRANT_DOCKER, INSTALL_DOCKER, PROGRAM
 
 MAX_CONCURRENT_HOSTS = 8
-CERTIFICATE_NAME = re.compile(r"[a-z0-9]+([.-]+[a-z0-9]+)*|[0-9a-f:]+")
 RESUME = "fix that, and run the same command again to continue"
+NOT_CONFIGURED = "nothing was restarted, and the settings and definitions are unchanged"
 NOT_RESTARTED = "nothing was restarted, and the database is unchanged"
+
+
+def carry_out(plan: SetupPlan, connections: Mapping[str, Connection], wheels: Path | None) -> SetupPlan:
+    """Return the final plan. Reading a backup and starting a stopped server each reveal facts for a new one."""
+    installer = Installer(plan, connections, wheels)
+    installer.stage()
+    if plan.request.restore and plan.head.server == "install":
+        request = unpack_backup(plan, plan.request.restore, connections[plan.head.target])
+        shown = list(describe_configuration(plan))
+        plan = survey(request, connections, NOT_RESTORED)
+        if (completed := list(describe_configuration(plan))) != shown:
+            out_lines(map(safe, completed))
+        installer = replace(installer, plan=plan)
+        installer.stage()
+    installer.update_server()
+    if plan.is_fleet_unknown:
+        plan = survey(plan.request, connections, f"the server is running; {RESUME}")
+        installer = replace(installer, plan=plan)
+    installer.update_nodes()
+    return plan
 
 
 @dataclass(frozen=True)
@@ -37,17 +74,34 @@ class Installer:
     connections: Mapping[str, Connection]
     wheel_directory: Path | None
 
-    def run(self) -> None:
+    def stage(self) -> None:
         pool = ThreadPoolExecutor(MAX_CONCURRENT_HOSTS)
         try:
             list(pool.map(self._stage, (host for host in self.plan.hosts if host.stages)))
         finally:
             pool.shutdown(wait=False, cancel_futures=True)  # closing the connections ends the running calls
-        self._update_server(self.plan.head)
+        if self.plan.head.installs_restic:
+            with self._step(self.plan.head, "installing restic") as connection:
+                connection.call(system.apt_install, ["restic"])
+
+    def update_server(self) -> None:
+        host = self.plan.head
+        self._check_configuration(host)
+        if host.server in ("install", "start"):
+            self._start_server(host)
+            return
+        if host.server != "unchanged":
+            self._restart_server(host)
+        self._switch_definitions(host)
+
+    def update_nodes(self) -> None:
         # An agent that restarted before it had reconnected would prolong the server's outage.
         if problems := wait_for_agents(self.plan, self._server):
             raise CliError(problems[0], hint=RESUME)
-        for host in self.plan.hosts:
+        if (pool := self.plan.request.pool) and self.plan.added_nodes:
+            with self._step(self.plan.head, "creating the pool") as connection:
+                connection.call(server_api.ensure_resource, self.plan.server_data, "pool", pool, DEFAULT_POOL_SPEC)
+        for host in sorted(self.plan.hosts, key=lambda host: not host.is_redirected):  # those have no server yet
             self._prepare_node(host)
             self._update_agent(host)
             self._finish(host)
@@ -66,24 +120,53 @@ class Installer:
             if host.venv_packages:
                 connection.call(system.apt_install, list(host.venv_packages))
             encoded = {name: base64.b64encode(content).decode() for name, content in files.items()}
-            connection.call(releases.stage, host.release, wheel.file_name, encoded)
+            connection.call(releases.stage, host.release, wheel.file_name, encoded, list(host.extras))
 
-    def _update_server(self, host: HostPlan) -> None:
-        if host.server == "unchanged":
+    def _check_configuration(self, host: HostPlan) -> None:
+        settings = self.plan.settings
+        is_chosen_by_user = self.plan.request.settings or self.plan.request.members
+        if not (settings.files and is_chosen_by_user) and self.plan.new_definitions is None:
             return
-        if host.server != "install" and host.facts.server and (previous := host.facts.server.running):
-            timeout_seconds = max(RESTART_TIMEOUT_SECONDS, 2 * self._rehearse(host))
-            with self._step(host, "upgrading the server") as connection:
-                connection.call(services.upgrade, host.release, "server", previous, timeout_seconds)
-        else:
-            variables = {"RMCTL_SERVER_FLAGS": f"--agents {self.plan.agent_endpoint} --http 0.0.0.0:{API_PORT}"}
-            if CERTIFICATE_NAME.fullmatch(name := resolve_host_name(host.target)):
-                variables["RM_SERVER_PUBLICNAMES"] = name
-            with self._step(host, "starting the server") as connection:
-                self._configure_agent(host)  # first, or a resumed run would see a server that is not meant to be a node
-                connection.call(services.configure, host.release, "server", variables)
-                connection.call(services.start, host.release, "server")
+        with self._step(host, "checking the settings and definitions", NOT_CONFIGURED) as connection:
+            if problems := connection.call(
+                configuration.check, host.release, settings.files, self.plan.new_definitions
+            ):
+                raise SetupRefused(problems, hint=NOT_CONFIGURED)
+            if settings.files and settings.backup_directory:
+                connection.call(configuration.prepare_repository, settings.backup_directory)
+
+    def _start_server(self, host: HostPlan) -> None:
+        source = self.plan.request.restore if host.server == "install" else None
+        marker = {facts.RESTORED_FROM: source.name} if source else {}
+        with self._step(host, "starting the server") as connection:
+            self._configure_agent(host)  # first, or a resumed run would see a server that is not meant to be a node
+            connection.call(services.configure, host.release, "server", marker | self.plan.settings.files)
+            self._switch_definitions(host)
+            if source:
+                connection.call(backups.move_into_place)
+            connection.call(services.start, host.release, "server")
         self._report(host, "server ready")
+
+    def _restart_server(self, host: HostPlan) -> None:
+        assert host.facts.server is not None
+        previous = str(host.facts.server.running)
+        timeout_seconds = max(RESTART_TIMEOUT_SECONDS, 2 * self._rehearse(host))
+        with self._step(host, f"{'upgrading' if host.server == 'upgrade' else 'restarting'} the server") as connection:
+            connection.call(
+                services.upgrade, host.release, "server", previous, timeout_seconds, self.plan.settings.files
+            )
+        self._report(host, "server ready")
+
+    def _switch_definitions(self, host: HostPlan) -> None:
+        if self.plan.new_definitions is None:
+            return
+        with self._step(host, "switching the definitions") as connection:
+            if self.plan.fleet:  # a resource may have been created since the plan
+                stored = connection.call(database.read_database, self.plan.server_data)
+                if problems := list(list_kinds_in_use(self.plan, stored.kinds)):
+                    raise SetupRefused(problems, hint="the definitions are unchanged")
+            connection.call(configuration.switch_definitions, self.plan.new_definitions)
+        self._report(host, "definitions in use")
 
     def _rehearse(self, host: HostPlan) -> float:
         """Return how long the new server takes to start, in seconds."""
@@ -100,10 +183,7 @@ class Installer:
 
     def _configure_agent(self, host: HostPlan) -> None:
         if host.agent and host.facts.agent is None:
-            # The unit's default is the host name, which may change, while the credential is for one node.
-            flags = f"--node {host.facts.name} --address {host.address}"
-            variables = {"RM_AGENTS": str(self.plan.agent_endpoint), "RMCTL_AGENT_FLAGS": flags}
-            self.connections[host.target].call(services.configure, host.release, "agent", variables)
+            self.connections[host.target].call(services.configure, host.release, "agent", host.agent_files)
 
     def _prepare_node(self, host: HostPlan) -> None:
         with self._step(host, "preparing the node") as connection:
@@ -132,17 +212,35 @@ class Installer:
     def _update_agent(self, host: HostPlan) -> None:
         if host.agent in (None, "unchanged"):
             return
+        previous = host.facts.agent.running if host.facts.agent and host.agent != "install" else None
         with self._step(host, "starting the agent") as connection:
-            if host.agent == "install":
+            if host.gains_owners and previous:
+                self._stop_idle_agent(host, connection)
+            if previous:
+                timeout_seconds = host.agent_timeout_seconds
+                connection.call(services.upgrade, host.release, "agent", previous, timeout_seconds, host.agent_files)
+            elif host.agent == "install":
                 token = self._server.call(server_api.issue_join_token, self.plan.server_data, host.facts.name)
+                connection.call(configuration.replace_files, host.agent_files)
                 connection.call(services.join, host.release, token)
-            elif host.facts.agent and (previous := host.facts.agent.running):
-                connection.call(services.upgrade, host.release, "agent", previous, host.agent_timeout_seconds)
             else:
+                connection.call(configuration.replace_files, host.agent_files)
                 connection.call(services.start, host.release, "agent")
         self._report(host, f"agent ready as node/{host.facts.name}")
 
+    def _stop_idle_agent(self, host: HostPlan, connection: Connection) -> None:
+        """An agent cannot adopt another user's jobs, and one may have arrived since the plan."""
+        connection.call(system.run, "systemctl", "stop", "rmctl-agent")
+        if self._server.call(server_api.read_fleet, self.plan.server_data).nodes[host.facts.name].job_count:
+            connection.call(system.run, "systemctl", "start", "rmctl-agent")
+            raise HostError(host.target, describe_busy_node(host))
+
     def _finish(self, host: HostPlan) -> None:
+        if host.gains_owners or self.plan.request.members:
+            try:
+                self.connections[host.target].call(system.run, PROGRAM, "slurm-links", str(Path(PROGRAM).parent))
+            except HostError as error:
+                warn(safe(f"{host.target}: the Slurm commands were not added: {error.problem}"))
         if host.joins_edge:
             with self._step(host, "joining the edge"):
                 self._server.call(server_api.add_to_edge, self.plan.server_data, host.facts.name, EDGE_LABEL)
@@ -160,4 +258,3 @@ class Installer:
 
     def _report(self, host: HostPlan, text: str) -> None:
         out(safe(f"{host.target.ljust(max(map(len, self.connections)))}  {text}"))
-        sys.stdout.flush()

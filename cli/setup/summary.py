@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Iterator
 from pathlib import PurePath
 
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import safe
+from rmctl.cli.setup.checks import DISABLE_SERVER
 from rmctl.cli.setup.plan import API_PORT, HostPlan, SetupPlan
-from rmctl.resources.installation import RELEASES, is_public
+from rmctl.cli.setup.settings import describe_difference
+from rmctl.resources.installation import RELEASES, SETTINGS, is_public
 from rmctl.resources.records.messages import abridged
 
 MAX_NAMED = 10
@@ -16,7 +19,7 @@ MAX_NAMED = 10
 
 def describe_plan(plan: SetupPlan) -> list[str]:
     rows = [(host.target, host.address or "-", "; ".join(_changes(plan, host))) for host in plan.hosts]
-    notes = [*_exposure_notes(plan), *_fleet_notes(plan)]
+    notes = [*describe_configuration(plan), *_exposure_notes(plan), *_node_notes(plan), *_fleet_notes(plan)]
     return [*table_lines([("HOST", "ADDRESS", "PLAN"), *rows]), *(["", *map(safe, notes)] if notes else [])]
 
 
@@ -30,8 +33,15 @@ def _changes(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
             roles.setdefault(change if change == "unchanged" else f"{change} {new}", []).append(role)
     yield from (f"{', '.join(names)}: {text}" for text, names in roles.items())
     docker = ("Docker", "restic", "rsync") if host.installs_docker else ()
-    if packages := (*host.venv_packages, *host.proxy_packages, *docker):
+    restic = ("restic",) if host.installs_restic and not docker else ()
+    if packages := (*host.venv_packages, *host.proxy_packages, *docker, *restic):
         yield f"apt: {', '.join(packages)}"
+    if host.stages and host.extras:
+        yield f"pip: {', '.join(host.extras)}"
+    if host.is_redirected:
+        yield f"connect to {plan.agent_endpoint}"
+    if host.gains_owners:
+        yield "become an owner node"
     if host.joins_edge:
         yield "join the edge"
     if host.lowers_port_limit:
@@ -42,9 +52,22 @@ def _release_name(host: HostPlan, prefix: str) -> str:
     return PurePath(prefix).name if prefix.startswith(RELEASES) else host.facts.versions.get(prefix, prefix)
 
 
+def describe_configuration(plan: SetupPlan) -> Iterator[str]:
+    if plan.settings.files and (plan.request.settings or plan.head.facts.server):
+        yield f"Settings, in {SETTINGS}:"
+        yield from (f"  {line}" for line in describe_difference(plan.settings))
+    if (new := plan.new_definitions) is not None:
+        yield "Definitions:"
+        old = {} if plan.head.server == "install" else plan.stored.definitions
+        yield from (f"  - {name}" for name in old if name not in new)
+        yield from (f"  {'~' if name in old else '+'} {name}" for name in new if old.get(name) != new[name])
+
+
 def _exposure_notes(plan: SetupPlan) -> Iterator[str]:
     if plan.head.facts.server is None:
-        yield f"The API will listen on all addresses of {plan.head.target}, at port {API_PORT}, with TLS and tokens."
+        if f"0.0.0.0:{API_PORT}" in plan.settings.after["http"]:
+            server = plan.head.target
+            yield f"The API will listen on all addresses of {server}, at port {API_PORT}, with TLS and tokens."
         yield f"Agents will connect to {plan.agent_endpoint}."
     nodes = [host for host in plan.hosts if host.agent]
     if public := _targets(host for host in nodes if is_public(host.address or "")):
@@ -58,8 +81,36 @@ def _exposure_notes(plan: SetupPlan) -> Iterator[str]:
         yield f"Not added to the docker group, because the agent was installed by hand or has Podman: {skipped}."
 
 
+def _node_notes(plan: SetupPlan) -> Iterator[str]:
+    request = plan.request
+    added = _targets(plan.added_nodes)
+    if not added and (request.pool or request.agent_options):
+        yield "--pool and --agent-option have no effect, because this run adds no node."
+    if added and request.pool:
+        pools = plan.fleet.takes_own_machines if plan.fleet else ("default",)
+        exists = request.pool in pools or plan.is_fleet_unknown
+        yield f"{added} will join {'the' if exists else 'a new'} pool {request.pool}."
+    if added and request.agent_options:
+        yield f"Agent options for {added}: {shlex.join(request.agent_options)}"
+    if owners := _targets(host for host in plan.hosts if host.gains_owners):
+        yield f"On {owners}, the agent will run as root, to start each member's jobs under that member's account."
+        yield f"Everyone in the group {plan.settings.owner_group} can log in and run jobs, and admins can act as them."
+        yield "Owner nodes run no other process jobs. They get sbatch and the other Slurm commands in /usr/local/bin."
+    if request.members and (edges := _targets(host for host in plan.hosts if host.is_edge)):
+        yield f"Not made owner nodes, because they serve routes: {edges}."
+
+
 def _fleet_notes(plan: SetupPlan) -> Iterator[str]:
     version = plan.request.wheel.version
+    if source := plan.request.restore:
+        if plan.head.server == "install":
+            yield f"The server is restored from {source.file or source.name}, and starts paused. Jobs keep running."
+        else:
+            yield "An earlier run has restored this server, and its database stays as it is."
+        yield "The old server is not answering, but may only be cut off. Two servers would run jobs twice:"
+        yield f"destroy its machine, or run {DISABLE_SERVER} there before it can reach the nodes or a cloud."
+    elif plan.head.server == "start":
+        yield "The server is stopped. It is started first, and its nodes are checked then."
     if plan.head.server == "upgrade":
         yield "The upgrade is rehearsed on a copy of the database first. Jobs keep running."
         if plan.fleet and (pools := plan.fleet.pools_with_wheel):

@@ -7,41 +7,60 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 
 from rmctl.cli.output.terminal import print_info, safe
-from rmctl.cli.setup.checks import OLDEST_ADOPTED_VERSION, SetupRefused, list_problems
+from rmctl.cli.setup.checks import DISABLE_SERVER, OLDEST_ADOPTED_VERSION, SetupRefused, list_problems
 from rmctl.cli.setup.connection import Connection, HostError, SudoPasswords
-from rmctl.cli.setup.host import facts, server_api, system
-from rmctl.cli.setup.plan import SetupPlan, SetupRequest, make_plan
+from rmctl.cli.setup.context import list_answering_contexts
+from rmctl.cli.setup.host import configuration, database, facts, server_api, system
+from rmctl.cli.setup.plan import SetupPlan, SetupRequest, StoredFacts, make_plan, parse_endpoints
+from rmctl.cli.setup.settings import parse_stored
 from rmctl.resources.version import is_older
 
 LOCK_TIMEOUT_SECONDS = 300
 
 
-def survey(
-    request: SetupRequest, targets: Sequence[str], cleanup: ExitStack
-) -> tuple[SetupPlan, dict[str, Connection]]:
-    """The hosts stay locked until `cleanup` exits. Raises SetupRefused with the problems of all hosts."""
-    connections, hosts, problems = {}, {}, []
+def connect(targets: Sequence[str], cleanup: ExitStack) -> tuple[dict[str, Connection], list[str]]:
+    """Return the hosts that could be locked, which lasts until `cleanup` exits, and the problems of the others."""
+    connections, problems = {}, []
     passwords, run_id = SudoPasswords(), secrets.token_hex(8)
     for target in targets:  # one at a time, because ssh and sudo may ask questions
-        connection = connections[target] = cleanup.enter_context(closing(Connection(target)))
+        connection = cleanup.enter_context(closing(Connection(target)))
         try:
             connection.log_in(passwords)
             _lock(connection, run_id)
+            connections[target] = connection
+        except HostError as error:
+            problems.append(error.message)
+    if targets[0] not in connections:
+        return {}, problems
+    return connections, problems
+
+
+def survey(
+    request: SetupRequest, connections: Mapping[str, Connection], hint: str, known_problems: Sequence[str] = ()
+) -> SetupPlan:
+    """Raises SetupRefused with the problems of all hosts. `hint` says what has been changed so far."""
+    hosts, problems = {}, list(known_problems)
+    for target, connection in connections.items():
+        try:
             hosts[target] = connection.call(facts.read_facts)
         except HostError as error:
             problems.append(error.message)
-    if targets[0] not in hosts:
-        raise SetupRefused(problems)
+    server = next(iter(connections.values()), None)
+    if server is None or server.target not in hosts:
+        raise SetupRefused(problems, hint=hint)
+    head = hosts[server.target]
     try:
-        plan = make_plan(request, hosts, _find_fleet(connections[targets[0]], hosts[targets[0]]))
+        plan = make_plan(request, hosts, _find_fleet(server, head), _read_stored(request, server, head.server))
         problems += list_problems(plan)
+        problems += _test_groups(plan, connections)
+        problems = problems or _find_other_servers(plan, connections)
         problems += _test_paths(plan, connections)
-        problems = problems or wait_for_agents(plan, connections[targets[0]])
+        problems = problems or wait_for_agents(plan, server)
     except HostError as error:
         problems.append(error.message)
     if problems:
-        raise SetupRefused(problems)
-    return plan, connections
+        raise SetupRefused(problems, hint=hint)
+    return plan
 
 
 def _lock(connection: Connection, run_id: str) -> None:
@@ -60,15 +79,59 @@ def _find_fleet(connection: Connection, head: facts.HostFacts) -> server_api.Fle
     return connection.call(server_api.read_fleet, head.server.data)
 
 
-def _test_paths(plan: SetupPlan, connections: Mapping[str, Connection]) -> Iterator[str]:
-    """Report the new nodes that cannot reach the server."""
-    endpoint, server = plan.agent_endpoint, connections[plan.head.target]
-    if endpoint is None or endpoint.is_loopback or plan.is_fleet_unknown:
-        return
-    if plan.fleet is None and endpoint.port not in plan.head.facts.listening_ports:
-        server.call(facts.listen, *endpoint)
+def _read_stored(request: SetupRequest, connection: Connection, server: facts.Server | None) -> StoredFacts:
+    if server is None or not server.database_bytes:
+        unpacked = request.restore.unpacked if request.restore else None
+        return StoredFacts(unpacked.database, unpacked.definitions) if unpacked else StoredFacts()
+    if server.running and request.restore is None and request.definitions is None:
+        return StoredFacts()
+    definitions = {} if request.definitions is None else connection.call(configuration.read_installed_definitions)
+    return StoredFacts(connection.call(database.read_database, server.data), definitions)
+
+
+def _test_groups(plan: SetupPlan, connections: Mapping[str, Connection]) -> Iterator[str]:
+    group = plan.settings.owner_group
     for host in plan.hosts:
-        if host.agent == "install" and (why := connections[host.target].call(facts.find_connection_problem, *endpoint)):
+        needs_group = host.gains_owners or (host is plan.head and plan.request.members)
+        if needs_group and not connections[host.target].call(facts.has_group, group):
+            yield f'{host.target}: it has no group "{group}"; create it, with the same accounts on every machine'
+
+
+def _find_other_servers(plan: SetupPlan, connections: Mapping[str, Connection]) -> list[str]:
+    """Before a restore or a repair, look for a server wherever the nodes, the backup or the client know of one."""
+    source = plan.request.restore
+    if not (source or plan.is_fleet_unknown):
+        return []
+    agents = {host.target: host.facts.agent for host in plan.hosts if host.facts.agent}
+    witnesses = {endpoint: target for target, agent in agents.items() for endpoint in parse_endpoints(agent.servers)}
+    authorities = {agent.authority for agent in agents.values()}
+    if source and source.unpacked:
+        listeners = (parse_stored(source.unpacked.settings) or {}).get("agents", ())
+        witnesses = dict.fromkeys(parse_endpoints(listeners), plan.head.target) | witnesses
+        authorities.add(source.unpacked.authority)
+    answering = [
+        str(endpoint)
+        for endpoint, target in witnesses.items()
+        if connections[target].call(facts.is_answering, *endpoint, list(plan.head.facts.addresses))
+    ]
+    if plan.fleet is None and not answering:
+        answering += list_answering_contexts(authorities - {""})
+    remedy = f"to replace it, run {DISABLE_SERVER} on its machine" if source else "name that server first"
+    return [f"the fleet's server is answering at {address}; {remedy}" for address in answering]
+
+
+def _test_paths(plan: SetupPlan, connections: Mapping[str, Connection]) -> Iterator[str]:
+    """Report the new and the redirected nodes that cannot reach the server."""
+    endpoint, server = plan.agent_endpoint, connections[plan.head.target]
+    hosts = [host for host in plan.hosts if host.agent == "install" or host.is_redirected]
+    if endpoint is None or endpoint.is_loopback or not hosts:
+        return
+    if endpoint.port not in plan.head.facts.listening_ports:
+        server.call(facts.listen, *endpoint)
+    elif plan.settings.changes("agents"):
+        return  # the server has the port, but perhaps not yet this address
+    for host in hosts:
+        if why := connections[host.target].call(facts.find_connection_problem, *endpoint):
             remedy = "open that port in the firewall, or choose another network with --network"
             yield f"{host.target}: cannot reach the server at {endpoint}: {why}; {remedy}"
     server.call(facts.stop_listening)
@@ -76,7 +139,8 @@ def _test_paths(plan: SetupPlan, connections: Mapping[str, Connection]) -> Itera
 
 def wait_for_agents(plan: SetupPlan, server: Connection) -> list[str]:
     """Give the running agents time to connect, and return a problem for each that does not."""
-    targets = {host.facts.name: host.target for host in plan.hosts if host.agent not in (None, "install", "start")}
+    running = (host for host in plan.hosts if plan.fleet and host.agent not in (None, "install", "start"))
+    targets = {host.facts.name: host.target for host in running if not host.is_redirected}
     missing = server.call(server_api.wait_for_agents, plan.server_data, list(targets)) if targets else []
     problem = "the agent is running, but is not connected to the server; see `journalctl -u rmctl-agent` there"
     return [f"{targets[node]}: {problem}" for node in missing]

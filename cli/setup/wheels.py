@@ -1,4 +1,4 @@
-"""Rebuilds this client's wheel, and selects the dependencies' wheels for a host."""
+"""Rebuilds rmctl's own wheel, and selects the dependencies' wheels for a host."""
 
 from __future__ import annotations
 
@@ -6,19 +6,25 @@ import base64
 import hashlib
 import io
 import re
+import subprocess
+import sys
 import zipfile
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
-from importlib.metadata import Distribution
+from importlib.metadata import Distribution, distribution
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from rmctl.cli.errors import BadEnvironment
 from rmctl.cli.setup.host.facts import Python
-from rmctl.cli.setup.host.releases import normalize_name
+from rmctl.cli.setup.host.releases import DISTRIBUTION, normalize_name
 from rmctl.resources.installation import LOCK
 
+BUILD_TIMEOUT_SECONDS = 120
 WRITTEN_BY_INSTALLER = re.compile(r"^\.\./|\.pyc$|\.dist-info/(?!METADATA$|WHEEL$|entry_points\.txt$)")
 PIN = re.compile(r"^([\w.-]+)(?:\[.*\])?==(\S+)(.*)", re.MULTILINE)
+EXTRA = re.compile(r"""^(.+?) *; extra == ['"](\w+)""", re.MULTILINE)
 WHEEL_NAME = re.compile(r"[^-]+-[^-]+(?:-\d[^-]*)?-([^-]+)-([^-]+)-([^-]+)\.whl")
 
 
@@ -29,6 +35,8 @@ class OwnWheel:
     """Identifies the contents, since many commits share a version."""
     lock: str = field(repr=False)
     content: bytes = field(repr=False)
+    extras: tuple[tuple[str, str], ...] = ()
+    """Each optional requirement, with the name of its extra."""
 
     @property
     def file_name(self) -> str:
@@ -55,7 +63,19 @@ def rebuild_wheel(installed: Distribution) -> OwnWheel:
             record += f"{name},sha256={checksum},{len(content)}\n"
         archive.writestr(f"{base}.dist-info/RECORD", f"{record}{base}.dist-info/RECORD,,\n")
     lock = paths[f"{base}.data/data/{LOCK}"].read_text()
-    return OwnWheel(installed.version, hashlib.sha256(record.encode()).hexdigest(), lock, buffer.getvalue())
+    extras = tuple(EXTRA.findall("\n".join(installed.requires or ())))
+    return OwnWheel(installed.version, hashlib.sha256(record.encode()).hexdigest(), lock, buffer.getvalue(), extras)
+
+
+def build_own_wheel() -> bytes:
+    """Return this process's release as a wheel, whether it is installed or runs from a checkout."""
+    with suppress(BadEnvironment):
+        return rebuild_wheel(distribution(DISTRIBUTION)).content
+    with TemporaryDirectory() as scratch:
+        command = (sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", scratch)
+        checkout = Path(__file__).resolve().parents[2]
+        subprocess.run(command, cwd=checkout, capture_output=True, check=True, timeout=BUILD_TIMEOUT_SECONDS)
+        return next(Path(scratch).iterdir()).read_bytes()
 
 
 def list_missing_wheels(lock: str, file_names: Iterable[str], python: Python) -> list[str]:

@@ -6,13 +6,12 @@ shell code. `resources/kinds/boot_rules.py` reserves space for the steps within 
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Sequence
 
 from rmctl.controllers.cloud.provider_requests import JOIN_TOKEN
 from rmctl.resources import installation
-from rmctl.resources.installation import LOCK, PREFIX, PROGRAM, UNITS
+from rmctl.resources.installation import LOCK, PREFIX, PROGRAM, RELEASE_SERVICE, UNITS, escape, join_flags
 from rmctl.resources.kinds.pool import Machine
 
 # cloud-init copies a script's output to the console. `set -x` would put the join token there.
@@ -38,7 +37,7 @@ sed -i -e '/^# BEGIN launch settings/,/^# END launch settings/d' "$env_file"
 echo >>"$env_file"
 """
 
-INSTALL = rf"""
+PREPARE = rf"""
 {installation.DEFINE_RETRY}
 {installation.DEFINE_APT_INSTALL}
 pip_install() {{ {PREFIX}/bin/pip {installation.PIP_INSTALL} --no-deps "$@"; }}
@@ -49,13 +48,45 @@ python3 -c '{installation.CHECK_PYTHON}' || fail "rmctl requires Python {install
 
 begin "installing system packages"
 retry apt_install ca-certificates curl python3-venv
+"""
 
+FROM_URL = r"""
 begin "downloading machine.install.url"
 retry curl -fsSL --globoff --connect-timeout 10 --max-time 120 -o "$scratch/download" --url "$wheel_url"
 
 begin "verifying the wheel"
 digest=$(sha256sum <"$scratch/download" | cut -d ' ' -f 1)
 [ "$digest" = "$wheel_sha256" ] || fail "its SHA-256 is $digest, but machine.install.sha256 is $wheel_sha256"
+"""
+
+# The script names no wheel, so it stays valid across an upgrade of the server. Like the agent, it trusts only the CA
+# whose digest ends the join token. See `api/agents/release_downloads.py`.
+FROM_SERVER = rf"""
+setting() {{ printf %s "$settings" | sed -n "s/^$1=//p"; }}
+call() {{
+    method=$1
+    shift
+    for server in $(setting RM_AGENTS | sed 's|tls://||g; s|[,\\]| |g'); do
+        printf '\0\0\0\0\0' | curl -fsS --http2 --noproxy '*' --connect-timeout 10 --max-time 120 --data-binary @- \
+            -H content-type:application/grpc -H te:trailers -D "$scratch/headers" -o "$scratch/message" "$@" \
+            --connect-to "::$server" "https://server.rmctl/{RELEASE_SERVICE}/$method" || continue
+        grep -q '^grpc-status: 0' "$scratch/headers" && tail -c +6 "$scratch/message" >"$scratch/download" && return
+        grep ^grpc-message "$scratch/headers"
+    done
+    return 1
+}}
+token=$(setting RM_JOIN_TOKEN)
+
+begin "verifying the server"
+retry call Authority --insecure
+[ "$(sha256sum <"$scratch/download")" = "${{token#*.}}  -" ] || fail "its CA does not match the join token"
+openssl x509 -inform der -in "$scratch/download" -out "$scratch/ca"
+
+begin "downloading the server's wheel"
+retry call Wheel --cacert "$scratch/ca" --capath "$scratch" -H "rmctl-node: $node" -H "rmctl-join-token: ${{token%.*}}"
+"""
+
+INSTALL = rf"""
 # pip requires a wheel's proper file name, which the URL may not have.
 release=$(python3 -m zipfile -l "$scratch/download" 2>/dev/null |
     sed -n 's|^\(rmctl_fleet-[^/]*\)\.data/data/share/rmctl/requirements\.lock .*|\1|p')
@@ -121,9 +152,14 @@ def boot_script(machine: Machine, server: str, flags: Sequence[str]) -> str:
     """Return the script. `flags` are passed to `rmctl agent`, and override flags from the image or from `setup`."""
     variables = {"settings": _settings(server, flags)}
     steps = [PRELUDE]
-    if machine.install is not None:
+    if machine.installs_from_server:
+        variables["node"] = flags[flags.index("--node") + 1]
+        steps += [PREPARE, FROM_SERVER, INSTALL]
+    elif machine.install is not None:
         variables |= {"wheel_url": machine.install.url, "wheel_sha256": machine.install.sha256.lower()}
-        steps += [INSTALL, ENGINE] if machine.containers else [INSTALL]
+        steps += [PREPARE, FROM_URL, INSTALL]
+    if machine.containers and INSTALL in steps:
+        steps.append(ENGINE)
     if machine.setup:
         variables["setup"] = machine.setup if machine.setup.startswith("#!") else f"#!/bin/sh -e\n{machine.setup}"
         steps.append(SETUP)
@@ -132,11 +168,5 @@ def boot_script(machine: Machine, server: str, flags: Sequence[str]) -> str:
 
 
 def _settings(server: str, flags: Sequence[str]) -> str:
-    """Return the agent's environment file entries. Flags are escaped twice, since systemd unescapes them twice."""
-    arguments = " ".join(_escape(_escape(flag)) for flag in flags)
-    return f"\nRM_AGENTS={_escape(server)}\nRM_JOIN_TOKEN={JOIN_TOKEN}\nRMCTL_AGENT_FLAGS={arguments}\n"
-
-
-def _escape(text: str) -> str:
-    """Escape a value for an environment file. Line breaks cannot be escaped, so all whitespace becomes a space."""
-    return re.sub(r"""[\\"' ]""", r"\\\g<0>", re.sub(r"\s", " ", text))
+    """Return the agent's environment file entries."""
+    return f"\nRM_AGENTS={escape(server)}\nRM_JOIN_TOKEN={JOIN_TOKEN}\nRMCTL_AGENT_FLAGS={join_flags(flags)}\n"

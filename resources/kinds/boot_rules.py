@@ -6,7 +6,7 @@ import re
 import shlex
 from collections.abc import Iterator
 
-from rmctl.resources.kinds.pool import Install, Machine, Tier
+from rmctl.resources.kinds.pool import FROM_SERVER, Install, Machine, Tier
 from rmctl.resources.model import SpecFinding
 from rmctl.resources.quoting import quoted
 
@@ -16,6 +16,8 @@ MAX_USER_DATA_BYTES = 16_384
 """EC2's limit, before base64 encoding. OCI allows more."""
 RESERVED_BYTES = 6144
 """Space set aside for the boot script itself, the node's name and zone, the server address and the join token."""
+SERVER_DOWNLOAD_BYTES = 1024
+"""What the script needs on top of that to download the server's wheel."""
 URL = re.compile(r"https?://([\w.-]+|\[[0-9a-f:.]+\])(:[0-9]{1,5})?([/?]\S*)?", re.IGNORECASE)
 URL_WITH_LOGIN = re.compile(r"[^/]*//[^/?#]*@")
 SHA256 = re.compile("[0-9a-fA-F]{64}")
@@ -30,6 +32,8 @@ def boot_findings(tier: Tier) -> Iterator[SpecFinding]:
     if machine.setup is not None:
         yield from _setup(machine.setup)
     size = RESERVED_BYTES + _tier_bytes(tier, machine)
+    if machine.installs_from_server:
+        size += SERVER_DOWNLOAD_BYTES
     if size > MAX_USER_DATA_BYTES:
         message = (
             f"the user data could be up to {size} bytes, but the limit is {MAX_USER_DATA_BYTES}: "
@@ -39,6 +43,11 @@ def boot_findings(tier: Tier) -> Iterator[SpecFinding]:
 
 
 def _install(install: Install) -> Iterator[SpecFinding]:
+    if install.url == FROM_SERVER:
+        if install.sha256:
+            message = "cannot be combined with url: server, whose wheel changes with each upgrade; remove it"
+            yield SpecFinding("machine.install.sha256", install.sha256, message)
+        return
     problem = _url_problem(install.url)
     if problem is not None:
         yield SpecFinding("machine.install.url", install.url, problem)

@@ -83,13 +83,16 @@ class RootVolume(Frozen):
     """The provisioned I/O operations per second, for `aws` only."""
 
 
+FROM_SERVER = "server"
+
+
 class Install(Frozen):
     """The rmctl wheel that an instance installs on its first boot."""
 
     url: Text
-    """The URL of the wheel, which the instance must be able to download."""
-    sha256: Text
-    """The SHA-256 digest of the wheel, in hexadecimal."""
+    """The URL of the wheel, which the instance must be able to download, or `server` for the server's own release."""
+    sha256: Text = ""
+    """The SHA-256 digest of the wheel, in hexadecimal. Required with a URL."""
 
 
 class LaunchTemplate(Frozen):
@@ -108,11 +111,11 @@ class Machine(Frozen):
     image: Text | None = None
     """The ID of the machine image to boot. Without `install`, it must contain rmctl and the agent's systemd unit."""
     stock_image: Text | None = None
-    """A distribution's public image to boot instead of `image`, such as `debian-12`. Requires `install`."""
+    """A distribution's public image to boot instead of `image`, such as `debian-12`."""
     architecture: Literal["x86_64", "arm64"] = "x86_64"
     """The CPU architecture of `stockImage` and of the types that `instanceTypes` selects."""
     install: Install | None = None
-    """Install rmctl on the first boot."""
+    """Install rmctl on the first boot. With `stockImage`, the default is `{url: server}`."""
     containers: Bool = False
     """Whether instances run container jobs. With `install`, a container engine is installed; otherwise the image must
     include one."""
@@ -139,6 +142,10 @@ class Machine(Frozen):
     """The name or ARN of the instance profile to attach, for `aws` only."""
     tags: dict[Text, Text] = Field(default_factory=dict)
     """Tags for each instance. The prefix `rmctl:` is reserved, and on AWS also `aws:`."""
+
+    @property
+    def installs_from_server(self) -> bool:
+        return self.install.url == FROM_SERVER if self.install else self.stock_image is not None
 
 
 class Tier(Frozen):

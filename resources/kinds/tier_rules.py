@@ -88,9 +88,6 @@ def _stock_image(kind: str, machine: Machine, name: str) -> Iterator[SpecFinding
         yield SpecFinding(field, name, f"{quoted(name)} is not a stock image on {kind}; use one of {', '.join(known)}")
     elif machine.image is not None:
         yield SpecFinding(field, name, f"{quoted(name)} cannot be combined with machine.image; remove one of them")
-    elif machine.install is None:
-        message = f"required with stockImage: {quoted(name)} does not contain rmctl"
-        yield SpecFinding("machine.install", None, message, missing=True)
 
 
 def _types(tier: Tier) -> Iterator[SpecFinding]:

@@ -17,6 +17,7 @@ from sqlalchemy.exc import DatabaseError
 from sqlalchemy.pool import NullPool
 
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.installation import IN_BACKUP
 from rmctl.store.auth.secrets import any_sealed
 from rmctl.store.db import meta
 from rmctl.store.db.engine import DATABASE, READ, WORKFLOW_FILE, open_engine
@@ -31,7 +32,7 @@ NAME = "backup"
 DIRECTORY = "backups"
 INCOMPLETE_COPY_HINT = "start a server on that directory, then run rmctl backup"
 CHUNK_BYTES = 1024 * 1024
-COMPANIONS = ("secrets", "tls", "http-token", WORKFLOW_FILE)
+COMPANIONS = ("secrets", "tls", "http-token", WORKFLOW_FILE, IN_BACKUP)
 """What a server needs from its data directory besides the database."""
 
 

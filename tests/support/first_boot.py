@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 
 RECORDED = ("apt-get", "install", "sleep", "systemctl", "useradd", "usermod")
-REAL = "cat chmod cp curl cut grep ln mkdir mktemp mv rm sed seq sha256sum touch tr".split()
+REAL = "cat chmod cp curl cut grep ln mkdir mktemp mv openssl rm sed seq sha256sum tail touch tr".split()
 SYSTEM_PATHS = re.compile(r"/(?:etc/rmctl|etc/systemd|opt/rmctl|usr/local/bin)\b")
 
 

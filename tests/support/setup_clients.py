@@ -21,6 +21,7 @@ WHEELS = "/srv/shared/wheels"
 SITE_PACKAGES = "lib/python3/site-packages"
 LIBRARIES = wheel("libraries", "1", {"libraries.pth": "/srv/libraries\n"})
 LOCK = f"libraries==1 --hash=sha256:{hashlib.sha256(LIBRARIES).hexdigest()}\n"
+EXTRAS = "Provides-Extra: aws\nRequires-Dist: cloud-sdk>=1; extra == 'aws'\n"
 RUN_PIP = "import runpy, sys; sys.path[0] = '/srv/shared/pip'; runpy.run_module('pip', run_name='__main__')"
 
 
@@ -29,6 +30,7 @@ def offer_wheels(site: Site) -> None:
         compileall.compile_dir(package, quiet=2)
     (site.shared / "wheels").mkdir()
     (site.shared / "wheels/libraries-1-py3-none-any.whl").write_bytes(LIBRARIES)
+    (site.shared / "wheels/cloud_sdk-1-py3-none-any.whl").write_bytes(wheel("cloud_sdk", "1", {"cloud_sdk.py": ""}))
     shutil.unpack_archive(next(Path("/usr/share/python-wheels").glob("pip-*.whl")), site.shared / "pip", "zip")
     compileall.compile_dir(site.shared / "pip", quiet=2)
     (site.shared / "wheels/pip-1-py3-none-any.whl").write_bytes(wheel("pip", "1", {"pip/__main__.py": RUN_PIP}))
@@ -49,7 +51,7 @@ def write_installation(
     borrowing = package.replace("\nfrom rmctl", f"\n__path__.append('{mounted_at}/rmctl')\nfrom rmctl", 1)
     files = {
         "rmctl/__init__.py": borrowing + patch,
-        f"{info}/METADATA": f"Metadata-Version: 2.1\nName: rmctl-fleet\nVersion: {version}\n",
+        f"{info}/METADATA": f"Metadata-Version: 2.1\nName: rmctl-fleet\nVersion: {version}\n{EXTRAS}",
         f"{info}/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
         f"{info}/entry_points.txt": "[console_scripts]\nrmctl = rmctl.cli.main:main\n",
         "../../../share/rmctl/requirements.lock": LOCK,

@@ -34,6 +34,7 @@ from rmctl.resources.records.restic_errors import describe_damage
 from rmctl.resources.status.health import SERVER_ERRORS, health_of
 from rmctl.store import diagnosis, listing, nodes, resources, server_problems
 from rmctl.store.capacity import device_bookings, ledger
+from rmctl.store.capacity.volumes import list_data_on
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt
 
@@ -59,6 +60,8 @@ class DiagnosisRoutes(RouteGroup):
             database |= await self._threads.read(describe_redundancy)
         if server.loopback_only:
             database["loopbackOnly"] = dict(server.loopback_only)
+        if server.overridden_settings:
+            database["overriddenSettings"] = list(server.overridden_settings)
         header = {"kind": "Diagnosis", "apiVersion": "rmctl/v1", "version": server.version, "pid": server.pid}
         return messages.json_response({**header, "data": server.data, **database, **self._count_secrets(content)})
 
@@ -94,10 +97,11 @@ def describe_agents(tx: Tx) -> Document:
 
 
 def describe_node(tx: Tx, name: str) -> Document:
-    """Return what `doctor --deep` can probe on a node: its agent's drivers, and its devices."""
+    """Return the data that would be lost with a node, and the drivers and devices that `doctor --deep` can probe."""
     facts, allocations = nodes.facts(tx, name), ledger.list_allocations(tx, node=name)
     booked = {booking.device for allocation in allocations for booking in allocation.devices}
     return {
+        "onlyCopies": [data.describe() for data in list_data_on(tx, name)],
         "drivers": [driver.id for driver in facts.inventory.drivers] if facts else [],
         "devices": [
             {"id": each.id, "class": each.kind, "healthy": each.healthy, "booked": each.id in booked}

@@ -2,27 +2,39 @@
 
 from __future__ import annotations
 
+import errno
 import grp
+import hashlib
 import json
 import platform
 import re
-import shlex
 import shutil
 import socket
 import sys
 from contextlib import suppress
 from dataclasses import dataclass, field
 from importlib.util import find_spec
-from itertools import pairwise
 from pathlib import Path
 
+from rmctl.cli.setup.host.env_files import ENV_HEADER, OWNER_GROUP, last_flag, list_flags, parse_env
 from rmctl.cli.setup.host.releases import DISTRIBUTION, list_added_packages, list_packages, list_releases
-from rmctl.cli.setup.host.system import UNIT_DIRECTORY, Role, StepFailed, env_file, read, run, unit_properties
-from rmctl.resources.installation import PROGRAM, RELEASES, REQUIREMENTS, SERVER_DATA, UNITS
+from rmctl.cli.setup.host.system import UNIT_DIRECTORY, StepFailed, env_file, read, run, unit_properties
+from rmctl.resources.installation import (
+    CONFIGURATION,
+    PROGRAM,
+    RELEASES,
+    REQUIREMENTS,
+    SENT_FILES,
+    SERVER_DATA,
+    SETTINGS,
+    UNITS,
+)
 
 AGENT_DATA = "/var/lib/rmctl-agent"
 REHEARSAL_PARENT = "/var/tmp"  # noqa: S108 (systemd creates a private directory there)
-ENV_HEADER = "# Written once by rmctl setup. Edit it as you like, and restart the unit.\n"
+RESTORED_FROM = f"{CONFIGURATION}/restored-from"
+BACKUP_DROP_IN = f"{UNIT_DIRECTORY}/rmctl-server.service.d/setup-backups.conf"
+OWNERS_DROP_IN = f"{UNIT_DIRECTORY}/rmctl-agent.service.d/with-owners.conf"
 CONTAINER_BRIDGE = re.compile(r"docker|br-[0-9a-f]{12}|podman|cni|virbr|lx[cd]br|veth")
 PROGRAMS = ("apt-get", "docker", "dockerd", "haproxy", "nginx", "podman", "restic", "rsync")
 VERSION_ARGUMENTS = {"haproxy": "-v", "nginx": "-V", "restic": "version"}
@@ -40,21 +52,36 @@ class Service:
     """The installation that the process is running. After an interrupted upgrade, the link is ahead of it."""
     program: str = PROGRAM
     logs_to_journal: bool = True
+    env: str = field(default="", repr=False)
+    """The text of its environment file."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Server(Service):
     data: str = SERVER_DATA
     database_bytes: int = 0
-    agent_listeners: tuple[str, ...] = ()
     has_store_url: bool = False
+    is_disabled: bool = False
+    has_own_command: bool = False
+    """True if a drop-in has changed the unit's arguments."""
+    settings: str = field(default="", repr=False)
+    """The text of the file that its `--config` names."""
+    digests: dict[str, str] = field(default_factory=dict, repr=False)
+    """The digests of the files that `setup --config` may replace."""
+    restored_from: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Agent(Service):
     address: str
     owns_address: bool = True
+    data: str = AGENT_DATA
+    servers: tuple[str, ...] = ()
     authority: str = ""
+    store_id: str = ""
+    epoch: int = 0
+    """With `store_id`, the latest database that it has been connected to."""
+    owner_group: str = ""
     has_credential: bool = False
     has_jobs: bool = False
     is_adopted: bool = False
@@ -108,7 +135,7 @@ class HostFacts:
 
 def read_facts() -> HostFacts:
     if not Path("/run/systemd/system").is_dir():
-        raise StepFailed("systemd is not running; use a host that boots with it, or see docs/nodes.md#add-a-machine")
+        raise StepFailed("systemd is not running; use a host that boots with it, or see docs/nodes.md#join-by-hand")
     if not shutil.which("ip"):
         raise StepFailed("`ip` is not installed; install the package iproute2, or iproute")
     server, agent = _find_server(), _find_agent()
@@ -116,7 +143,8 @@ def read_facts() -> HostFacts:
     in_use = {Path(prefix) for prefix in (linked, *(each.running for each in (server, agent) if each)) if prefix}
     installed = {prefix: list_packages(prefix).get(DISTRIBUTION) for prefix in in_use}
     return HostFacts(
-        name=_last_flag("agent", "--node") or socket.gethostname().partition(".")[0],
+        name=last_flag(list_flags(agent.env if agent else "", "agent"), "--node")
+        or socket.gethostname().partition(".")[0],
         machine_id=read("/etc/machine-id").strip(),
         systemd_version=int(re.findall(r"\d+", run("systemctl", "--version"))[0]),
         python=_describe_python(),
@@ -142,59 +170,78 @@ def read_facts() -> HostFacts:
 
 def _find_server() -> Server | None:
     """The manual copies every unit to every machine, so a unit file says nothing about a host's role."""
-    unit, variables = unit_properties("server"), parse_env(read(env_file("server")))
-    data = _last_flag("server", "--data") or variables.get("RM_DATA", SERVER_DATA)
+    unit = unit_properties("server")
+    env = read(env_file("server"))
+    flags = list_flags(env, "server")
+    data = last_flag(flags, "--data") or parse_env(env).get("RM_DATA", SERVER_DATA)
     size = sum(path.stat().st_size for path in Path(data).glob("state.db*"))
     if not (size or env_file("server").exists() or unit["MainPID"] != "0"):
         return None
+    config = last_flag(flags, "--config")
+    files = (env_file("server"), Path(SETTINGS), Path(BACKUP_DROP_IN), *Path(SENT_FILES).rglob("*"))
     return Server(
-        running=_find_installation(unit),
+        running=None if _is_crashing(unit, data) else _find_installation(unit),
         program=_program(unit),
         logs_to_journal=_logs_to_journal(unit),
+        env=env,
         data=data,
         database_bytes=size,
-        agent_listeners=_flag_values("server", "--agents"),
-        has_store_url=bool(_last_flag("server", "--store") or variables.get("RM_SERVER_STORE")),
+        has_store_url=bool(last_flag(flags, "--store") or parse_env(env).get("RM_SERVER_STORE")),
+        is_disabled=unit["UnitFileState"] in ("disabled", "masked"),
+        has_own_command=bool(unit["ExecStart"]) and " server $RMCTL_SERVER_FLAGS ;" not in unit["ExecStart"],
+        settings=read(config) if config else "",
+        digests={str(path): digest(read(path)) for path in files if path.is_file()},
+        restored_from=read(RESTORED_FROM),
     )
 
 
+def _is_crashing(unit: dict[str, str], data: str) -> bool:
+    """A server that exits at every start has a process most of the time."""
+    with socket.socket(socket.AF_UNIX) as probe:
+        probe.settimeout(CONNECT_TIMEOUT_SECONDS)
+        return unit["NRestarts"] != "0" and probe.connect_ex(f"{data}/rmctl.sock") in (errno.ENOENT, errno.ECONNREFUSED)
+
+
 def _find_agent() -> Agent | None:
-    unit, data = unit_properties("agent"), Path(_last_flag("agent", "--data") or AGENT_DATA)
+    unit = unit_properties("agent")
+    env = read(env_file("agent"))
+    flags = list_flags(env, "agent")
+    data = Path(last_flag(flags, "--data") or AGENT_DATA)
     has_credential = (data / "credential").exists()
     if not (has_credential or env_file("agent").exists() or unit["MainPID"] != "0"):
         return None
-    address = _last_flag("agent", "--address") or "127.0.0.1"
+    address = last_flag(flags, "--address") or "127.0.0.1"
+    epoch = {}
+    with suppress(ValueError):
+        epoch = json.loads(read(data / "epoch"))
     return Agent(
         running=_find_installation(unit),
         program=_program(unit),
         logs_to_journal=_logs_to_journal(unit),
+        env=env,
+        data=str(data),
         address=address,
         owns_address=_is_own_address(address),
+        servers=tuple(re.findall(r"[^,\s]+", last_flag(flags, "--server") or parse_env(env).get("RM_AGENTS", ""))),
         authority=read(data / "ca.pem").strip(),
+        store_id=epoch.get("store", ""),
+        epoch=epoch.get("number", 0),
         has_credential=has_credential,
         has_jobs=any(data.glob("jobs/*")),
-        is_adopted=ENV_HEADER not in read(env_file("agent")) or unit["User"] not in ("", "rmctl-agent"),
+        is_adopted=ENV_HEADER not in env or unit["User"] not in ("", "rmctl-agent"),
         in_docker_group=_is_in_docker_group(unit["MainPID"]),
+        owner_group=parse_env(env).get(OWNER_GROUP, "lab") if "--run-as-owner" in unit["ExecStart"] else "",
     )
 
 
-def parse_env(text: str) -> dict[str, str]:
-    """Parse a systemd environment file, in which the last assignment counts."""
-    joined = re.sub(r"(?m)^\s*[#;].*", "", text).replace("\\\n", "")
-    assignments = re.findall(r"""(?m)^\s*(\w+)[ \t]*=[ \t]*(?:"((?:[^"\\]|\\.)*)"|'([^']*)'|(.*))""", joined)
-    return {
-        name: single or re.sub(r"\\(.)", r"\1", double or bare.strip()) for name, double, single, bare in assignments
-    }
+def digest(text: str) -> str:
+    return hashlib.sha256(text.encode(errors="surrogateescape")).hexdigest()
 
 
-def _flag_values(role: Role, flag: str) -> tuple[str, ...]:
-    flags = shlex.split(parse_env(read(env_file(role))).get(f"RMCTL_{role.upper()}_FLAGS", ""))
-    words = (part for word in flags for part in word.split("=", 1 if word.startswith("--") else 0))
-    return tuple(value for name, value in pairwise(words) if name == flag)
-
-
-def _last_flag(role: Role, flag: str) -> str | None:
-    return next(reversed(_flag_values(role, flag)), None)
+def has_group(name: str) -> bool:
+    with suppress(KeyError):
+        return bool(grp.getgrnam(name))
+    return False
 
 
 def _find_installation(unit: dict[str, str]) -> str | None:
@@ -297,6 +344,13 @@ def listen(address: str, port: int) -> None:
 def stop_listening() -> None:
     while _listeners:
         _listeners.pop().close()
+
+
+def is_answering(address: str, port: int, own_addresses: list[str]) -> bool:
+    """Return True if a machine other than the one with `own_addresses` accepts a connection."""
+    with suppress(OSError), socket.create_connection((address, port), CONNECT_TIMEOUT_SECONDS) as connection:
+        return connection.getpeername()[0] not in own_addresses
+    return False
 
 
 def find_connection_problem(address: str, port: int) -> str | None:

@@ -20,7 +20,7 @@ DISTRIBUTION = "rmctl-fleet"
 INSTALLERS = frozenset({"pip", "setuptools", "wheel", "uv"})
 
 
-def stage(release: str, wheel: str, files: dict[str, str]) -> None:
+def stage(release: str, wheel: str, files: dict[str, str], extras: list[str]) -> None:
     """Install a release. `files` has the wheels in base64; if pip's is among them, no index is used.
 
     Scripts record their interpreter's path, so the environment is built under its final name, and marked last.
@@ -32,7 +32,7 @@ def stage(release: str, wheel: str, files: dict[str, str]) -> None:
         with tempfile.TemporaryDirectory(dir=prefix) as scratch:
             for name, content in files.items():
                 Path(scratch, name).write_bytes(base64.b64decode(content))
-            _install(prefix, Path(scratch, wheel))
+            _install(prefix, Path(scratch, wheel), extras)
         run(prefix / "bin/python", "-I", "-c", "import rmctl.agent.main")
         run("sync", "--file-system", prefix)
         ensure_file(prefix / MARKER, json.dumps({"python": sys.version, "packages": sorted(list_packages(prefix))}))
@@ -41,7 +41,7 @@ def stage(release: str, wheel: str, files: dict[str, str]) -> None:
         raise
 
 
-def _install(prefix: Path, wheel: Path) -> None:
+def _install(prefix: Path, wheel: Path, extras: list[str]) -> None:
     scratch, python = wheel.parent, prefix / "bin/python"
     interpreter = Path(sys.executable).resolve()  # a standalone Python does not find its library through a link
     pip: list[str | Path]
@@ -55,11 +55,12 @@ def _install(prefix: Path, wheel: Path) -> None:
         pip = [python, "-m", "pip", *PIP_INSTALL.split()]
     run(*pip, "--no-deps", "--no-index", wheel)
     run(*pip, "--no-deps", *FROM_LOCK.split(), prefix / LOCK)
-    if read(REQUIREMENTS).strip():
+    added = [*extras, "-r", REQUIREMENTS] if read(REQUIREMENTS).strip() else extras
+    if added:
         packages = list_packages(prefix)
         pins = scratch / "constraints.txt"
         pins.write_text("".join(f"{name}=={packages[name].version}\n" for name in packages.keys() - INSTALLERS))
-        run(*pip, "-c", pins, "-r", REQUIREMENTS)
+        run(*pip, "-c", pins, *added)
 
 
 def prune(retained: list[str]) -> None:

@@ -45,7 +45,10 @@ class FleetFacts:
     edge: dict[str, Any] | None = None
     """The edge's spec."""
     pools_with_wheel: tuple[str, ...] = ()
-    """The pools that set `machine.install`."""
+    """The pools whose `machine.install` has a URL."""
+    takes_own_machines: dict[str, bool] = field(default_factory=dict)
+    """Whether each pool has a fixed tier."""
+    is_paused: bool = False
 
 
 def read_fleet(data: str) -> FleetFacts:
@@ -76,6 +79,8 @@ def read_fleet(data: str) -> FleetFacts:
         uses_postgres="store" in server,
         edge=next((edge["spec"] for edge in _list(data, "edges")), None),
         pools_with_wheel=tuple(name for name, pool in pools.items() if _installs_wheel(pool)),
+        takes_own_machines={name: _has_fixed_tier(pool) for name, pool in pools.items()},
+        is_paused=bool(server.get("held")),
     )
 
 
@@ -105,7 +110,12 @@ def _may_be_running(job: dict[str, Any]) -> bool:
 
 
 def _installs_wheel(pool: dict[str, Any]) -> bool:
-    return any((tier.get("machine") or {}).get("install") for tier in pool.get("tiers", ()))
+    installs = ((tier.get("machine") or {}).get("install") for tier in pool.get("tiers", ()))
+    return any(install and install.get("sha256") for install in installs)
+
+
+def _has_fixed_tier(pool: dict[str, Any]) -> bool:
+    return any(tier.get("scaleOut") == "fixed" for tier in pool.get("tiers", ()))
 
 
 def wait_for_agents(data: str, nodes: list[str]) -> list[str]:
@@ -127,11 +137,18 @@ def issue_join_token(data: str, node: str) -> str:
 
 def add_to_edge(data: str, node: str, label: str) -> None:
     """Label a node, and create the edge if there is none."""
-    client = (PROGRAM, "--server", f"unix:{data}/rmctl.sock")
-    run(*client, "label", f"node/{node}", label, "--overwrite")
-    if not list(_list(data, "edges")):
-        edge = {"apiVersion": "rmctl/v1", "kind": "edge", "metadata": {"name": "edge"}, "spec": {"nodes": label}}
-        run(*client, "apply", "-f", "-", stdin=json.dumps(edge))
+    run_client(data, ["label", f"node/{node}", label, "--overwrite"])
+    ensure_resource(data, "edge", "edge", {"nodes": label})
+
+
+def ensure_resource(data: str, kind: str, name: str, spec: dict[str, Any]) -> None:
+    if all(resource["metadata"]["name"] != name for resource in _list(data, f"{kind}s")):
+        manifest = {"apiVersion": "rmctl/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
+        run_client(data, ["apply", "-f", "-"], json.dumps(manifest))
+
+
+def run_client(data: str, arguments: list[str], stdin: str = "") -> str:
+    return run(PROGRAM, "--server", f"unix:{data}/rmctl.sock", *arguments, stdin=stdin)
 
 
 def _list(data: str, plural: str) -> Iterator[dict[str, Any]]:

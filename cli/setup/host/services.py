@@ -9,7 +9,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from rmctl.cli.setup.host.facts import ENV_HEADER
+from rmctl.cli.setup.host.configuration import replace_files
 from rmctl.cli.setup.host.system import (
     POLL_SECONDS,
     UNIT_DIRECTORY,
@@ -28,18 +28,17 @@ from rmctl.resources.installation import ADD_AGENT_USER, ADD_SERVER_USER, PREFIX
 
 START_TIMEOUT_SECONDS = 180
 EDGE_SYSCTL = Path("/etc/sysctl.d/60-rmctl-edge.conf")
+FIRST_UNPRIVILEGED_PORT = Path("/proc/sys/net/ipv4/ip_unprivileged_port_start")
 
 
-def configure(release: str, role: Role, variables: dict[str, str]) -> None:
-    """Add a role's user, drop-ins and environment file. The last one gives the host that role."""
+def configure(release: str, role: Role, files: dict[str, str]) -> None:
+    """Add a role's user, drop-ins and files. The environment file gives the host that role."""
     run_step(ADD_SERVER_USER if role == "server" else ADD_AGENT_USER)
     shipped = Path(release, UNITS)
     for drop_in in shipped.glob("*.d/*") if role == "agent" else ():
         if not (path := UNIT_DIRECTORY / drop_in.relative_to(shipped)).exists():
             ensure_file(path, read(drop_in))
-    if not env_file(role).exists():
-        assignments = "".join(f"{name}={value}\n" for name, value in variables.items())
-        ensure_file(env_file(role), ENV_HEADER + assignments, 0o600)
+    replace_files(files)
 
 
 def install_proxies(packages: list[str]) -> None:
@@ -57,7 +56,7 @@ def install_proxies(packages: list[str]) -> None:
 
 def allow_ports_from(port: int) -> None:
     ensure_file(EDGE_SYSCTL, f"net.ipv4.ip_unprivileged_port_start={port}\n")
-    Path("/proc/sys/net/ipv4/ip_unprivileged_port_start").write_text(str(port))
+    FIRST_UNPRIVILEGED_PORT.write_text(str(port))
 
 
 def start(release: str, role: Role) -> None:
@@ -78,15 +77,17 @@ def join(release: str, token: str) -> None:
         ensure_file(path, settings, 0o600)
 
 
-def upgrade(release: str, role: Role, previous: str, timeout_seconds: float) -> None:
-    """Restart a unit with the release, and return it to `previous` if it is not ready in time.
+def upgrade(release: str, role: Role, previous: str, timeout_seconds: float, files: dict[str, str]) -> None:
+    """Restart a unit with the release and the files, and return to the previous ones if it is not ready in time.
 
     Both happen in one call, so that a lost connection cannot leave the jobs without an agent.
     """
+    previous_files = replace_files(files)
     _switch(release, role)
     failure = _restart(role, timeout_seconds)
     if failure is None:
         return
+    replace_files(previous_files)
     _switch(previous, role)
     _kill(role)
     if second_failure := _restart(role, START_TIMEOUT_SECONDS):
@@ -97,7 +98,8 @@ def upgrade(release: str, role: Role, previous: str, timeout_seconds: float) -> 
     if role == "agent" and unit_properties("server")["MainPID"] != "0":
         _link(release)  # the server shares the link, and needs the new release for its database
         raise StepFailed(f"{failure}. It is running {previous} again, until its next restart")
-    raise StepFailed(f"{failure}. It is running {previous} again")
+    settings = ", with its previous settings" if files else ""
+    raise StepFailed(f"{failure}. It is running {previous} again{settings}")
 
 
 def _switch(release: str, role: Role) -> None:

@@ -58,14 +58,22 @@ def lock(run_id: str, timeout_seconds: float) -> bool:
     return True
 
 
-def run(*command: str | Path, stdin: str = "", check: bool = True) -> str:
+def run(*command: str | Path, stdin: str = "", check: bool = True, variables: dict[str, str] | None = None) -> str:
     """Return a program's output. Raises StepFailed with the end of its error output."""
     result = subprocess.run(
-        command, input=stdin, capture_output=True, errors="replace", timeout=COMMAND_TIMEOUT_SECONDS, check=False
+        command,
+        env=os.environ | (variables or {}),
+        input=stdin,
+        capture_output=True,
+        errors="replace",
+        timeout=COMMAND_TIMEOUT_SECONDS,
+        check=False,
     )
     if check and result.returncode:
         lines = (result.stderr or result.stdout).strip().splitlines()[-MAX_ERROR_LINES:]
-        raise StepFailed(" ".join(lines) or f"{command[0]} exited with {result.returncode}")
+        raise StepFailed(
+            " ".join(lines).removeprefix("rmctl: error: ") or f"{command[0]} exited with {result.returncode}"
+        )
     return result.stdout.strip()
 
 
@@ -81,7 +89,7 @@ def apt_install(packages: list[str]) -> None:
 
 
 def unit_properties(role: Role) -> dict[str, str]:
-    names = "MainPID,InvocationID,SubState,ExecStart,User,StandardOutput"
+    names = "MainPID,InvocationID,SubState,ExecStart,User,StandardOutput,UnitFileState,NRestarts"
     lines = run("systemctl", "show", f"--property={names}", f"rmctl-{role}.service").splitlines()
     return dict.fromkeys(names.split(","), "") | dict(line.split("=", 1) for line in lines)
 
@@ -98,7 +106,7 @@ def read(path: str | Path) -> str:
         return ""
 
 
-def ensure_file(path: Path, text: str, mode: int = 0o644) -> None:
+def ensure_file(path: Path, text: str, mode: int = 0o644, group: int = 0) -> None:
     """Replace a file atomically, unless it already has this text."""
     if path.exists() and read(path) == text:
         return
@@ -107,6 +115,7 @@ def ensure_file(path: Path, text: str, mode: int = 0o644) -> None:
     staged.unlink(missing_ok=True)
     with os.fdopen(os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
         file.write(text.encode(errors="surrogateescape"))
+        os.fchown(file.fileno(), -1, group)
         file.flush()
         os.fsync(file.fileno())
     staged.replace(path)

@@ -3,23 +3,34 @@
 from __future__ import annotations
 
 import compileall
-import json
 import shutil
-import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from typing import Any
 
-import psutil
 import pytest
 
 from rmctl.cli.setup.wheels import rebuild_wheel
 from rmctl.resources.version import VERSION
 from tests.architecture.release_table import RELEASES
 from tests.compatibility.releases import unpack
-from tests.support.cli_runs import CliResult
 from tests.support.lab import ROOT
 from tests.support.setup_clients import WHEELS, install_client, offer_wheels, write_installation
+from tests.support.setup_runs import (
+    SETUP,
+    SLEEPER,
+    WEB,
+    apply,
+    background,
+    deploy,
+    interrupt,
+    job_processes,
+    node_field,
+    on_hosts,
+    only_in,
+    running_release,
+    service_processes,
+    set_up,
+    snapshot,
+)
 from tests.support.ssh_hosts import NUMBERS, PASSWORD, Site, a_site
 from tests.support.waiting import until
 from tests.support.wheel_files import wheel
@@ -29,19 +40,6 @@ pytestmark = [
     pytest.mark.timeout(900),
 ]
 needs_edge = pytest.mark.needs("haproxy", "nginx", "curl", "pebble")
-SETUP = f"rmctl setup --wheels {WHEELS}"
-WEB = {
-    "jobName": "web",
-    "count": 3,
-    "command": ["python3", "-m", "http.server", "--bind", "${node.address}", "${port}"],
-    "readiness": {"http": "/", "periodSeconds": 1},
-    "requirements": {"requiredHostPorts": ["8301/tcp"]},
-}
-SLEEPER = {
-    "jobName": "sleeper",
-    "command": ["sleep", "infinity"],
-    "requirements": {"requiredHostPorts": ["8302/tcp"]},
-}
 REQUEST = (
     "curl -ksm 20 -o /dev/null -w '%{http_code}\\n' --resolve app.example.com:443:203.0.113.1 https://app.example.com"
 )
@@ -97,7 +95,7 @@ def test_install_repeat_and_resume_an_interrupted_upgrade(site: Site) -> None:
     assert job_processes(site) == jobs
     assert running_release(site, "b", "agent") == running_release(site, "a", "server")
     assert "no backup yet" in site["laptop"].ok("ops", "rmctl doctor")
-    assert site["a"].ok("root", "find /var/tmp /tmp -type f; stat -c %a /etc/rmctl/*") == "600\n600\n"
+    assert site["a"].ok("root", "find /var/tmp /tmp -type f; stat -c %a /etc/rmctl/*") == "600\n600\n640\n"
     token = site["laptop"].ok("ops", "grep ^token .config/rmctl/config.toml").split('"')[1]
     records = site["a"].ok("root", "journalctl --output=verbose; cat /etc/rmctl/*")
     assert [secret for secret in (token, PASSWORD, "RM_JOIN_TOKEN") if secret in records] == []
@@ -217,7 +215,7 @@ def test_broken_releases_stop_no_job(site: Site) -> None:
     assert service_processes(site) == services
     assert site["a"].ok("root", "find /var/tmp -type f") == ""
 
-    install_client(site, only_in("server", "if '--agents' in sys.argv: sys.exit('bad flag')"))
+    install_client(site, only_in("server", "if '--config' in sys.argv: sys.exit('bad flag')"))
     assert f"it exited: bad flag. It is running {first} again" in set_up(site, "a --yes", code=1).err
 
     install_client(site, only_in("agent", "import os, signal; os.kill(os.getpid(), signal.SIGSTOP)"))
@@ -232,41 +230,6 @@ def test_broken_releases_stop_no_job(site: Site) -> None:
     assert job_processes(site) == jobs
     retained = set(site["a"].ok("root", "ls -d /opt/rmctl-releases/*").split())
     assert retained == {first, second, running_release(site, "a", "agent")}
-
-
-def set_up(site: Site, arguments: str, code: int = 0) -> CliResult:
-    result = site["laptop"].run("ops", f"{SETUP} {arguments}", f"{PASSWORD}\n", timeout=600)
-    print(result.out, result.err)
-    assert result.code == code
-    return result
-
-
-def interrupt(site: Site, hosts: str, after: str) -> str:
-    """Kill the client and its SSH connections once it has reported this progress, and return its output."""
-    output = ""
-    with background(site, f"{SETUP} {hosts} --yes") as client:
-        print(PASSWORD, file=client.stdin, flush=True)
-        for line in client.stdout:
-            output += line
-            if after in line.partition("  ")[2]:
-                return output
-    raise AssertionError(output)
-
-
-@contextmanager
-def background(site: Site, script: str) -> Iterator[Any]:
-    command = site["laptop"].command("ops", script)
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as nsenter:
-        try:
-            yield nsenter
-        finally:  # nsenter must survive to reap its child, or the machine could not power off
-            for process in psutil.Process(nsenter.pid).children(recursive=True):
-                with suppress(psutil.NoSuchProcess):
-                    process.kill()
-
-
-def only_in(verb: str, code: str) -> str:
-    return f"import sys\nif sys.argv[1:2] == [{verb!r}]: exec({code!r})\n"
 
 
 def install_by_hand(site: Site, version: str, hosts: str, server_flags: str, address: str) -> None:
@@ -296,38 +259,3 @@ def serve_https(site: Site, client: str = "laptop") -> None:
     deploy(site, WEB | {"routes": [{"host": "app.example.com"}]}, client)
     site["a"].ok("root", "rmctl wait route/app.example.com")
     until(lambda: site["laptop"].run("ops", REQUEST).out == "200\n")
-
-
-def deploy(site: Site, job: dict[str, Any], client: str = "laptop") -> None:
-    apply(site, client, "bundle", job["jobName"], {"jobs": [job]})
-
-
-def apply(site: Site, client: str, kind: str, name: str, spec: dict[str, Any]) -> None:
-    manifest = {"apiVersion": "rmctl/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
-    site[client].ok("ops" if client == "laptop" else "root", "rmctl apply -f - --wait", json.dumps(manifest))
-
-
-def node_field(site: Site, field: str) -> list[str]:
-    return site["laptop"].ok("ops", f"rmctl get nodes -o 'jsonpath={{.items[*].status.{field}}}'").split()
-
-
-def running_release(site: Site, host: str, role: str) -> str:
-    command = site[host].ok("root", f"cat /proc/$(systemctl show -P MainPID rmctl-{role})/cmdline")
-    return command.partition("/bin/python")[0]
-
-
-def snapshot(site: Site) -> list[str]:
-    files = "find /opt /etc/rmctl /etc/systemd /etc/sysctl.d /usr/local/bin /home/ops/.config -printf '%p %C@\\n'"
-    return [*(machine.run("root", files).out for machine in site.machines.values()), *service_processes(site)]
-
-
-def service_processes(site: Site) -> list[str]:
-    return on_hosts(site, "systemctl show -P MainPID rmctl-server rmctl-agent")
-
-
-def job_processes(site: Site) -> list[str]:
-    return on_hosts(site, "pgrep --oldest haproxy; pgrep -f '^sleep infinity|http[.]server'")
-
-
-def on_hosts(site: Site, script: str) -> list[str]:
-    return [machine.ok("root", script) for name, machine in site.machines.items() if name != "laptop"]

@@ -14,10 +14,13 @@ import pytest
 from rmctl.cli.main import main
 from rmctl.cli.setup.checks import find_outage_problem, list_problems
 from rmctl.cli.setup.fitness import list_warnings
-from rmctl.cli.setup.host.facts import Agent, Disk, HostFacts, Python, Server, parse_env
+from rmctl.cli.setup.host.database import Database
+from rmctl.cli.setup.host.env_files import parse_env
+from rmctl.cli.setup.host.facts import Agent, Disk, HostFacts, Python, Server
 from rmctl.cli.setup.host.releases import list_added_packages
 from rmctl.cli.setup.host.server_api import FleetFacts, FleetNode
-from rmctl.cli.setup.plan import SetupPlan, SetupRequest, make_plan
+from rmctl.cli.setup.inputs import BackupSource, UserSettings
+from rmctl.cli.setup.plan import SetupPlan, SetupRequest, StoredFacts, make_plan
 from rmctl.cli.setup.summary import describe_plan
 from rmctl.cli.setup.wheels import OwnWheel, is_compatible, rebuild_wheel
 from tests.support.setup_clients import write_installation
@@ -54,12 +57,14 @@ def installing(*hosts: HostFacts, **request: Any) -> SetupPlan:
     return make_plan(SetupRequest(WHEEL, **request), dict(zip("abc", hosts, strict=False)), None)
 
 
-def upgrading(a: Any = (), b: Any = (), fleet: FleetFacts | None = FLEET, **request: Any) -> SetupPlan:
+def upgrading(
+    a: Any = (), b: Any = (), fleet: FleetFacts | None = FLEET, database: Database | None = None, **request: Any
+) -> SetupPlan:
     """The server a and the node b were installed by hand, and c is empty."""
     manual = {"linked": OLD, "versions": {OLD: "0.4.0"}}
     server, node = empty("a", **manual, server=SERVER), empty("b", **manual, agent=AGENT)
     hosts = {"a": replace(server, **dict(a)), "b": replace(node, **dict(b)), "c": empty("c")}
-    return make_plan(SetupRequest(WHEEL, **request), hosts, fleet)
+    return make_plan(SetupRequest(WHEEL, **request), hosts, fleet, StoredFacts(database))
 
 
 def with_node(**changes: Any) -> FleetFacts:
@@ -128,7 +133,50 @@ def test_cloud_nodes_are_left_alone() -> None:
     ]
 
 
+def test_a_pool_and_options_apply_only_to_new_nodes() -> None:
+    _, old, new = upgrading(pool="studio", agent_options=("--zone", "z")).hosts
+    assert old.agent_files == {}
+    assert parse_env(new.agent_files["/etc/rmctl/agent.env"]) == {
+        "RM_AGENTS": "10.0.0.1:7444",
+        "RMCTL_AGENT_FLAGS": "--node c --address 10.0.0.3 --pool studio --zone z",
+    }
+
+
+@pytest.mark.parametrize(("record", "is_owner_node"), [("RMCTL_OWNER_GROUP=lab", True), ("", False)])
+def test_only_setups_own_members_make_later_nodes_owner_nodes(record: str, *, is_owner_node: bool) -> None:
+    plan = upgrading({"server": replace(SERVER, env=f"RMCTL_SERVER_FLAGS=--members lab\n{record}")})
+    assert [host.gains_owners for host in plan.hosts] == [False, False, is_owner_node]
+
+
+def test_a_rebuilt_server_does_not_take_over_its_predecessors_node() -> None:
+    request = SetupRequest(WHEEL, restore=BackupSource("/backups"))
+    plan = make_plan(request, {"a": empty("a")}, None, StoredFacts(Database(store_id="s", nodes=("a",))))
+    assert "--node a-2 " in plan.head.agent_files["/etc/rmctl/agent.env"]
+
+
+STOPPED = {"server": replace(SERVER, running=None), "versions": {OLD: WHEEL.version}}
 REFUSALS = {
+    "a: the server is stopped and disabled": upgrading(
+        {"server": replace(SERVER, running=None, is_disabled=True)}, fleet=None
+    ),
+    "a: the server is stopped, and only its nodes": upgrading(
+        STOPPED, fleet=None, database=Database(store_id="s", nodes=("d",))
+    ),
+    "b: its agent now uses a server that was restored later": upgrading(
+        STOPPED, {"agent": replace(AGENT, store_id="s", epoch=1)}, None, Database(store_id="s")
+    ),
+    "b: its agent belongs to another fleet": upgrading(
+        STOPPED, {"agent": replace(AGENT, store_id="t")}, None, Database(store_id="s")
+    ),
+    "a: it already has a database": upgrading(restore=BackupSource("/backups")),
+    "a: a restore was interrupted": installing(empty("a", server=Server(running=None, restored_from="/backups"))),
+    "a: the new settings would cut off": upgrading(
+        b={"agent": replace(AGENT, servers=("10.0.0.1:7444",))}, settings=UserSettings({"agents": ["0.0.0.0:7445"]})
+    ),
+    "a: pool/cloud has no fixed tier": upgrading(
+        fleet=replace(FLEET, takes_own_machines={"cloud": False}), pool="cloud"
+    ),
+    "b: it cannot become an owner node while it has jobs": upgrading(members="lab"),
     "a: systemd 239 is too old": installing(empty("a", systemd_version=239)),
     "a: /home/ops/python is in a home": installing(empty("a", python=replace(PYTHON, executable="/home/ops/python"))),
     "a: there is no apt": installing(empty("a", programs=()), docker=True),

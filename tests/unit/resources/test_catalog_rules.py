@@ -47,10 +47,6 @@ OCI = {"kind": "oci", "prices": {"m6i.large": 1}, "machine": {"image": "i"}}
             {"machine": {**STOCK, "image": "ami-1"}},
             'machine.stockImage: "debian-12" cannot be combined with machine.image; remove one of them',
         ),
-        (
-            {"machine": {"stockImage": "debian-12"}},
-            'machine.install: required with stockImage: "debian-12" does not contain rmctl',
-        ),
     ],
 )
 def test_a_tier_that_can_never_launch_is_rejected(fields: dict[str, Any], message: str) -> None:

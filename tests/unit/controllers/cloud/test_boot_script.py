@@ -13,7 +13,7 @@ import pytest
 
 from rmctl.controllers.cloud.boot_script import boot_script
 from rmctl.controllers.cloud.provider_requests import JOIN_TOKEN
-from rmctl.resources.kinds.boot_rules import MAX_USER_DATA_BYTES, RESERVED_BYTES
+from rmctl.resources.kinds.boot_rules import MAX_USER_DATA_BYTES, RESERVED_BYTES, SERVER_DOWNLOAD_BYTES
 from rmctl.resources.kinds.pool import Install, Machine, Tier
 from rmctl.resources.kinds.tier_rules import tier_findings
 from tests.architecture.tree import ROOT
@@ -266,3 +266,16 @@ def test_the_largest_accepted_settings_fit_the_limit() -> None:
     flags = ["--node", "n" * 63, "--zone", "z" * 255, *label_flags, "--metadata", "ec2"]
     script = boot_script(Machine.model_validate(machine), ",".join(["h" * 253 + ":7444"] * 3), flags)
     assert len(script.replace(JOIN_TOKEN, TOKEN).encode()) <= MAX_USER_DATA_BYTES
+
+
+def test_the_servers_wheel_fits_in_the_space_that_is_reserved_for_it() -> None:
+    flags = ["--node", "n" * 63, "--zone", "z" * 255, "--metadata", "ec2"]
+    machine = Machine.model_validate({"stockImage": "debian-12", "containers": True, "setup": "x"})
+    script = boot_script(machine, ",".join(["h" * 253 + ":7444"] * 3), flags)
+    assert len(script.replace(JOIN_TOKEN, TOKEN).encode()) <= RESERVED_BYTES + SERVER_DOWNLOAD_BYTES
+
+
+def test_only_a_url_takes_a_digest() -> None:
+    assert findings(install={"url": "server"}) == []
+    for install in ({**INSTALL, "url": "server"}, {"url": INSTALL["url"]}):
+        assert [field for field, _ in findings(install=install)] == ["machine.install.sha256"]

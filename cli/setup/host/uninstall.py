@@ -1,0 +1,50 @@
+"""Removes what `setup` has put on a node. The data, the user that owns it and the distribution's packages stay."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from rmctl.cli.setup.host.releases import prune
+from rmctl.cli.setup.host.services import EDGE_SYSCTL, FIRST_UNPRIVILEGED_PORT
+from rmctl.cli.setup.host.system import UNIT_DIRECTORY, env_file, run
+from rmctl.resources.installation import CONFIGURATION, PREFIX, PROGRAM, RELEASES
+
+NODE_UNITS = ("rmctl-agent.service", "rmctl-jobs.service", "rmctl-shims.socket", "rmctl-shims@.service")
+DROP_INS = ("user.conf", "with-owners.conf")
+IDENTITY_FILES = ("credential", "epoch", "servers.json", "ca.pem")
+
+
+def retire_agent(data: str) -> None:
+    """Stop a drained node's agent for good, and then the node services and proxies, which a drain leaves running."""
+    run("systemctl", "disable", "--now", "rmctl-agent")
+    run(PROGRAM, "agent", "--stop-jobs", "--node=retired", f"--data={data}")
+
+
+def uninstall(data: str) -> None:
+    """Each step can be repeated. None stops a job."""
+    run("systemctl", "disable", "--now", "rmctl-agent", check=False)
+    run("systemctl", "stop", "rmctl-shims.socket", check=False)
+    run("gpasswd", "--delete", "rmctl-agent", "docker", check=False)
+    if EDGE_SYSCTL.exists():
+        FIRST_UNPRIVILEGED_PORT.write_text("1024")
+        EDGE_SYSCTL.unlink()
+    for unit in NODE_UNITS:
+        drop_ins = UNIT_DIRECTORY / f"{unit}.d"
+        _remove(UNIT_DIRECTORY / unit, *(drop_ins / name for name in DROP_INS), drop_ins)
+    run("systemctl", "daemon-reload")
+    for link in filter(Path.is_symlink, (*Path(PROGRAM).parent.iterdir(), Path(PREFIX))):
+        if link.readlink() == Path(PROGRAM) or link.readlink().is_relative_to(RELEASES):
+            link.unlink()
+    prune([])
+    _remove(*(Path(data, name) for name in IDENTITY_FILES), env_file("agent"), Path(CONFIGURATION), Path(RELEASES))
+
+
+def _remove(*paths: Path) -> None:
+    """A directory stays if the user has put anything else in it."""
+    for path in paths:
+        if path.is_dir():
+            with suppress(OSError):
+                path.rmdir()
+        else:
+            path.unlink(missing_ok=True)

@@ -1,0 +1,162 @@
+"""`rmctl setup` changes, repairs, restores and shrinks a fleet, also when its input is bad or it is interrupted."""
+
+from __future__ import annotations
+
+import compileall
+import shutil
+from collections.abc import Iterator
+
+import pytest
+
+from rmctl.resources.version import VERSION
+from tests.compatibility.releases import unpack
+from tests.support.setup_clients import install_client, offer_wheels, write_installation
+from tests.support.setup_runs import (
+    SLEEPER,
+    deploy,
+    interrupt,
+    job_processes,
+    node_field,
+    running_release,
+    set_up,
+    snapshot,
+)
+from tests.support.ssh_hosts import Site, a_site
+from tests.support.waiting import until
+
+pytestmark = [
+    pytest.mark.needs("root", "ssh", "sshd", "sudo", "pip-wheel", "systemd-analyze", "dbus-daemon", "ip"),
+    pytest.mark.timeout(1200),
+]
+AWS = (
+    'agents = ["0.0.0.0:7444"]\nagentAddress = "a:7444"\n[aws]\nregion = "r"\nprofile = "rmctl"\ncredentials = "keys"\n'
+)
+KEYS = "[rmctl]\naws_access_key_id = id\naws_secret_access_key = swordfish\n"
+JOB = "pgrep -f '^sleep infinity'"
+NOTE = "rmctl init resource-manager note && sed -i 's|path: .*|path: /var/lib/rmctl/one.txt|' note.yaml"
+
+
+@pytest.fixture
+def site() -> Iterator[Site]:
+    with a_site("a", "b") as started:
+        offer_wheels(started)
+        install_client(started)
+        yield started
+
+
+def configure(site: Site, settings: str, code: int = 0) -> str:
+    site["laptop"].write("ops", "server.toml", settings)
+    result = set_up(site, "a --config server.toml --yes", code)
+    return result.out + result.err
+
+
+def test_bad_settings_and_definitions_change_nothing(site: Site) -> None:
+    laptop = site["laptop"]
+    laptop.ok("ops", f"{NOTE} && echo 'effectWorkers = 4' >server.toml")
+    set_up(site, "a --config server.toml --definitions .rm --yes")
+    laptop.ok("ops", "rmctl apply -f note.yaml --wait")
+    before = snapshot(site)
+
+    assert '"nope" is not one of' in configure(site, "placement.weights.nope = 1", code=3)
+    laptop.ok("ops", "mkdir .rm/workflows && echo 'import absent' >.rm/workflows/build.workflow.py")
+    assert "workflows/build.workflow.py: line 1" in set_up(site, "a --definitions . --yes", code=3).err
+    laptop.ok("ops", "rm -r .rm/*/*")
+    assert "lacks the kind note" in set_up(site, "a --definitions .rm --yes", code=3).err
+    assert snapshot(site) == before
+
+
+@pytest.mark.night
+@pytest.mark.needs("restic")
+def test_a_fleet_from_the_previous_setup_keeps_its_jobs_and_its_effective_settings(site: Site) -> None:
+    source = shutil.copytree(unpack("0.5.0"), site.shared / "0.5.0", symlinks=True)
+    source.chmod(0o755)
+    compileall.compile_dir(source / "rmctl", quiet=2)
+    shutil.rmtree(site.shared / "client")
+    write_installation(site.shared / "client", source, "/srv/shared/0.5.0", "0.5.0")
+    set_up(site, "a b --yes")
+    deploy(site, SLEEPER | {"count": 2})
+    jobs = job_processes(site)
+    site["a"].write("root", "/etc/rmctl/own.toml", 'agents = ["0.0.0.0:7444"]')
+    site["a"].write("root", "/etc/rmctl/server.toml", "never read")
+    site["a"].ok("root", "sed -i 's|FLAGS=|&--config /etc/rmctl/own.toml |' /etc/rmctl/server.env")
+
+    shutil.rmtree(site.shared / "client")
+    install_client(site)
+    set_up(site, "a b --yes")
+    assert node_field(site, "agentVersion") == [VERSION] * 2
+    overridden = "agents in /etc/rmctl/own.toml has no effect, because --agents overrides it"
+    assert overridden in site["laptop"].ok("ops", "rmctl doctor")
+    assert overridden in site["a"].ok("root", "journalctl -u rmctl-server")
+
+    files = site["a"].ok("root", "cat /etc/rmctl/server.{env,toml}")
+    assert "with its previous settings" in configure(site, 'http = ["0.0.0.0:22"]', code=1)
+    assert site["a"].ok("root", "cat /etc/rmctl/server.{env,toml}") == files
+
+    site["laptop"].write("ops", "keys", KEYS)
+    backup = '[backup]\nto = "/srv/my backups"\npasswordFile = "keys"'
+    assert "swordfish" not in configure(site, f'{AWS}endpoint = "http://127.0.0.1:9"\n{backup}')
+    assert "tls://0.0.0.0:7444" in site["laptop"].ok("ops", "rmctl server status")
+    site["a"].ok("root", f"{running_release(site, 'a', 'server')}/bin/python -c 'import cloud_sdk'")
+    assert site["a"].run("ops", "cat /etc/rmctl/files/aws.credentials").code == 1
+    until(lambda: site["a"].run("root", "journalctl -o cat -g back").out, lambda log: "backed up the server" in log)
+    assert set_up(site, "a b").out.count("unchanged") == 2
+    assert job_processes(site) == jobs
+
+
+@pytest.mark.night
+def test_a_server_is_repaired_and_then_restored_from_a_file_despite_interruptions(site: Site) -> None:
+    laptop = site["laptop"]
+    set_up(site, "a b --yes")
+    deploy(site, SLEEPER | {"count": 2})
+    jobs = job_processes(site)
+    site["a"].ok("root", "cd /usr/bin; mv $(readlink python3) python-next; ln -sf python-next python3")
+    site["a"].run("root", "systemctl restart rmctl-server rmctl-agent")
+    assert "name them too: b" in set_up(site, "a --yes", code=3).err
+    set_up(site, "a b --yes")
+
+    site.add("c")
+    laptop.ok("ops", "rmctl backup monday.db")
+    restore = "c b --restore monday.db"
+    assert "is answering at 10.77.0.1:7444" in set_up(site, f"{restore} --yes", code=3).err
+    site["a"].ok("root", "systemctl stop rmctl-server")
+    interrupt(site, restore, after="read monday.db")
+    interrupt(site, restore, after="server ready")
+    assert "not connected: a" in set_up(site, f"{restore} --yes").err
+    assert "uses a server that was restored later" in set_up(site, "a b --yes", code=3).err
+
+    site["a"].ok("root", "systemctl disable rmctl-server")
+    assert "Unheard" in laptop.ok("ops", "rmctl get node/a")
+    assert "Next: rmctl resume server" in set_up(site, f"{restore} a --yes").err
+    laptop.ok("ops", "rmctl resume server && rmctl wait bundle/sleeper node/a node/b && rmctl run -- true")
+    assert [site[name].ok("root", JOB) for name in "ab"] == jobs
+    assert "already has a database" in set_up(site, f"{restore} --yes", code=3).err
+
+
+@pytest.mark.night
+@pytest.mark.needs("haproxy", "nginx")
+def test_an_edge_node_is_removed_despite_interruptions_and_returns_as_an_owner_node(site: Site) -> None:
+    laptop = site["laptop"]
+    set_up(site, "a b --edge b --yes")
+    laptop.ok("ops", "rmctl cordon a")
+    deploy(site, SLEEPER | {"routes": [{"host": "app.example.com", "tls": False}]})
+    errors = set_up(site, "--remove b --yes", code=3).err
+    assert "job/sleeper/primary/sleeper cannot move" in errors
+    assert "it is the only edge node" in errors
+    assert "it has a server" in set_up(site, "--remove a --yes", code=3).err
+
+    laptop.ok("ops", "rmctl uncordon a")
+    set_up(site, "a --edge a --yes")
+    site["b"].ok("root", "pgrep haproxy && touch /var/lib/rmctl-agent-home/result")
+    interrupt(site, "--remove b", after="node/b drained")
+    interrupt(site, "--remove b", after="node/b deleted")
+    set_up(site, "--remove b --yes")
+    assert laptop.ok("ops", "rmctl get nodes -o name") == "node/a\n"
+    assert site["a"].ok("root", JOB)
+    until(lambda: site["b"].run("root", "pgrep -au rmctl-agent").out, lambda processes: processes == "")
+    assert site["b"].ok("root", "find /opt /usr/local/bin /etc -name '*rmctl*'") == ""
+    assert site["b"].path("/var/lib/rmctl-agent-home/result").exists()
+
+    set_up(site, "a b --yes")
+    assert "the agent will run as root" in set_up(site, "a b --members ops --yes").out
+    assert site["a"].ok("ops", "rmctl login >&2 && srun sh -c 'id -un; hostname'").split() == ["ops", "b"]
+    assert set_up(site, "a b").out.count("unchanged") == 2
