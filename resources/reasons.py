@@ -148,6 +148,7 @@ BundleReason = (
     | Annotated[Literal["Protected"], QUIET]
     | Annotated[Literal["NoFit"], NO_FIT]
     | Annotated[Literal["JobNotReady", "SwitchHeld"], BLOCKED]
+    | Annotated[Literal["RouteFailing"], Meaning("blocked", stays_ready=True)]
     | Annotated[Literal["RolloutFailed", "JobDropped", "Broken"], NEEDS_OPERATOR]
     | Annotated[Literal["Completed", "Cancelled"], ENDED]
 )
@@ -304,6 +305,7 @@ DetailType = Literal[
     "Schedulable", "Unhealthy", "DevicesUnhealthy", "GpuFailed", "Interrupted", "ImagesPrefetched", "Retained",
     "CapacityShort", "CatalogDegraded", "ProviderDegraded", "RemediationHeld", "Survives", "Churn",
     "Underflow", "Flapping", "Unusable", "Abortable", "Booked", "IdleCost", "Preempted", "ServerErrors", "StaleEdge",
+    "RouteFailing",
 ]
 DetailReason = Literal[
     # jobs and bundles

@@ -1,4 +1,4 @@
-"""Each edge node's latest count of responses, which controllers can read, unlike its usage samples."""
+"""Each edge node's latest response counts and checks, which controllers can read, unlike its usage samples."""
 
 from __future__ import annotations
 
@@ -9,13 +9,15 @@ from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
 
 PREFIX = "responses/"
+CHECKS_PREFIX = "backend-checks/"
 MAX_AGE_SECONDS = 30.0
 """Three samples, at the default heartbeat interval."""
 
 
 def put(tx: Tx, node: str, report: EdgeReport) -> None:
     routes = {uid: list(map(list, rows)) for uid, rows in report.routes.items()}
-    meta.put(tx, PREFIX + node, {"at": tx.now, "routes": routes, "countsInstances": report.counts_instances})
+    coverage = {"countsInstances": report.counts_instances, "countedSeconds": dict(report.counted_seconds)}
+    meta.put(tx, PREFIX + node, {"at": tx.now, "routes": routes, **coverage})
 
 
 def find(tx: Tx, node: str, route_uids: Collection[str] | None = None) -> EdgeReport | None:
@@ -26,8 +28,24 @@ def find(tx: Tx, node: str, route_uids: Collection[str] | None = None) -> EdgeRe
     if route_uids is None:
         route_uids = [uid for uid, rows in stored["routes"].items() if rows]
     routes = {uid: [InstanceResponses(*row) for row in stored["routes"].get(uid, ())] for uid in route_uids}
-    return EdgeReport(routes, stored["countsInstances"])
+    return EdgeReport(routes, stored["countsInstances"], stored.get("countedSeconds", {}))
 
 
 def drop(tx: Tx, node: str) -> None:
     meta.remove(tx, PREFIX + node)
+    drop_checks(tx, node)
+
+
+def put_checks(tx: Tx, node: str, results: dict[str, bool]) -> None:
+    meta.put(tx, CHECKS_PREFIX + node, results)
+
+
+def find_checks(tx: Tx, node: str) -> dict[str, bool] | None:
+    """Return whether each check has connected, or None if the node's agent has not reported on any."""
+    results: dict[str, bool] | None = meta.find(tx, CHECKS_PREFIX + node)
+    return results
+
+
+def drop_checks(tx: Tx, node: str) -> None:
+    if find_checks(tx, node) is not None:
+        meta.remove(tx, CHECKS_PREFIX + node)

@@ -7,11 +7,13 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from rmctl.agent.edge.open_requests import OpenRequests
 from rmctl.agent.logs import reading as logs
 from rmctl.agent.logs.reading import LogChunk, LogFile
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.durations import HOUR
-from rmctl.resources.records.requests import LoggedRequest, RequestCounts, parse_requests
+from rmctl.resources.records.requests import SWITCHING_PROTOCOLS, LoggedRequest, RequestCounts, parse_requests
+from rmctl.resources.records.responses import PROMPT_SECONDS
 
 MAX_BYTES_PER_SAMPLE = 8 * 1024 * 1024
 RECENT_SECONDS = 60.0
@@ -31,7 +33,9 @@ class Interval:
     counts: defaultdict[tuple[str, str], RequestCounts] = field(default_factory=lambda: defaultdict(RequestCounts))
     responses: Counter[tuple[str, str, str]] = field(default_factory=Counter)
     errors: Counter[tuple[str, str, str]] = field(default_factory=Counter)
-    """These two are by route UID, lineup and instance."""
+    abandoned: Counter[tuple[str, str, str]] = field(default_factory=Counter)
+    slow: Counter[tuple[str, str, str]] = field(default_factory=Counter)
+    """These four are by route UID, lineup and instance."""
     is_incomplete: bool = False
 
     def count(self, request: LoggedRequest) -> None:
@@ -41,6 +45,10 @@ class Interval:
             self.responses[key] += request.weight
             if request.status >= FIRST_SERVER_ERROR:
                 self.errors[key] += request.weight
+            elif request.is_abandoned:
+                self.abandoned[key] += request.weight
+            elif request.milliseconds >= 1000 * PROMPT_SECONDS and request.status != SWITCHING_PROTOCOLS:
+                self.slow[key] += request.weight
 
 
 class RequestCounter:
@@ -53,8 +61,11 @@ class RequestCounter:
         self._totals: defaultdict[str, RequestCounts] = defaultdict(RequestCounts)
         self._last_request_at: dict[str, float] = {}
         self._recent: deque[Interval] = deque()
+        self._waiting: Mapping[tuple[str, str, str], int] = {}
+        self._listed_at: dict[str, float] = {}
+        self._counted_seconds: dict[str, float] = {}
 
-    def sample(self, directory: Path, now: float) -> wire.Requests:
+    def sample(self, directory: Path, now: float, open_requests: OpenRequests | None = None) -> wire.Requests:
         """Count the new lines in the proxy's log directory, including the last ones of an instance that has exited."""
         interval, self._sampled_at = Interval(self._sampled_at, now), now
         files = logs.list_files(directory)
@@ -66,7 +77,15 @@ class RequestCounter:
         self._recent.append(interval)
         while len(self._recent) > 1 and not 0 <= now - self._recent[0].ended < RECENT_SECONDS:
             self._recent.popleft()
+        if open_requests is not None:
+            self._note_open_requests(open_requests, now)
         return self._to_wire()
+
+    def _note_open_requests(self, open_requests: OpenRequests, now: float) -> None:
+        self._waiting = open_requests.waiting
+        listed_at = max(open_requests.listed_at, self._started_at)
+        self._listed_at = {tag: self._listed_at.get(tag, listed_at) for tag in open_requests.instances}
+        self._counted_seconds = {tag: now - at for tag, at in self._listed_at.items()}
 
     def _count(self, files: list[LogFile], interval: Interval) -> str:
         """Add one instance's new lines to the interval, and return the position after them."""
@@ -105,15 +124,21 @@ class RequestCounter:
             incomplete=any(interval.is_incomplete for interval in self._recent),
             by_instance=self._responses_to_wire(),
             counts_instances=True,
+            counted_seconds=self._counted_seconds,
         )
 
     def _responses_to_wire(self) -> Iterator[wire.InstanceResponses]:
-        for key in sorted({key for interval in self._recent for key in interval.responses}):
+        for key in sorted({key for interval in self._recent for key in interval.responses} | self._waiting.keys()):
             route, lineup, instance = key
-            requests = sum(interval.responses[key] for interval in self._recent)
-            errors = sum(interval.errors[key] for interval in self._recent)
+            waiting = self._waiting.get(key, 0)
             yield wire.InstanceResponses(
-                route_uid=route, lineup=lineup, instance=instance, requests=requests, errors=errors
+                route_uid=route,
+                lineup=lineup,
+                instance=instance,
+                requests=waiting + sum(interval.responses[key] for interval in self._recent),
+                errors=sum(interval.errors[key] for interval in self._recent),
+                unanswered=waiting + sum(interval.abandoned[key] for interval in self._recent),
+                slow=sum(interval.slow[key] for interval in self._recent),
             )
 
 

@@ -14,6 +14,7 @@ import anyio
 
 from rmctl.agent.containers.engine import EngineError
 from rmctl.agent.containers.images import ImageManager
+from rmctl.agent.edge.open_requests import inspect_open_requests
 from rmctl.agent.edge.request_log import RequestCounter
 from rmctl.agent.hardware.gpu_usage import GpuMeter
 from rmctl.agent.hardware.machine_usage import MachineMeter
@@ -125,8 +126,11 @@ class UsageSampler:
             )
 
     def _count_requests(self, instances: Iterable[JobInstance]) -> wire.Requests | None:
-        proxy = next((each.request for each in instances if each.request.proxy == "haproxy"), None)
-        return None if proxy is None else self._requests.sample(self._logs / proxy.directory_name, time.time())
+        proxy = next((each for each in instances if each.request.proxy == "haproxy"), None)
+        if proxy is None:
+            return None
+        open_requests = inspect_open_requests(proxy.target.directory)
+        return self._requests.sample(self._logs / proxy.request.directory_name, time.time(), open_requests)
 
     def _read_processes(self, instance: JobInstance, meter: Meter, processes: ProcessTable) -> Reading | None:
         if not meter.root and (record := instance.directory.shim()) is not None:

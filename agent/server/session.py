@@ -91,6 +91,7 @@ class Session:
         """
         self._reported_ranks = hello.ranks
         self._reported_hosts: tuple[str, ...] = ()
+        self._reported_checks: dict[str, bool] | None = None
         self._pace = self._promised_pace = 0.0
         """The heartbeat interval that the server wants for jobs with failover, and the last one sent to it."""
         self._leaving: anyio.Event | None = None
@@ -158,7 +159,8 @@ class Session:
             messages = list(self._parts.outbox.take())  # first, so that a result follows the copies that it changed
             copies, ranks, hosts = self._changed_copies(), self._changed_ranks(), self._changed_hosts()
             image_files = self._changed_image_files()
-            has_news = any(each is not None for each in (copies, ranks, hosts, image_files))
+            checks = self._changed_checks()
+            has_news = any(each is not None for each in (copies, ranks, hosts, image_files, checks))
             if boottime() >= due or has_news or self._pace != self._promised_pace:
                 interval = min(self._welcome.heartbeat_seconds, self._pace or math.inf)
                 seq, due = seq + 1, boottime() + until_heartbeat(interval, time.time())
@@ -173,6 +175,7 @@ class Session:
                     image_files=image_files,
                     ranks=ranks,
                     hosts_without_backend=hosts,
+                    backend_checks=checks,
                     pace_seconds=self._pace,
                     reachable_servers=self._reachable_servers,
                     sent_at=time.time(),
@@ -225,6 +228,12 @@ class Session:
             return None
         self._reported_hosts = hosts
         return wire.Hosts(names=hosts)
+
+    def _changed_checks(self) -> wire.BackendChecks | None:
+        if (results := self._parts.supervisor.backends.check_results) == self._reported_checks:
+            return None
+        self._reported_checks = results
+        return wire.BackendChecks(has_connected=results)
 
     def _directories_to_check(self) -> list[wire.JobFolder]:
         """Return the next batch of job directories to verify, to recover from a missed Forget or a failed removal."""

@@ -30,7 +30,7 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import ExitCause
 from rmctl.resources.records.task_rows import SLOT_KEY
 from rmctl.resources.resource import ManagedResource
-from rmctl.store import events, listing, nodes, pauses, queue, resource_rows, resources
+from rmctl.store import edge_reports, events, listing, nodes, pauses, queue, resource_rows, resources
 from rmctl.store.capacity import device_bookings, ledger, unheard
 from rmctl.store.capacity.ledger import JobAllocation
 from rmctl.store.cluster import streams
@@ -271,6 +271,7 @@ def _store_facts(
     nodes.put_facts(tx, facts)
     enqueue_addresses(tx, (*hello.ranks, *(before.ranks if before else ())))
     enqueue_routes(tx, before.hosts_without_backend if before else ())
+    edge_reports.drop_checks(tx, facts.node)
 
 
 def _find_earlier_addresses(hello: Hello, before: NodeFacts | None) -> dict[str, str]:

@@ -158,6 +158,13 @@ class AgentFacts:
     def hosts_without_backend(self, node: str, hosts: tuple[str, ...]) -> None:
         self._store.write(lambda tx: _update_facts(tx, node, hosts_without_backend=hosts))
 
+    def backend_checks(self, node: str, results: dict[str, bool]) -> None:
+        def write(tx: Tx) -> None:
+            with suppress(Corrupt):
+                edge_responses.store_check_results(tx, node, results)
+
+        self._store.write(write)
+
     def responses(self, node: str, report: EdgeReport) -> None:
         def write(tx: Tx) -> None:
             with suppress(Corrupt):  # a damaged route or bundle must not end the edge node's session

@@ -402,6 +402,8 @@ class AgentService:
             await self._write(self._facts.ranks, node, parse_ranks(heartbeat.ranks))
         if heartbeat.HasField("hosts_without_backend"):
             await self._write(self._facts.hosts_without_backend, node, parse_hosts(heartbeat.hosts_without_backend))
+        if heartbeat.HasField("backend_checks"):
+            await self._write(self._facts.backend_checks, node, dict(heartbeat.backend_checks.has_connected))
         if heartbeat.reachable_servers:
             await self._write(self._facts.reachable_servers, node, heartbeat.reachable_servers)
         if (servers := self._announced_addresses()) != stream.servers:

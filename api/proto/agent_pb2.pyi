@@ -770,6 +770,7 @@ class Heartbeat(_message.Message):
     REACHABLE_SERVERS_FIELD_NUMBER: _builtins.int
     IMAGE_FILES_FIELD_NUMBER: _builtins.int
     SENT_AT_FIELD_NUMBER: _builtins.int
+    BACKEND_CHECKS_FIELD_NUMBER: _builtins.int
     seq: _builtins.int
     pace_seconds: _builtins.float
     """The interval from `Ack.pace_seconds`, once the agent keeps to it. An agent that is about to exit sends 0, unless
@@ -811,6 +812,10 @@ class Heartbeat(_message.Message):
     def image_files(self) -> Global___ImageFiles:
         """Set if the map has changed. It is empty at the start of a connection."""
 
+    @_builtins.property
+    def backend_checks(self) -> Global___BackendChecks:
+        """Set if the results have changed. They are unknown at the start of a connection."""
+
     def __init__(
         self,
         *,
@@ -826,14 +831,57 @@ class Heartbeat(_message.Message):
         reachable_servers: _builtins.int = ...,
         image_files: Global___ImageFiles | None = ...,
         sent_at: _builtins.float = ...,
+        backend_checks: Global___BackendChecks | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "hosts_without_backend", b"hosts_without_backend", "image_files", b"image_files", "images", b"images", "ranks", b"ranks", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backend_checks", b"backend_checks", "copies", b"copies", "hosts_without_backend", b"hosts_without_backend", "image_files", b"image_files", "images", b"images", "ranks", b"ranks", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "hosts_without_backend", b"hosts_without_backend", "image_files", b"image_files", "images", b"images", "kept", b"kept", "pace_seconds", b"pace_seconds", "ranks", b"ranks", "reachable_servers", b"reachable_servers", "removable_images", b"removable_images", "sent_at", b"sent_at", "seq", b"seq", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backend_checks", b"backend_checks", "copies", b"copies", "hosts_without_backend", b"hosts_without_backend", "image_files", b"image_files", "images", b"images", "kept", b"kept", "pace_seconds", b"pace_seconds", "ranks", b"ranks", "reachable_servers", b"reachable_servers", "removable_images", b"removable_images", "sent_at", b"sent_at", "seq", b"seq", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Heartbeat: _TypeAlias = Heartbeat  # noqa: Y015
+
+@_typing.final
+class BackendChecks(_message.Message):
+    """Whether the node's HAProxy can connect to each routed job, by the ID of its check. Untried ones are omitted."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class HasConnectedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bool
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    HAS_CONNECTED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def has_connected(self) -> _containers.ScalarMap[_builtins.str, _builtins.bool]: ...
+    def __init__(
+        self,
+        *,
+        has_connected: _abc.Mapping[_builtins.str, _builtins.bool] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_connected", b"has_connected"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackendChecks: _TypeAlias = BackendChecks  # noqa: Y015
 
 @_typing.final
 class ImageFiles(_message.Message):
@@ -3211,12 +3259,33 @@ class Requests(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class CountedSecondsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     TOTALS_FIELD_NUMBER: _builtins.int
     RECENT_FIELD_NUMBER: _builtins.int
     RECENT_SECONDS_FIELD_NUMBER: _builtins.int
     INCOMPLETE_FIELD_NUMBER: _builtins.int
     BY_INSTANCE_FIELD_NUMBER: _builtins.int
     COUNTS_INSTANCES_FIELD_NUMBER: _builtins.int
+    COUNTED_SECONDS_FIELD_NUMBER: _builtins.int
     recent_seconds: _builtins.float
     incomplete: _builtins.bool
     """Some of that period's lines were skipped, because there were too many."""
@@ -3234,6 +3303,10 @@ class Requests(_message.Message):
     def by_instance(self) -> _containers.RepeatedCompositeFieldContainer[Global___InstanceResponses]:
         """The same period's responses, per route, lineup and instance."""
 
+    @_builtins.property
+    def counted_seconds(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
+        """For each instance in a route, how long its requests had been counted when this sample was taken."""
+
     def __init__(
         self,
         *,
@@ -3243,10 +3316,11 @@ class Requests(_message.Message):
         incomplete: _builtins.bool = ...,
         by_instance: _abc.Iterable[Global___InstanceResponses] | None = ...,
         counts_instances: _builtins.bool = ...,
+        counted_seconds: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_instance", b"by_instance", "counts_instances", b"counts_instances", "incomplete", b"incomplete", "recent", b"recent", "recent_seconds", b"recent_seconds", "totals", b"totals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_instance", b"by_instance", "counted_seconds", b"counted_seconds", "counts_instances", b"counts_instances", "incomplete", b"incomplete", "recent", b"recent", "recent_seconds", b"recent_seconds", "totals", b"totals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3263,11 +3337,15 @@ class InstanceResponses(_message.Message):
     INSTANCE_FIELD_NUMBER: _builtins.int
     REQUESTS_FIELD_NUMBER: _builtins.int
     ERRORS_FIELD_NUMBER: _builtins.int
+    UNANSWERED_FIELD_NUMBER: _builtins.int
+    SLOW_FIELD_NUMBER: _builtins.int
     route_uid: _builtins.str
     lineup: _builtins.str
     instance: _builtins.str
     requests: _builtins.int
     errors: _builtins.int
+    unanswered: _builtins.int
+    slow: _builtins.int
     def __init__(
         self,
         *,
@@ -3276,10 +3354,12 @@ class InstanceResponses(_message.Message):
         instance: _builtins.str = ...,
         requests: _builtins.int = ...,
         errors: _builtins.int = ...,
+        unanswered: _builtins.int = ...,
+        slow: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "instance", b"instance", "lineup", b"lineup", "requests", b"requests", "route_uid", b"route_uid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "instance", b"instance", "lineup", b"lineup", "requests", b"requests", "route_uid", b"route_uid", "slow", b"slow", "unanswered", b"unanswered"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 
 from rmctl.api.proto import agent_pb2 as wire
@@ -16,7 +17,10 @@ def parse_edge_report(requests: wire.Requests) -> EdgeReport:
     """Leave out the edge's own responses, and counts that cannot be true."""
     if requests.counts_instances:
         rows = [
-            (each.route_uid, InstanceResponses(each.lineup, each.instance, each.requests, each.errors))
+            (
+                each.route_uid,
+                InstanceResponses(each.lineup, each.instance, each.requests, each.errors, each.unanswered, each.slow),
+            )
             for each in requests.by_instance
         ]
     else:
@@ -27,6 +31,7 @@ def parse_edge_report(requests: wire.Requests) -> EdgeReport:
         ]
     routes = defaultdict(list)
     for uid, row in rows:
-        if row.errors <= row.requests <= MAX_REQUESTS:
+        if row.errors + row.unanswered <= row.requests <= MAX_REQUESTS:
             routes[uid].append(row)
-    return EdgeReport(dict(routes), requests.counts_instances)
+    counted = {tag: seconds for tag, seconds in requests.counted_seconds.items() if math.isfinite(seconds)}
+    return EdgeReport(dict(routes), requests.counts_instances, counted)

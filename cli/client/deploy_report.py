@@ -30,7 +30,7 @@ from rmctl.cli.client.watching import Topic, Update, WatchChange
 from rmctl.cli.errors import CliError, Stalled, WaitTimedOut
 from rmctl.cli.output.progress import open_progress
 from rmctl.cli.output.terminal import print_info, warn
-from rmctl.cli.views.deploy_lines import rollout_of, route_address, undo_targets
+from rmctl.cli.views.deploy_lines import explain_unreached, rollout_of, route_address, undo_targets
 from rmctl.cli.views.logs import shown_attempt
 from rmctl.cli.views.wire import (
     Document,
@@ -212,7 +212,10 @@ class DeployReport:
         if any(entry.get("routes") for entry in spec(owner).get("jobs", ())):
             edge: Document = next(iter(self._list(EDGE)), {})
             routes = (each for each in self._list(ROUTE, namespace(owner)) if spec(each).get("bundle") == name(owner))
-            addresses += [route_address(route, edge) for route in routes if not spec(route).get("redirect")]
+            for route in (each for each in routes if not spec(each).get("redirect")):
+                addresses.append(route_address(route, edge))
+                if edge:
+                    self._warn_of_unreached_jobs(route)
         role = (status(owner).get("active") or {}).get("role")
         for job in () if name(owner) in self._without_ports else self._jobs.list_jobs(owner):
             if not spec(job).get("routed") and role in (None, spec(job).get("role")):
@@ -231,14 +234,27 @@ class DeployReport:
             if text := describe_traffic(verdict):
                 scope = SAMPLE_NOTE if quotes_counts(verdict) else ""
                 print_info(f"Requests to {name(owner)}/{entry}: {text}{scope}")
+        for record in status(owner).get("versions") or ():
+            if record.get("current") and record.get("requestFailure"):
+                warn(f"{name(owner)}/{record['entry']} fails clearly more requests than its previous version")
+                if targets := sorted(record.get("deployedBy", ()), reverse=True):
+                    undo = self._session.command("undo", *targets, project=namespace(owner))
+                    print_info(f"To undo the change: {undo}")
+
+    def _warn_of_unreached_jobs(self, route: Document) -> None:
+        for job in (place["job"] for place in spec(route).get("backends", ())):
+            if (namespace(route), f"job/{job}") in self._restarted and (reason := explain_unreached(route, job)):
+                warn(f"the rollout did not wait for route/{name(route)} to reach {job}, because {reason}")
+                return
 
     def _print_expired_holds(self) -> None:
-        for job, since in self._holds.items():
-            query = {"for": f"{JOB.name}/{job.name}", "project": job.project, "limit": str(MAX_EVENTS)}
+        for held, since in self._holds.items():
+            project = held.project or self._session.project
+            query = {"for": f"{held.kind.name}/{held.name}", "project": project, "limit": str(MAX_EVENTS)}
             with suppress(CliError):
                 for event in self._session.client.get(paths.EVENTS, query).get("items", ()):
                     if event.get("type") == "HoldExpired" and _revision_of(event) > since:
-                        warn(f"{job} {event.get('message')}")
+                        warn(f"{held} {event.get('message')}")
 
     def _explain(self, unready: Sequence[Document]) -> None:
         """Tell what became of the resource that has ended the wait."""
@@ -351,6 +367,8 @@ class _DeployTracker(WaitTracker):
             self._jobs.observe(job)
             if status(job).get("holdUntil"):
                 self.holds.setdefault(Target(JOB, name(job), namespace(job)), _revision_of(job))
+                if bundle := self.pending.get((BUNDLE.name, namespace(job), spec(job).get("bundle", ""))):
+                    self.holds.setdefault(bundle, _revision_of(job))  # it continues the hold until the job listens
             if _is_long_wait(job):
                 super()._report(job)
         super().observe(change)
@@ -375,6 +393,9 @@ class _DeployTracker(WaitTracker):
     def _note_probation(self, key: tuple[str, str, str], owner: Document) -> None:
         if (rollout_of(owner).get("suspended") or {}).get("reason") == "MinReady" and not is_status_stale(owner):
             self._probations[key] = owner
+        elif unreachable := rollout_of(owner).get("unreachable"):
+            self._probations.pop(key, None)
+            self.progress.update(title(owner), unreachable)
         else:
             self._probations.pop(key, None)
             self.progress.clear(title(owner))

@@ -71,3 +71,13 @@ def route_address(route: Document, edge: Document) -> str:
     address, state = public_address(spec(route), spec(edge)), ready(route)
     is_blocked = state.nature in ("blocked", "needsOperator") and state.reason != "NoBackend"
     return f"{address} (route/{name(route)} {state.message})" if is_blocked else address
+
+
+def explain_unreached(route: Document, job: str) -> str | None:
+    """Return why a rollout has passed a job to which the edge has not connected."""
+    state = spec(route).get("checks", {}).get(job, {}).get("state", "Unchecked")
+    if state in ("Reached", "NotReady") or (spec(route).get("listen") or "").endswith("udp"):
+        return None
+    if state == "Unchecked":
+        return "the edge is not responding, or its agents are older than 0.6"
+    return "the edge could not connect to its previous version either"

@@ -22,7 +22,6 @@ from rmctl.controllers.admission.traffic import check_claims
 from rmctl.controllers.scheduling.placement_requests import asks_of
 from rmctl.controllers.workloads.expansion.array_fields import change_errors
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
-from rmctl.controllers.workloads.expansion.traffic_fields import route_warnings
 from rmctl.placement.devices.matching import MAX_ASKS
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import timestamp
@@ -118,12 +117,7 @@ def _job_names(bundle: Document | None) -> set[str]:
 def _bundle_warnings(jobs: Iterable[ExpectedJob]) -> list[str]:
     """Return one warning per entry and field, including fields inherited from templates."""
     warnings = (
-        text
-        for job in jobs
-        for text in (
-            *job_warnings(f"spec.jobs[{job.entry}]", job.spec, job.spec.requirements),
-            *route_warnings(f"spec.jobs[{job.entry}]", job.spec),
-        )
+        text for job in jobs for text in job_warnings(f"spec.jobs[{job.entry}]", job.spec, job.spec.requirements)
     )
     return list(dict.fromkeys(warnings))
 

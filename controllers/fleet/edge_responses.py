@@ -1,4 +1,4 @@
-"""Combines the edge nodes' counts of responses, and enqueues the rollouts and routes that a new count concerns."""
+"""Combines the edge nodes' counts and checks, and enqueues the rollouts and routes that a new report concerns."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.route import Route
+from rmctl.resources.names import Ref
 from rmctl.resources.records.responses import EdgeReport, InstanceResponses, Tally
 from rmctl.store import edge_reports, queue
 from rmctl.store.db.transaction import Tx
@@ -29,6 +30,11 @@ class EdgeResponses:
         """Leave out the instances that have left the route, as far as the agents can tell."""
         current = {"", *route.spec.instances.values()}
         return Tally.of(row for row in self.of(route) if row.instance in current)
+
+    def counted_seconds(self, instance: str) -> float:
+        """Return how much of the instance's time in its routes every edge node has reported on."""
+        reports = self.reports.values()
+        return min((report.counted_seconds.get(instance, 0.0) if report else 0.0 for report in reports), default=0.0)
 
 
 def instance_tag(job: Job) -> str:
@@ -52,10 +58,10 @@ def store_report(tx: Tx, node: str, report: EdgeReport) -> None:
     responses = EdgeResponses({**earlier, node: report})
     routes = [route for route in _list_concerned(tx, [*earlier.values(), report]) if route.spec.forwards_http]
     for route in routes:
-        if responses.of_backends(route).is_mostly_errors:
+        if responses.of_backends(route).is_outage:
             queue.enqueue(tx, route.ref)
         bundle = reader.by_name(Bundle, route.spec.bundle, route.project)
-        if bundle is not None and bundle.status.rollout.counts_requests(tx.now):
+        if bundle is not None and (bundle.status.rollout.counts_requests(tx.now) or bundle.status.has_failed_requests):
             queue.enqueue(tx, bundle.ref)
 
 
@@ -66,3 +72,21 @@ def _list_concerned(tx: Tx, reports: Sequence[EdgeReport | None]) -> Sequence[Ro
         return routes
     counted = {uid for report in filter(None, reports) for uid, rows in report.routes.items() if rows}
     return [route for route in routes if route.uid in counted]
+
+
+def read_check_results(tx: Tx, edge: Edge | None) -> dict[str, bool] | None:
+    """Return whether any edge node has connected, by check. None if all of them are silent or too old to tell."""
+    stored = (edge_reports.find_checks(tx, node) for node in (edge.status.nodes if edge else ()))
+    reports = [report for report in stored if report is not None]
+    if not reports:
+        return None
+    return {check: any(each.get(check) for each in reports) for report in reports for check in report}
+
+
+def store_check_results(tx: Tx, node: str, results: dict[str, bool]) -> None:
+    earlier = edge_reports.find_checks(tx, node)
+    edge_reports.put_checks(tx, node, results)
+    news = {check for check, _ in results.items() - (earlier or {}).items()}
+    for route in Reader(tx, 0.0).list_all(Route):
+        if earlier is None or any(check.id in news for check in route.spec.checks.values()):
+            queue.enqueue(tx, Ref("bundle", route.spec.bundle, route.project))

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 from rmctl.controllers.cloud.supply import Supply
-from rmctl.controllers.fleet.edge_responses import EdgeResponses, read_responses
+from rmctl.controllers.fleet.edge_responses import EdgeResponses, read_check_results, read_responses
 from rmctl.controllers.fleet.node_loss import Silence
 from rmctl.controllers.fleet.pool_nodes import PoolNodes
 from rmctl.controllers.fleet.view import Fleet
@@ -157,6 +157,9 @@ class FleetReader(Reader):
 
     def responses(self, edge: Edge | None, routes: Sequence[Route]) -> EdgeResponses:
         return read_responses(self._tx, edge, routes)
+
+    def check_results(self, edge: Edge | None) -> dict[str, bool] | None:
+        return read_check_results(self._tx, edge)
 
     def certificate(self, name: str) -> StoredCertificate | None:
         return certificates.find(self._tx, name)

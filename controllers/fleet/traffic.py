@@ -16,7 +16,7 @@ from rmctl.resources.kinds.bundle import Bundle, BundleSpec, Claim
 from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_fields.references import first_port
-from rmctl.resources.kinds.route import HTTP, Route, RouteEntry, RouteSpec, Users, wildcard_of
+from rmctl.resources.kinds.route import HTTP, LONGEST_HOLD_SECONDS, Route, RouteEntry, RouteSpec, Users, wildcard_of
 from rmctl.resources.labels import ROUTE_LABEL
 from rmctl.resources.names import Ref, job_ref, to_wire_name
 from rmctl.resources.records.certificate import StoredCertificate
@@ -177,6 +177,8 @@ def table_entry(route: Route, certificate: StoredCertificate | None, users: User
         entry["certificate"] = {"id": certificate.id, "digest": certificate.digest}
     if spec.hold_until is not None:
         entry["holdSeconds"] = spec.max_hold_seconds
+        if spec.hold_seconds is None:
+            entry["longestHoldSeconds"] = LONGEST_HOLD_SECONDS
     if spec.basic_auth is not None:
         entry["basicAuth"] = {"project": route.project, "secret": spec.basic_auth.secret, "users": []}
         if users is not None:
@@ -231,6 +233,9 @@ def _build_table(edge: Edge | None, served: Sequence[Route], proxy: str | None, 
         table["holdLimits"] = limits
     if edge is not None and proxy == HTTP:
         table["log"] = _log_settings(edge, routes)
+        # This includes the port routes, because nginx cannot check a backend.
+        if checks := {each.id: each.endpoint for route in served for each in route.spec.checks.values() if each.id}:
+            table["checks"] = checks
     return table | {"revision": revision_of(table)}
 
 

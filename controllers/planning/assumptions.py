@@ -50,7 +50,7 @@ from rmctl.resources.records.effect import (
     Rejected,
 )
 from rmctl.resources.values import changed
-from rmctl.store import effects, listing, nodes, queue, resources
+from rmctl.store import edge_reports, effects, listing, nodes, queue, resources
 from rmctl.store.auth import secrets
 from rmctl.store.capacity import volumes
 from rmctl.store.db.transaction import Tx
@@ -89,6 +89,9 @@ class Assumptions:
 
     def begin(self, tx: Tx) -> None:
         self.keep_alive(tx)
+        for edge in resources.list_all(tx, "edge"):
+            for name in edge.status.nodes:
+                edge_reports.drop_checks(tx, name)  # no proxy will report, so a ready job counts as listening
         for node in self._fleet.nodes.by_name.values():
             if (machine := node.status.machine) and node.status.phase == "booting" and not machine.problem:
                 self._boot_after(tx, node, machine.ordered_at)

@@ -16,7 +16,7 @@ from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_fields.references import changed_peers
-from rmctl.resources.kinds.route import SHARE_OF_HOLD
+from rmctl.resources.kinds.route import LONGEST_HOLD_SECONDS, SHARE_OF_HOLD
 from rmctl.resources.names import Ref
 
 
@@ -88,6 +88,11 @@ def list_downtimes(sandbox: Sandbox, reader: FleetReader, affected: Sequence[Job
             continue
         hold_seconds = min((route.max_hold_seconds for route in routes), default=None)
         stop = _stop_within(hold_seconds, before[0], jobs[0]) if hold_seconds else None
+        if hold_seconds and stop is not None and all(route.hold_seconds is None for route in routes):
+            if seconds > hold_seconds or stop.seconds + seconds <= LONGEST_HOLD_SECONDS:
+                stop = StopTime(0.0, 0.0)  # the default hold counts from the old instance's exit
+            else:
+                hold_seconds = LONGEST_HOLD_SECONDS
         yield Downtime(owner, name, None if seconds == math.inf else seconds, hold_seconds, stop)
 
 

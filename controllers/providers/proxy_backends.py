@@ -13,6 +13,7 @@ from rmctl.controllers.providers.agent_commands import File
 from rmctl.controllers.providers.volume_commands import Secrets
 from rmctl.resources.canonical_json import Document, digest_of
 from rmctl.resources.kinds.route import WILDCARD, check_host, check_host_or_wildcard, check_path, wildcard_of
+from rmctl.resources.records.proxies import CHECKS_BACKEND
 from rmctl.resources.values import cache_last
 from rmctl.store.auth.certificates import KEY, PROJECT
 
@@ -26,6 +27,11 @@ backend {backend}
     retries 3
     default-server check inter 1s fall 2 rise 1 init-addr libc,none pool-purge-delay 250ms
 {lines}
+"""
+# HAProxy resets a check's connection before the handshake is complete, so the job never accepts it.
+CHECKS = f"""
+backend {CHECKS_BACKEND}
+    default-server check inter 1s fall 1 rise 1 downinter 250ms init-addr libc,none
 """
 UNAVAILABLE = 'http-request return status 503 content-type text/plain string "this host has no {missing} yet\\n"'
 # The health check only connects, so it passes a job that speaks another protocol. A route's credit is restored by any
@@ -117,6 +123,12 @@ def backend_section(route: HostRoute, table: Document) -> str:
     else:
         lines += (f"    {line}" for line in _forwarding(route, table))
     return BACKEND.format(backend=route.backend, log=proxy_log.backend_lines(table, route.name), lines="\n".join(lines))
+
+
+def checks_section(table: Document) -> str:
+    checks = table.get("checks", {})
+    servers = "".join(f"    server {name} {to}\n" for name, to in checks.items() if ENDPOINT.fullmatch(to))
+    return CHECKS + servers if servers else ""
 
 
 def _access_rules(route: HostRoute, table: Document) -> Iterator[str]:

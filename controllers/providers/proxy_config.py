@@ -10,7 +10,13 @@ from collections.abc import Iterator, Sequence
 
 from rmctl.controllers.providers import proxy_hold, proxy_log, proxy_rules
 from rmctl.controllers.providers.agent_commands import File
-from rmctl.controllers.providers.proxy_backends import FULL_CREDIT, HostRoute, backend_section, endpoints
+from rmctl.controllers.providers.proxy_backends import (
+    FULL_CREDIT,
+    HostRoute,
+    backend_section,
+    checks_section,
+    endpoints,
+)
 from rmctl.controllers.providers.volume_commands import Secrets
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.route import HTTP, WILDCARD, check_listen
@@ -137,7 +143,7 @@ def proxy_files(table: Document, secrets: Secrets) -> tuple[File, ...]:
         hold=proxy_hold.global_lines(table),
         log=proxy_log.frontend_lines(table),
         challenge=CHALLENGE.format(thumbprint=table["thumbprint"]) if table["thumbprint"] else "",
-        backends="".join(backend_section(route, table) for route in routes),
+        backends="".join(backend_section(route, table) for route in routes) + checks_section(table),
     )
     certificates = {route.host: route.certificate.path for route in routes if route.certificate}
     lists = {
@@ -151,6 +157,7 @@ def proxy_files(table: Document, secrets: Secrets) -> tuple[File, ...]:
         *{file.path: file for route in routes for file in route.files}.values(),
         *proxy_rules.files(table),
         *proxy_hold.files(table),
+        *proxy_log.files(table),
     )
 
 

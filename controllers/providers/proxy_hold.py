@@ -64,4 +64,7 @@ def backend_lines(table: Document, route: str) -> str:
     A released request passes through the backend's rules again, so no earlier rule may remove what they need.
     """
     limit = table.get("holdLimits", {}).get(route)
-    return "" if limit is None else BACKEND.format(seconds=table["routes"][route]["holdSeconds"], limit=limit)
+    if limit is None:
+        return ""
+    entry = table["routes"][route]
+    return BACKEND.format(seconds=entry.get("longestHoldSeconds", entry["holdSeconds"]), limit=limit)

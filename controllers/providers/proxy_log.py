@@ -5,7 +5,12 @@ HAProxy's own counters restart at every reload, so the log is the only source of
 
 from __future__ import annotations
 
+import json
+
+from rmctl.controllers.providers.agent_commands import File
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.records.proxies import ABANDONED_REQUESTS, LOGGED_ROUTES
+from rmctl.resources.records.requests import UNDELIVERED
 
 SAMPLED_LINES_PER_SECOND = 100
 
@@ -14,6 +19,11 @@ SAMPLED_LINES_PER_SECOND = 100
 FRONTEND = """\
     log stdout len 1024 format raw local0 notice
     log-format "rq %[date(0,ms)] %[var(txn.route)] %s %[var(txn.weight)] %ST %Ta %B %tsc {request}\""""
+MARK_ABANDONED = f"""
+    unique-id-format %rt
+    acl abandoned unique-id -m str -f {ABANDONED_REQUESTS}
+    http-response set-status {UNDELIVERED} if abandoned
+    http-response del-acl({ABANDONED_REQUESTS}) %rt if abandoned"""
 FULL_REQUEST = "%[var(txn.client)] %HM %{+Q,+E}HPO"
 ANONYMOUS_REQUEST = "- %HM -"
 
@@ -31,10 +41,20 @@ BACKEND = """\
     http-response set-log-level silent if {{ status lt 500 }} !{{ var(txn.weight) -m found }}"""
 
 
+def files(table: Document) -> tuple[File, ...]:
+    if "log" not in table:
+        return ()
+    routes = {
+        f"host_{name}": {"uid": route["uid"], "instances": list(route.get("instances", {}).values())}
+        for name, route in table["log"]["routes"].items()
+    }
+    return File(LOGGED_ROUTES, json.dumps(routes)), File(ABANDONED_REQUESTS, "")
+
+
 def frontend_lines(table: Document) -> str:
     if "log" not in table:
         return ""
-    return FRONTEND.format(request=FULL_REQUEST if table["log"]["showsClients"] else ANONYMOUS_REQUEST)
+    return FRONTEND.format(request=FULL_REQUEST if table["log"]["showsClients"] else ANONYMOUS_REQUEST) + MARK_ABANDONED
 
 
 def backend_lines(table: Document, route: str) -> str:

@@ -75,9 +75,9 @@ class UpdateRule(UpdatePolicy):
     ready_timeout_seconds: Annotated[Number, Field(gt=0)] = 600
     """The rollout halts if the updated jobs do not become ready within this time."""
     halt_on_errors: Bool | None = None
-    """Whether to halt if the updated jobs answer clearly more of their routes' requests with 5xx than the old ones. By
-    default, only a change that is undone on failure is judged, during `minReadySeconds`. `true` judges every change,
-    during `minReadySeconds` and the first three minutes of a canary pause, so it needs one of the two."""
+    """Whether to halt if the updated jobs fail clearly more of their routes' requests than the old ones. By default,
+    only a change that is undone on failure is halted. `true` covers every change, and the first three minutes of a
+    canary pause. It needs `minReadySeconds` or a canary."""
 
 
 def _stored_volume_name(name: str) -> str:
@@ -297,7 +297,11 @@ class Rollout(RolloutProgress):
     traffic: dict[Text, TrafficVerdict] = Field(default_factory=dict)
     """The verdict on each updated entry that has a host route. It stays until the bundle is changed again."""
     baselines: dict[Text, TrafficBaseline] = Field(default_factory=dict)
-    """What each of those entries is compared with once it has no old job left. Empty if no rollout is in progress."""
+    """What each of those entries is compared with once it has no old job left. Empty once the counting has ended."""
+    unreachable: str = ""
+    """Describes a ready job that the rollout is waiting for, because the edge cannot connect to it."""
+    counted_until: Instant | None = None
+    """Set for a minute after a rollout that did not wait for its requests to be counted."""
 
     @property
     def is_condemned(self) -> bool:
@@ -373,6 +377,10 @@ class BundleStatus(Status):
 
     def is_bystander(self, generation: int) -> bool:
         return self.rollout.is_bystander(generation)
+
+    @property
+    def has_failed_requests(self) -> bool:
+        return any(record.current and record.request_failure for record in self.versions or ())
 
 
 class Bundle(ManagedResource[BundleSpec, BundleStatus]):

@@ -833,6 +833,10 @@ class JobStatus(Status):
     """The instances that will be stopped once other jobs have reloaded their ready lists, or have exited."""
     hold_until: Instant | None = None
     """Set while the job's routes hold requests for its next instance: when the hold times out."""
+    hold_since: Instant | None = None
+    """When that hold began."""
+    hold_instance: str | None = None
+    """The instance whose stop has begun that hold."""
     gpu_index: int | None = None
     """The index of the job's first GPU on its node."""
     devices: tuple[str, ...] = ()

@@ -17,7 +17,7 @@ CANARY_WATCH_SECONDS = 180.0
 SuspensionReason = Literal["Busy", "MinReady", "Canary"]
 TrafficOutcome = Literal[
     "Passed", "Worse", "Overruled", "Unwatched",
-    "TooFewRequests", "SharedErrors", "NotRestarted", "OldAgent", "SilentEdge",
+    "TooFewRequests", "SharedErrors", "SlowBefore", "NotRestarted", "OldAgent", "SilentEdge",
 ]  # fmt: skip
 
 
@@ -69,13 +69,17 @@ class TrafficVerdict(Frozen):
     """`Worse` halts the rollout, and becomes `Overruled` after `rmctl promote`. `Passed`: not clearly worse than the
     old version. `Unwatched`: the requests were only counted. The others say why there is no verdict."""
     requests: Int = 0
-    """The number of responses from the new version."""
+    """The number of requests to the new version."""
     errors: Int = 0
     """How many of those were 5xx."""
+    unanswered: Int = 0
+    """How many got no response header."""
+    is_worse: bool = False
+    """Whether the new version is clearly worse, even if that has halted nothing."""
     old_requests: Int = 0
-    """The number of responses from the old version."""
+    """The number of requests to the old version."""
     old_errors: Int = 0
-    """How many of those were 5xx."""
+    """How many of those failed."""
     node: str = ""
     """For `OldAgent` and `SilentEdge`, the edge node."""
 
@@ -89,6 +93,10 @@ class TrafficBaseline(Frozen):
     """The number of responses."""
     errors: Int = 0
     """How many of those were 5xx."""
+    unanswered: Int = 0
+    """How many got no response header."""
+    slow: Int = 0
+    """How many others took five seconds or longer."""
     is_final: bool = False
     """Whether the entry has changed again, so that `instances` may include a failed version, and adds no counts."""
     is_obsolete: bool = False

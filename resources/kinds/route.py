@@ -33,6 +33,8 @@ CONNECTION_HEADERS = frozenset(
 WILDCARD = "*."
 PATH_SEGMENT = re.compile(r"[-A-Za-z0-9._~@]+", re.ASCII)
 DEFAULT_HOLD_SECONDS = 30
+LONGEST_HOLD_SECONDS = 120
+"""The default counts from the old instance's exit, so this limits the whole hold."""
 SHARE_OF_HOLD = 1 / 3
 """The part of a hold for open requests. The rest is for the old instance's exit and the new one's start."""
 LISTEN = re.compile(r"([1-9][0-9]{0,4})/(tcp|udp)", re.ASCII)
@@ -170,7 +172,8 @@ class RouteEntry(Frozen):
     """The host's certificate. If unset, the edge orders one from its `acme` account."""
     hold_seconds: Annotated[Int, Field(ge=0, le=60)] | None = None
     """How long the edge holds a request while the entry's last ready job is being updated, restarted or moved. 0 turns
-    holds off. Requires `host`, and defaults to 30."""
+    holds off. Requires `host`. By default, a hold lasts until 30 seconds after the old instance has exited, and at most
+    two minutes."""
     redirect: Annotated[Text, AfterValidator(check_host)] | None = None
     """A host name to which requests are redirected, with status 308 and the same path, instead of reaching the job."""
     tls: Bool | None = None
@@ -282,6 +285,32 @@ class RouteEntry(Frozen):
         return self.entrance == other.entrance
 
 
+class BackendCheck(Frozen):
+    """Whether the edge has connected to a job's current instance."""
+
+    state: Literal["NotReady", "Pending", "Unreachable", "Reached", "Unchecked"]
+    """`Pending`: not tried yet. `Unreachable`: every attempt failed. `Unchecked`: the edge was silent or too old."""
+    id: Annotated[str, Field(pattern="^[0-9a-f]*$")] = ""
+    """The name under which the edge reports its result. Empty while the job is not ready."""
+    endpoint: str = ""
+    """The job's address and port."""
+    since: Instant = 0.0
+    """When the job became ready or, for `Reached`, when the edge connected."""
+    is_required: Bool = False
+    """Whether a rollout waits for the check, because the edge could reach the job before."""
+
+    @property
+    def is_awaited(self) -> bool:
+        return self.state in ("Pending", "Unreachable")
+
+    @property
+    def problem(self) -> str:
+        if self.state == "Pending":
+            return f"the edge has yet to connect to it at {self.endpoint}"
+        advice = "check that it listens on that port and not only on 127.0.0.1, and that no firewall is in the way"
+        return f"the edge cannot connect to it at {self.endpoint}; {advice}"
+
+
 class RouteSpec(RouteEntry, Spec):
     """One of a job entry's `routes`. Its bundle creates it, and keeps its backends up to date."""
 
@@ -293,6 +322,8 @@ class RouteSpec(RouteEntry, Spec):
     """The entry's ready jobs in the active replica. If none is ready, those that have a node."""
     instances: dict[Text, Annotated[str, Field(pattern="^[0-9a-f]{8}$")]] = Field(default_factory=dict)
     """For each backend's job, the tag of its instance, under which the edge counts its responses."""
+    checks: dict[Text, BackendCheck] = Field(default_factory=dict)
+    """For each of the entry's jobs, whether the edge has connected to it. Until then, it is no ready backend."""
     is_ready: Bool = False
     """Whether the backends are ready."""
     has_ended: Bool = False

@@ -35,7 +35,9 @@ class VersionRecord(Frozen):
     """Why its changed probe has failed on a running instance. It is cleared once the probe has passed."""
     probe_failing: bool = False
     """Whether a job is reporting that failure for the version's latest deploy."""
+    request_failure: str = ""
+    """How it has failed clearly more requests than its predecessor. It is cleared once the version serves well."""
 
     @property
     def is_marked(self) -> bool:
-        return self.state == "failed" or bool(self.probe_failure)
+        return self.state == "failed" or bool(self.probe_failure or self.request_failure)

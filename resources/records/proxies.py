@@ -14,6 +14,12 @@ latest requests all got no HTTP response.
 MASTER_SOCKET = "master.sock"
 HELD_BACKENDS = "held.json"
 """Maps each HAProxy backend that is holding requests to the seconds after which the agent closes its streams."""
+LOGGED_ROUTES = "routes.json"
+"""Maps each HAProxy backend to its route's `uid` and the tags of its `instances`."""
+ABANDONED_REQUESTS = "abandoned.list"
+"""An empty ACL, to which the agent adds the numbers of the open requests whose clients have left."""
+CHECKS_BACKEND = "checks"
+"""A backend without traffic, which has a server for each `BackendCheck`."""
 STREAM_NICE = 1
 """The priority that marks WebSockets and event streams, because HAProxy's list of sessions shows no headers."""
 REQUEST_DRAIN_SECONDS = 5.0

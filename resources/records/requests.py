@@ -38,6 +38,8 @@ class LoggedRequest(NamedTuple):
     termination: str
     client_text: str
     """The client's address, the method and the quoted path. It is never interpreted."""
+    is_abandoned: bool = False
+    """True if the client left before the response header."""
     lineup: str = ""
     instance: str = ""
     """These two are as in `InstanceResponses`. Empty unless the server's name ends in `:LINEUP:INSTANCE`."""
@@ -75,7 +77,7 @@ def parse_requests(output: bytes) -> Iterator[LoggedRequest]:
     """Yield the requests in a proxy's output, skipping other lines and an unfinished last one."""
     for match in LINE.finditer(output.decode("latin-1")):
         at, route_uid, server, weight, status, milliseconds, size, termination, client_text = match.groups()
-        has_left = int(status) < 100 or termination.startswith(LEFT_BEFORE_RESPONSE)
+        has_left = int(status) < 100 or int(status) == UNDELIVERED or termination.startswith(LEFT_BEFORE_RESPONSE)
         broke_off = termination[1] in DURING_BODY and SWITCHING_PROTOCOLS < int(status) < UNDELIVERED
         job, _, suffix = server.rpartition("_")
         yield LoggedRequest(
@@ -88,6 +90,7 @@ def parse_requests(output: bytes) -> Iterator[LoggedRequest]:
             int(size),
             termination[:2],
             client_text,
+            has_left,
             *suffix.split(":")[1:3],
         )
 

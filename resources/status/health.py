@@ -26,6 +26,8 @@ SERVER_ERRORS: Final = "ServerErrors"
 """The condition of a route whose jobs are ready but are failing most requests, and the verdict on it."""
 GPU_FAILED: Final = "GpuFailed"
 """The condition of a node that works but has a failed or missing GPU, and the verdict on it."""
+ROUTE_FAILING: Final = "RouteFailing"
+"""The condition of a bundle whose jobs are ready but are not serving its route's clients, and the verdict on it."""
 STALE_EDGE: Final = "StaleEdge"
 """The condition of a route whose latest change has not reached an unresponsive edge node, and the verdict on it."""
 
@@ -83,7 +85,12 @@ class ResourceHealth(NamedTuple):
     @property
     def is_warning(self) -> bool:
         """True for a problem of a resource that is still serving. The Ready condition itself is True."""
-        return self.kind in ("route", "node") and self.meaning.stays_ready
+        return self.kind in ("route", "node", "bundle") and self.meaning.stays_ready
+
+    @property
+    def counts_as_ready(self) -> bool:
+        """True if an owner may build on the resource. A bundle's failing route must not change its owner's children."""
+        return self.status == "True" or (self.kind == "bundle" and self.is_warning)
 
     @property
     def is_unready(self) -> bool:
@@ -117,6 +124,8 @@ def assess(
     message = on_one_line(ready.message)
     if kind == "job" and loop is not None and loop.status == "True" and meaning_of(kind, ready.reason).is_routine:
         return ResourceHealth(kind, "False", "CrashLooping", f"keeps crashing: {loop.message}; it {message}", stalled)
+    if kind == "bundle" and ROUTE_FAILING in by_type and ready.reason == "AllRunning":
+        return ResourceHealth(kind, "False", ROUTE_FAILING, f"{message}, but {by_type[ROUTE_FAILING].message}", stalled)
     if kind == "route" and SERVER_ERRORS in by_type and ready.reason == "Serving":
         return ResourceHealth(kind, "False", SERVER_ERRORS, f"is serving, but {by_type[SERVER_ERRORS].message}")
     renewal = by_type.get("CertificateFailed")

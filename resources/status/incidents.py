@@ -12,7 +12,7 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rmctl.resources.names import BUILT_IN_KINDS, Ref
-from rmctl.resources.status.health import ResourceHealth, health_of, is_outdated
+from rmctl.resources.status.health import SERVER_ERRORS, ResourceHealth, health_of, is_outdated
 
 if TYPE_CHECKING:
     from rmctl.resources.resource import ManagedResource
@@ -52,7 +52,7 @@ class State(NamedTuple):
         if self.available:
             return self.available != "True"
         is_failing = self.health.status == "False" and self.is_problem and not self.health.is_warning
-        return self.ref.kind == "route" and is_failing
+        return self.ref.kind == "route" and (is_failing or self.health.reason == SERVER_ERRORS)
 
 
 class Harm(IntEnum):
@@ -226,7 +226,7 @@ def _harm(states: Sequence[State]) -> Harm:
     return Harm.DEGRADED if any(state.health.status == "False" for state in states) else Harm.UNKNOWN
 
 
-def _rank(incident: Incident) -> tuple[Harm, int, int, float, Ref]:
-    """Within one level of harm, the incident that takes down or affects more resources comes first, then the oldest."""
-    down = sum(state.is_down for state in (*incident.roots, *incident.effects))
-    return incident.harm, -down, -len(incident.root_of), incident.since, incident.roots[0].ref
+def _rank(incident: Incident) -> tuple[Harm, bool, int, int, float, Ref]:
+    """Within one level of harm, a route's outage comes first, then the larger incident, then the oldest."""
+    down = [state.ref.kind for state in (*incident.roots, *incident.effects) if state.is_down]
+    return incident.harm, "route" not in down, -len(down), -len(incident.root_of), incident.since, incident.roots[0].ref

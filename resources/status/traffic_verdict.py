@@ -11,13 +11,16 @@ SAMPLE_NOTE = " (a sample: at most a minute of the rollout, counted up to 15s la
 def describe_traffic(verdict: Mapping[str, Any]) -> str | None:
     """Describe a `TrafficVerdict` in its JSON form. Returns None if nothing was judged, and nothing was counted."""
     requests, old_requests = verdict.get("requests", 0), verdict.get("oldRequests", 0)
-    noun = "request" if requests == 1 else "requests"
-    new = f"the new version answered {verdict.get('errors', 0)} of {requests} {noun} with 5xx"
+    new = f"the new version {describe_failures(requests, verdict.get('errors', 0), verdict.get('unanswered', 0))}"
     both = f"{new}, and the old one {verdict.get('oldErrors', 0)} of {old_requests}"
     node = verdict.get("node")
     match verdict.get("outcome"):
         case "Passed" | "Worse" | "Overruled":
             return both
+        case "Unwatched" if verdict.get("isWorse"):
+            return both
+        case "SlowBefore":
+            return f"not judged, because the old version kept requests waiting too: {new}"
         case "TooFewRequests":
             return f"not judged, because of too little traffic: {both if requests else 'no request was counted'}"
         case "SharedErrors":
@@ -32,6 +35,15 @@ def describe_traffic(verdict: Mapping[str, Any]) -> str | None:
             return "not judged, because no edge node is serving"
         case _:
             return new if requests else None
+
+
+def describe_failures(requests: int, errors: int, unanswered: int) -> str:
+    total = f"{requests} request" if requests == 1 else f"{requests} requests"
+    if errors and unanswered:
+        return f"failed {errors + unanswered} of {total} ({errors} with 5xx, {unanswered} unanswered)"
+    if unanswered:
+        return f"left {unanswered} of {total} unanswered"
+    return f"answered {errors} of {total} with 5xx"
 
 
 def quotes_counts(verdict: Mapping[str, Any]) -> bool:

@@ -2,7 +2,8 @@
 
 It appends each POST's body to `DIRECTORY/posts`, and takes as many seconds as the path says. It does not start while
 `DIRECTORY/pause` exists, exits if it finds `DIRECTORY/fail`, and creates `DIRECTORY/twice` beside another instance.
-A GET gets status 500 with the probability in the variable `FAILING`.
+A GET gets status 500 with the probability in the variable `FAILING`, and no response if `HANGING` is set.
+It listens after `DELAY` seconds, on `ADDRESS` and `PORT` if they are set. The response to `/endless` never ends.
 """
 
 from __future__ import annotations
@@ -22,6 +23,12 @@ class Handler(BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
 
     def do_GET(self) -> None:
+        if "HANGING" in os.environ:
+            time.sleep(300)
+        if self.path == "/endless":
+            self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Type: audio/mpeg\r\n\r\n")
+            while self.wfile.write(b"."):
+                time.sleep(1)
         status = b"500 Broken" if random.random() < float(os.environ.get("FAILING", "0")) else b"200 OK"
         self.wfile.write(b"HTTP/1.1 %s\r\nContent-Length: 0\r\n\r\n" % status)
 
@@ -48,4 +55,5 @@ if __name__ == "__main__":
         time.sleep(0.05)
     if (directory / "fail").exists():
         sys.exit(1)
-    Server(("0.0.0.0", int(sys.argv[1])), Handler).serve_forever()
+    time.sleep(float(os.environ.get("DELAY", "0")))
+    Server((os.environ.get("ADDRESS", "0.0.0.0"), int(os.environ.get("PORT", sys.argv[1]))), Handler).serve_forever()

@@ -297,7 +297,11 @@ def _choose_steps(tx: Tx, request: UndoRequest, named: Collection[Ref]) -> list[
     history = generations.of(tx, subject.uid)
     if request.to is not None:
         target = _generation_by_number(ref, history, request.to, current if live is not None else None)
-        step = _warning_of_failure(tx, UndoStep(ref, live, deleted, target, restart=_restart_after(tx, live, target)))
+        step = UndoStep(ref, live, deleted, target, restart=_restart_after(tx, live, target))
+        if request.automatic and live is not None and VersionHistory.read(tx, live).list_obstacles(target):
+            applied = tuple(map(str, changed_fields(target.document, live.document)))
+            return [_skipping_failure(tx, replace(step, fields=applied))]
+        step = _warning_of_failure(tx, step)
         return [replace(step, warnings=(*step.warnings, *_describe_kept_images(step)))]
     if live is None:
         return [UndoStep(ref, live, deleted, history[0])]

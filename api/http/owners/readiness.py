@@ -63,7 +63,7 @@ def _find_unready(child: AnyResource) -> Obstacle | None:
     health = health_of(child)
     if health.is_stopped and isinstance(child, Bundle) and any(job.start_mode == "auto" for job in child.spec.jobs):
         return Obstacle("ChildNotReady", f"{child.ref} is stopped; run {quoted('start', child.ref)}", child.ref)
-    if health.status == "True" and not health.stalled:
+    if health.counts_as_ready and not health.stalled:
         return None
     stall = conditions.find(child.status.conditions, "Stalled")
     detail = stall.message if stall is not None and health.status == "True" else health.message

@@ -110,7 +110,7 @@ class Reads:
             "labels": dict(resource.labels),
             "spec": visible["spec"],
             "status": visible["status"],
-            "ready": health.status == "True" and not health.stalled and not health.is_stopped,
+            "ready": health.counts_as_ready and not health.stalled and not health.is_stopped,
             "deleting": resource.deleting,
             "owned": resource.owner == self._owner.uid,
         }

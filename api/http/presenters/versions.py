@@ -16,6 +16,7 @@ from rmctl.resources.durations import format_age
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node_service import PROJECT, NodeService
+from rmctl.resources.kinds.route import Route
 from rmctl.resources.kinds.version_record import VersionRecord
 from rmctl.resources.names import Ref
 from rmctl.store import resources
@@ -44,12 +45,18 @@ class FailedDeploy(NamedTuple):
 def list_failed_deploys(tx: Tx, resource: AnyResource) -> Iterator[FailedDeploy]:
     """Yield the changes that deployed a failing version. They have no undo while a rollout gives its own advice."""
     owner = resources.find(tx, resource.belongs_to) if isinstance(resource, Job) else resource
+    if isinstance(resource, Route):
+        owner = resources.find(tx, Ref("bundle", resource.spec.bundle, resource.project))
     if not isinstance(owner, Bundle | NodeService) or owner.deleting:
         return
     for record in owner.status.versions or ():
         if not record.current or (isinstance(resource, Job) and record.entry != entry_of(resource.spec)):
             continue
-        problem = describe_failure(record) if record.state == "failed" else record.probe_failure
+        if isinstance(resource, Route) and record.entry != resource.spec.job:
+            continue
+        problem = record.probe_failure
+        if record.state == "failed" or record.request_failure:
+            problem = describe_failure(record)
         for changed, number in _list_deploys(tx, owner, record) if problem else ():
             history = generations.of(tx, changed.uid)
             change = f"generation {number} of {changed.ref}{_describe_write(history, number, tx.now)}"

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.bundle import status as bundle_status
 from rmctl.controllers.kinds.bundle.addresses import with_addresses
+from rmctl.controllers.kinds.bundle.backend_checks import with_checks
 from rmctl.controllers.kinds.bundle.failover import FailoverPlan, plan_failover, with_held_switch
 from rmctl.controllers.kinds.bundle.jobs import (
     ExpansionCache,
@@ -24,7 +25,13 @@ from rmctl.controllers.kinds.bundle.members import member_counts
 from rmctl.controllers.kinds.bundle.replica_data import changed_volumes, plan_data, with_replica_data
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
 from rmctl.controllers.kinds.bundle.surplus import Surplus, has_removed_active_backup
-from rmctl.controllers.kinds.bundle.traffic import route_changes, with_failover_setting, with_replica_state
+from rmctl.controllers.kinds.bundle.traffic import (
+    plan_routes,
+    route_condition,
+    with_failover_setting,
+    with_replica_state,
+)
+from rmctl.controllers.kinds.bundle.traffic_verdicts import with_request_failures
 from rmctl.controllers.kinds.bundle.view import BundleView, observe
 from rmctl.controllers.kinds.bundle.watches import BUNDLE_WATCHES
 from rmctl.controllers.messages import counted
@@ -100,6 +107,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
         expected, problem = jobs_in_force(bundle, cache.expanded(bundle, view.templates), view.jobs), ""
     except Invalid as invalid:
         expected, problem = existing_jobs(bundle, view.jobs), str(invalid)
+    view = with_checks(bundle, expected, view, now)
     stand_ins = () if bundle.status.active is None else _find_stand_ins(bundle, view, expected, problem, now)
     failover = plan_failover(bundle, expected, view, now, stand_ins) if expected else FailoverPlan(bundle.status.active)
     if failover.active is not None:  # a job may refer to its own bundle by name
@@ -135,6 +143,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
         bundle, requested, view.jobs, status.templates, now, origin=view.change, writes_jobs=bool(children)
     )
     if versions.records:
+        versions = with_request_failures(versions, bundle.status.rollout, plan.rollout, view)
         status = updated(status, conditions=with_probe_trials(status.conditions, bundle, view.jobs, children))
     status = updated(
         status,
@@ -145,9 +154,12 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
         delete_at=delete_at,
         versions=versions.records,
     )
+    routes = plan_routes(bundle, expected, failover, view, now)
     next_check = earliest(
         (
             plan.next_check,
+            plan.rollout.counted_until,
+            routes.next_check,
             failover.next_check,
             versions.next_check,
             now + AWAITED_RECHECK_SECONDS if view.is_awaited else None,
@@ -157,9 +169,9 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     return Decision(
         status,
         finalizers=_with_finalizer(bundle.finalizers),
-        children=(*children, *route_changes(bundle, expected, failover, view)),
+        children=(*children, *routes.changes),
         texts=texts_of(children, expected),
-        events=(*_events(bundle, status, children), *data.events, *failover.events, *versions.events),
+        events=(*_events(bundle, status, children), *data.events, *failover.events, *versions.events, *routes.events),
         enqueue=(*data.enqueue, *plan.surplus.enqueue, *changed_volumes(bundle, data.replicas)),
         requeue_after=requeue_after,
     )
@@ -245,6 +257,7 @@ def _status(
         bundle_status.available_with_surplus(bundle, jobs, missing, plan.surplus),
         bundle_status.resilience_condition(bundle, jobs, view.domains),
         bundle_status.stalled_condition(bundle, jobs, broken, plan, problem),
+        route_condition(view.routes),
     )
     return BundleStatus(
         observed_generation=bundle.generation,

@@ -8,9 +8,10 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from rmctl.controllers.kinds.bundle.addresses import hold_reason
+from rmctl.controllers.kinds.bundle.backend_checks import as_seen_by_edge, describe_unreachable
 from rmctl.controllers.kinds.bundle.fallback import Fallback, fall_back
 from rmctl.controllers.kinds.bundle.surplus import RECHECK_SECONDS, Surplus, keep_surplus
-from rmctl.controllers.kinds.bundle.traffic_verdicts import judge_traffic
+from rmctl.controllers.kinds.bundle.traffic_verdicts import judge_traffic, with_late_watch
 from rmctl.controllers.kinds.bundle.view import BundleView, Peers
 from rmctl.controllers.messages import counted
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
@@ -92,6 +93,8 @@ def plan_rollout(
     ]
     if first == "primary":
         members = [changed(member, backup=not member.backup) for member in members]
+    if view.checks:
+        members = [as_seen_by_edge(member, jobs.get(member.name), view) for member in members]
     members = _with_split_gangs(members, desired, jobs)
     outdated = ((jobs[member.name].spec, desired[member.name]) for member in members if member.state == "outdated")
     policy = policy_of(bundle, view.change, outdated)
@@ -133,9 +136,12 @@ def plan_rollout(
         updated=updated_count,
         total=len(members),
         first=first if batch.progress.is_active else "backup",
+        unreachable=describe_unreachable(batch.waiting_for, view) or "",
         traffic=verdicts,
-        baselines=baselines if batch.progress.is_active else {},
+        baselines=baselines,
     )
+    if baselines and not rollout.is_active:
+        rollout = with_late_watch(rollout, before, now)
     backup_problem = _unschedulable_backup(members, jobs) if batch.held and not policy.all_at_once else ""
     surplus = keep_surplus(bundle, expected, jobs, rollout, view.obstacles)
     next_check = earliest((batch.next_check, now + RECHECK_SECONDS)) if surplus.jobs else batch.next_check

@@ -2,23 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from rmctl.controllers.fleet.edge_responses import instance_tag
 from rmctl.controllers.fleet.traffic import entrance_label
+from rmctl.controllers.kinds.bundle.backend_checks import find_place, list_routes, list_timeouts
 from rmctl.controllers.kinds.bundle.failover import FailoverPlan
 from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.runtime.decision import Apply, Delete
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
-from rmctl.controllers.workloads.expansion.traffic_fields import backend_port, port_index
 from rmctl.controllers.workloads.peers import is_listed_as_ready
 from rmctl.resources.canonical_json import Document, without
+from rmctl.resources.conditions import Cause, Condition, condition
 from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.route import Route, RouteEntry
+from rmctl.resources.kinds.route import Route, RouteEntry, RouteSpec
 from rmctl.resources.labels import BUNDLE_LABEL, ROUTE_LABEL
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_display_name, route_name
+from rmctl.resources.records.event import Event
+from rmctl.resources.status.health import ROUTE_FAILING, SERVER_ERRORS, is_outdated
+
+
+class RoutePlan(NamedTuple):
+    changes: Sequence[Apply | Delete]
+    events: Sequence[Event]
+    next_check: float | None
 
 
 def with_failover_setting(documents: Mapping[str, Document], latest_document: Document) -> dict[str, Document]:
@@ -52,49 +62,84 @@ def with_replica_state(
     return result
 
 
-def route_changes(
-    bundle: Bundle, expected: Sequence[ExpectedJob], plan: FailoverPlan, view: BundleView
-) -> Iterator[Apply | Delete]:
+def plan_routes(
+    bundle: Bundle, expected: Sequence[ExpectedJob], plan: FailoverPlan, view: BundleView, now: float
+) -> RoutePlan:
     existing = {route.name: route for route in view.routes}
-    for entry in bundle.spec.jobs:
-        for route in entry.routes:
-            first = next((job.spec for job in expected if job.spec.job_name == entry.job_name), None)
-            ports = () if first is None else first.requirements.required_host_ports
-            before = existing.pop(route_name(route.claim), None)
-            document = route.model_dump(mode="json", by_alias=True, exclude_none=True) | {
-                "bundle": bundle.name,
-                "job": entry.job_name,
-                "hasStandby": bundle.spec.replica_count == 2,
-                **_backends(route, entry.job_name, port_index(route, ports) or 0, plan.role, before, view),
-            }
-            # What a new version answers before it is ready must not count against it.
-            if route.forwards_http and (document["isReady"] or entry.job_name not in bundle.status.rollout.baselines):
-                document |= _instances(document["backends"], view)
-            if any(job.status.ended for job in view.jobs if job.spec.entry == entry.job_name):
-                document["hasEnded"] = True
-            if entry.job_name in plan.unserved:
-                document["heldSwitch"] = plan.held_back
-            if before is None or before.document != document:
-                labels = {BUNDLE_LABEL: bundle.name, ROUTE_LABEL: entrance_label(route.entrance)}
-                yield Apply(Ref("route", route_name(route.claim), bundle.project), document, labels)
-    for removed in existing.values():
-        if not removed.deleting:
-            yield Delete(removed.ref)
+    changes: list[Apply | Delete] = []
+    events: list[Event] = []
+    timeouts = list(list_timeouts(view))
+    for entry, route, index in list_routes(bundle, expected):
+        before = existing.pop(route_name(route.claim), None)
+        document = route.model_dump(mode="json", by_alias=True, exclude_none=True) | {
+            "bundle": bundle.name,
+            "job": entry,
+            "hasStandby": bundle.spec.replica_count == 2,
+            **_backends(route, entry, index, plan.role, before, view),
+        }
+        if checks := view.checks.get(route.claim):
+            document["checks"] = {job: check.model_dump(mode="json", by_alias=True) for job, check in checks.items()}
+        if before is not None and (hold_until := _hold_for_check(route, document, before.spec, view)) is not None:
+            if now < hold_until:
+                document |= _holding(hold_until)
+                timeouts.append(hold_until)
+            elif before.spec.hold_until is not None:
+                message = f"was not listening within the hold of {route.claim}, so requests got 503"
+                events.append(Event("HoldExpired", message, "Warning"))
+        # What a new version answers before it is ready must not count against it.
+        if route.forwards_http and (document["isReady"] or entry not in bundle.status.rollout.baselines):
+            document |= _instances(document["backends"], view)
+        if any(job.status.ended for job in view.jobs if job.spec.entry == entry):
+            document["hasEnded"] = True
+        if entry in plan.unserved:
+            document["heldSwitch"] = plan.held_back
+        if before is None or before.document != document:
+            labels = {BUNDLE_LABEL: bundle.name, ROUTE_LABEL: entrance_label(route.entrance)}
+            changes.append(Apply(Ref("route", route_name(route.claim), bundle.project), document, labels))
+    changes += (Delete(removed.ref) for removed in existing.values() if not removed.deleting)
+    return RoutePlan(changes, events, min(timeouts, default=None))
 
 
 def _backends(route: RouteEntry, entry: str, index: int, role: str, before: Route | None, view: BundleView) -> Document:
     """List the entry's ready jobs. Without one, keep a former entry's, hold requests, or list the placed jobs."""
     jobs = [job for job in view.jobs if job.spec.role == role and not job.deleting]
     own = sorted((job for job in jobs if job.spec.entry == entry), key=lambda job: job.spec.member)
-    ready = [place for job in own if is_listed_as_ready(job) and (place := _place(job, route, index, view))]
+    awaited = {name for name, check in view.checks.get(route.claim, {}).items() if check.is_awaited}
+    serving = {(job_display_name(job.name), job.status.node) for job in jobs if is_listed_as_ready(job)}
+
+    def only_ready(places: Sequence[Document]) -> list[Document]:
+        return [place for place in places if (place["job"], place["node"]) in serving and place["job"] not in awaited]
+
+    places = (find_place(job, route, index, view) for job in own if job.status.phase in ("starting", "running"))
+    placed = [place.model_dump(exclude_unset=True) for place in places if place is not None]
+    ready = only_ready(placed)
     if not ready and before is not None:
-        serving = {(job_display_name(job.name), job.status.node) for job in jobs if is_listed_as_ready(job)}
-        ready = [place for place in before.document["backends"] if (place["job"], place["node"]) in serving]
+        ready = only_ready(before.document["backends"])
     hold_until = latest(job.status.hold_until for job in own)
     if not ready and hold_until is not None and route.max_hold_seconds:
-        return {"backends": [], "isReady": False, "holdUntil": rfc3339(hold_until)}
-    placed = (_place(job, route, index, view) for job in own if job.status.phase in ("starting", "running"))
-    return {"backends": ready or list(filter(None, placed)), "isReady": bool(ready)}
+        return _holding(hold_until)
+    return {"backends": ready or placed, "isReady": bool(ready)}
+
+
+def _holding(until: float) -> Document:
+    return {"backends": [], "isReady": False, "holdUntil": rfc3339(until)}
+
+
+def _hold_for_check(route: RouteEntry, document: Document, before: RouteSpec, view: BundleView) -> float | None:
+    """Return until when to hold requests for a ready job to which the edge has yet to connect.
+
+    A job without a probe may even have let its predecessor or its last peer stop, with no hold of their own.
+    """
+    checks = view.checks.get(route.claim, {})
+    placed = {place["job"] for place in document["backends"]}
+    awaited = {job: check.since for job, check in checks.items() if job in placed and check.is_awaited}
+    if not (awaited and route.max_hold_seconds):
+        return None
+    limit = max(awaited.values()) + route.max_hold_seconds
+    if before.hold_until is not None:
+        return min(before.hold_until, limit)
+    has_probe = any(job.spec.readiness for job in view.jobs if job_display_name(job.name) in awaited)
+    return limit if before.is_ready and not has_probe else None
 
 
 def _instances(backends: Sequence[Document], view: BundleView) -> Document:
@@ -103,8 +148,20 @@ def _instances(backends: Sequence[Document], view: BundleView) -> Document:
     return {"instances": tags} if tags else {}
 
 
-def _place(job: Job, route: RouteEntry, index: int, view: BundleView) -> Document | None:
-    port = backend_port(job.spec, job.status.ports or job.spec.requirements.host_ports, index, route.protocol)
-    address = view.peers.addresses.get(job.status.node or "")
-    place = {"job": job_display_name(job.name), "node": job.status.node, "address": address, "port": port}
-    return place if address and port else None
+def find_route_failure(route: Route) -> str | None:
+    """Return how the route is failing although its jobs are ready."""
+    spec = route.spec
+    reasons = {each.reason for each in route.status.conditions}
+    if SERVER_ERRORS in reasons:
+        return f"{route.ref} is failing most requests"
+    is_unreachable = any(check.state == "Unreachable" for check in spec.checks.values())
+    if "NoBackend" in reasons and not is_outdated(route) and (spec.is_ready or is_unreachable):
+        return f"{route.ref} gets no response from {spec.job}"
+    return None
+
+
+def route_condition(routes: Sequence[Route]) -> Condition | None:
+    for route in routes:
+        if failure := find_route_failure(route):
+            return updated(condition(ROUTE_FAILING, True, ROUTE_FAILING, failure), cause=Cause.of(route.ref))
+    return None

@@ -15,13 +15,20 @@ from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.controllers.workloads.rollout.batches import Policy, RolloutMember, Version
 from rmctl.controllers.workloads.rollout.inputs import is_restart
+from rmctl.controllers.workloads.rollout.proof import job_version, runs_its_spec
+from rmctl.controllers.workloads.rollout.version_records import Versions, describe_failure
 from rmctl.resources.kinds.bundle import Bundle, Rollout
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.rollout import TrafficBaseline, TrafficOutcome, TrafficVerdict
+from rmctl.resources.kinds.version_record import VersionRecord
 from rmctl.resources.model import updated
+from rmctl.resources.records.event import Event
 from rmctl.resources.records.responses import InstanceResponses, Tally
 from rmctl.resources.status.traffic_verdict import describe_traffic
 from rmctl.resources.values import changed
+
+LATE_COUNTS_SECONDS = 60.0
+"""How long counts are awaited after a watch, and are still compared after a rollout without one."""
 
 
 class Judgement(NamedTuple):
@@ -47,13 +54,13 @@ class _Comparison(NamedTuple):
         return self._replace(new=Tally(self.new.requests, self.new.requests), old=Tally(self.old.requests)).is_worse
 
     def verdict(self, outcome: TrafficOutcome, node: str = "") -> TrafficVerdict:
-        (requests, errors), old = self.new, self.old
         return TrafficVerdict(
             outcome=outcome,
-            requests=requests,
-            errors=errors,
-            old_requests=old.requests,
-            old_errors=old.errors,
+            requests=self.new.requests,
+            errors=self.new.errors,
+            unanswered=self.new.unanswered,
+            old_requests=self.old.requests,
+            old_errors=self.old.failures,
             node=node,
         )
 
@@ -92,7 +99,12 @@ def judge_traffic(
 ) -> Judgement:
     is_same = before.target == version.target and bundle.status.observed_generation == bundle.generation
     if not before.is_active and all(member.state != "outdated" for member in members):
+        if is_same and before.baselines:
+            return _judge_late(before, members, desired, view)
         return Judgement(members, before.traffic if is_same else {}, {})
+    if not before.is_active:
+        before = updated(before, baselines={})
+    is_watched = _is_watched(bundle, before, policy, view)
     verdicts, baselines = {}, {}
     for name, entry in _routed_entries(before, members, desired, view).items():
         baseline, verdict = before.baselines.get(name), before.traffic.get(name, TrafficVerdict())
@@ -102,13 +114,37 @@ def judge_traffic(
             verdict = updated(verdict, outcome="Overruled")
         elif baseline is not None and verdict.outcome not in ("Worse", "Overruled") and before.counts_requests(now):
             baseline = _with_late_counts(baseline, entry)
-            is_watched = _is_watched(bundle, before, entry, policy, view)
             verdict, baseline = _judge(entry, baseline, verdict, view, is_watched=is_watched)
+            if is_watched:
+                uncounted = {each.name for each in entry.members if _awaits_counts(each, policy, view, now)}
+                members = [changed(each, awaits_counts=True) if each.name in uncounted else each for each in members]
         if baseline is not None:
             verdicts[name], baselines[name] = verdict, baseline
         if verdict.outcome == "Worse":
             members = _with_culprit(members, entry, verdict)
     return Judgement(members, verdicts, baselines)
+
+
+def _judge_late(
+    before: Rollout, members: list[RolloutMember], desired: Mapping[str, JobSpec], view: BundleView
+) -> Judgement:
+    entries = _routed_entries(before, members, desired, view)
+    verdicts = dict(before.traffic)
+    baselines = {}
+    for name, baseline in before.baselines.items():
+        verdicts[name], baselines[name] = _judge(entries[name], baseline, verdicts[name], view, is_watched=False)
+    return Judgement(members, verdicts, baselines)
+
+
+def with_late_watch(rollout: Rollout, before: Rollout, now: float) -> Rollout:
+    """Keep counting after a plain deploy, which usually ends before its first counts arrive."""
+    until = before.counted_until or now + LATE_COUNTS_SECONDS
+    baselines = {
+        name: baseline
+        for name, baseline in rollout.baselines.items()
+        if now < until and baseline.requests and rollout.traffic[name].outcome == "Unwatched"
+    }
+    return updated(rollout, baselines=baselines, counted_until=until if baselines else None)
 
 
 def _routed_entries(
@@ -128,7 +164,7 @@ def _begin(entry: _RoutedEntry, earlier: TrafficBaseline | None) -> TrafficBasel
     """Return None if the entry is unchanged, or only restarts. A change during a rollout keeps its baseline."""
     instances = tuple(sorted(entry.old_instances()))
     if earlier is not None:
-        return TrafficBaseline(instances=instances, requests=earlier.requests, errors=earlier.errors, is_final=True)
+        return updated(earlier, instances=instances, is_final=True, is_obsolete=False)
     outdated = (member.name for member in entry.members if member.state == "outdated")
     if all(is_restart(entry.jobs[name].spec, entry.desired[name]) for name in outdated):
         return None
@@ -144,19 +180,28 @@ def _with_late_counts(baseline: TrafficBaseline, entry: _RoutedEntry) -> Traffic
     )
     if baseline.is_final or (old.requests <= baseline.requests and old.errors <= baseline.errors):
         return baseline
-    return updated(baseline, requests=old.requests, errors=old.errors)
+    return updated(baseline, requests=old.requests, errors=old.errors, unanswered=old.unanswered, slow=old.slow)
 
 
-def _is_watched(bundle: Bundle, before: Rollout, entry: _RoutedEntry, policy: Policy, view: BundleView) -> bool:
-    """Judge only while the rollout has been waiting anyway: for `minReadySeconds`, or after its canaries."""
-    update, awaited = bundle.spec.update, {job.name for job in before.awaited}
-    is_settling = any(member.state == "ready" and member.name in awaited for member in entry.members)
+def _is_watched(bundle: Bundle, before: Rollout, policy: Policy, view: BundleView) -> bool:
+    """Return True if a clearly worse version halts the rollout. A canary pause is watched only on request."""
+    update = bundle.spec.update
     if update.halt_on_errors and policy.canary and not before.promoted:
-        return is_settling or before.is_paused
+        return True
     is_enabled = update.halt_on_errors
     if is_enabled is None:
         is_enabled = view.change.undone_on_failure(update.on_failure)
-    return is_enabled and is_settling and policy.min_ready_seconds > 0
+    return is_enabled and policy.min_ready_seconds > 0 and not before.is_paused
+
+
+def _awaits_counts(member: RolloutMember, policy: Policy, view: BundleView, now: float) -> bool:
+    """An agent that has reached the job is also new enough to say what its counts cover."""
+    overdue_seconds = now - (member.ready_since + policy.min_ready_seconds)
+    was_reached = any(check.state == "Reached" for check in view.checks_of(member.label))
+    if member.state != "ready" or not was_reached or not 0 <= overdue_seconds < LATE_COUNTS_SECONDS:
+        return False
+    tags = filter(None, (route.spec.instances.get(member.label) for route in view.routes))
+    return any(view.responses.counted_seconds(tag) < policy.min_ready_seconds for tag in tags)
 
 
 def _judge(
@@ -164,20 +209,27 @@ def _judge(
 ) -> tuple[TrafficVerdict, TrafficBaseline]:
     old = entry.old_instances() | set(baseline.instances)
     new = entry.instances(entry.is_updated) - old
-    overall = _Comparison(entry.tally(new), Tally(baseline.requests, baseline.errors), is_concurrent=False)
+    earlier = Tally(baseline.requests, baseline.errors, baseline.unanswered, baseline.slow)
+
+    def tally(instances: Collection[str], lineup: str | None = None) -> Tally:
+        counts = entry.tally(instances, lineup)
+        return counts if earlier.is_prompt else counts.answered
+
+    overall = _Comparison(tally(new), earlier if earlier.is_prompt else earlier.answered, is_concurrent=False)
     lineups = sorted({row.lineup for row in entry.responses if row.instance in new})
-    comparisons = [_Comparison(entry.tally(new, each), entry.tally(old, each), is_concurrent=True) for each in lineups]
+    comparisons = [_Comparison(tally(new, each), tally(old, each), is_concurrent=True) for each in lineups]
     if any(each.old.is_clearly_worse_than(overall.old) for each in comparisons):
         baseline = updated(baseline, is_obsolete=True)
-    if not is_watched:
-        is_news = previous.outcome == "Unwatched" and overall.new.requests > 0
-        return overall.verdict("Unwatched") if is_news else previous, baseline
     if any(tag in old for route in view.routes for tag in route.spec.instances.values()):
-        overall = overall._replace(old=entry.tally(old))
+        overall = overall._replace(old=tally(old))
     elif not baseline.is_obsolete:
         comparisons.append(overall)
+    if not is_watched and (previous.outcome != "Unwatched" or previous.is_worse or not overall.new.requests):
+        return previous, baseline
     if worse := next((each for each in comparisons if each.is_worse), None):
-        return worse.verdict("Worse"), baseline
+        return updated(worse.verdict("Worse" if is_watched else "Unwatched"), is_worse=True), baseline
+    if not is_watched:
+        return overall.verdict("Unwatched"), baseline
     if gap := _find_gap(view.responses):
         return overall.verdict(*gap), baseline
     if baseline.is_obsolete:
@@ -186,6 +238,8 @@ def _judge(
         return overall.verdict("Passed"), baseline
     if previous.outcome == "Passed":
         return previous, baseline
+    if not earlier.is_prompt and entry.tally(new).unanswered:
+        return overall._replace(new=entry.tally(new)).verdict("SlowBefore"), baseline
     return overall.verdict("TooFewRequests" if new else "NotRestarted"), baseline
 
 
@@ -201,8 +255,30 @@ def _find_gap(responses: EdgeResponses) -> tuple[TrafficOutcome, str] | None:
 
 def _with_culprit(members: list[RolloutMember], entry: _RoutedEntry, verdict: TrafficVerdict) -> list[RolloutMember]:
     def errors_of(member: RolloutMember) -> int:
-        return entry.tally({instance_tag(entry.jobs[member.name])}).errors
+        return entry.tally({instance_tag(entry.jobs[member.name])}).failures
 
     culprit = max(filter(entry.is_updated, entry.members), key=errors_of, default=None)
     message = describe_traffic(verdict.model_dump(by_alias=True)) or ""
     return [changed(member, server_errors=message) if member is culprit else member for member in members]
+
+
+def with_request_failures(versions: Versions, before: Rollout, after: Rollout, view: BundleView) -> Versions:
+    """Mark the versions that have just been found clearly worse, and clear those that are serving well."""
+    condemned = {name: verdict for name, verdict in after.traffic.items() if verdict.is_worse}
+    known = {name for name, verdict in before.traffic.items() if verdict.is_worse}
+    records = list(versions.records or ())
+    events = list(versions.events)
+    for index, record in enumerate(records):
+        if record.current and record.entry in condemned.keys() - known:
+            failure = describe_traffic(condemned[record.entry].model_dump(by_alias=True)) or ""
+            records[index] = updated(record, request_failure=failure)
+            events.append(Event("VersionFailed", describe_failure(records[index]), "Warning"))
+        elif record.request_failure and _serves_well(record, view):
+            records[index] = updated(record, request_failure="")
+    return versions._replace(records=tuple(records), events=tuple(events))
+
+
+def _serves_well(record: VersionRecord, view: BundleView) -> bool:
+    jobs = (job for job in view.jobs if job.spec.entry == record.entry and runs_its_spec(job))
+    tags = {instance_tag(job) for job in jobs if job_version(job.spec) in record.job_versions}
+    return Tally.of(row for route in view.routes for row in view.responses.of(route) if row.instance in tags).is_healthy

@@ -27,7 +27,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_fields.references import JobReference, job_references, reference_of
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
-from rmctl.resources.kinds.route import Route
+from rmctl.resources.kinds.route import BackendCheck, Route
 from rmctl.resources.kinds.template import Template, TemplateSpec
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.labels import uses_label
@@ -80,7 +80,11 @@ class BundleView:
     """The volumes with data that the jobs which share a replica name, unless the data is scoped and was abandoned."""
     routes: Sequence[Route] = ()
     responses: EdgeResponses = field(default_factory=EdgeResponses)
-    """Read only if a rollout is in progress or may begin."""
+    """Read only if a rollout is in progress or may begin, or if a version is marked for its failed requests."""
+    check_results: Mapping[str, bool] | None = None
+    """Whether the edge can connect, by the ID of the check. None if it is silent or too old."""
+    checks: Mapping[str, Mapping[str, BackendCheck]] = field(default_factory=dict)
+    """The routes' checks with those results, by claim and job. See `with_checks`."""
     floating_ips: Mapping[str, str | None] = field(default_factory=dict)
     """The IP of each address that the jobs name. None for an Elastic IP."""
     references: Sequence[JobReference] = ()
@@ -92,6 +96,9 @@ class BundleView:
     clock_jump: ClockJump | None = None
     good_version: GoodVersion | None = None
     """Read only if a job has to be created during a rollout."""
+
+    def checks_of(self, job: str) -> list[BackendCheck]:
+        return [checks[job] for checks in self.checks.values() if job in checks]
 
 
 EMPTY_VIEW = BundleView()
@@ -136,8 +143,8 @@ def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
             set(filter(None, [*(entry.address for entry in bundle.spec.jobs), *(job.spec.address for job in jobs)]))
         )
         ips = {name: address.spec.ip for name in names if (address := reader.by_name(Address, name))}
-        view = changed(view, routes=routes, floating_ips=ips)
-    if routes and (change.trail is not None or bundle.status.rollout.baselines):
+        view = changed(view, routes=routes, floating_ips=ips, check_results=reader.check_results(find_edge(reader)))
+    if routes and (change.trail is not None or bundle.status.rollout.baselines or bundle.status.has_failed_requests):
         view = changed(view, responses=reader.responses(find_edge(reader), routes))
     if bundle.spec.replica_count == 2 or (bundle.status.active is not None and has_removed_active_backup(bundle)):
         return _with_replicas(bundle, view, reader)

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+from rmctl.controllers.fleet.edge_responses import read_check_results
 from rmctl.controllers.fleet.job_summary import summary_changed
-from rmctl.controllers.fleet.traffic import list_claimants
+from rmctl.controllers.fleet.traffic import list_claimants, list_claiming_bundles
+from rmctl.controllers.kinds.bundle.traffic import find_route_failure
 from rmctl.controllers.runtime.watches import Owns, Watches, referring
 from rmctl.controllers.workloads.dependencies import awaits_dependencies, entries_of
 from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.controllers.workloads.peers import awaits_placement, is_about_to_be_placed
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_fields.references import reference_of
 from rmctl.resources.kinds.route import Route
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.labels import USES_OTHERS, uses_label
 from rmctl.resources.names import Ref, bundle_of
+from rmctl.resources.status.health import ROUTE_FAILING
 from rmctl.store import listing, resources
 from rmctl.store.db.transaction import Tx
 
@@ -84,6 +88,16 @@ def _next_claimants(tx: Tx, route: Route) -> list[Ref]:
     return list_claimants(tx, ("route", route.spec.claim))
 
 
+def _route_failure_changed(bundle: Bundle, before: Route, after: Route) -> bool:
+    is_reported = conditions.find(bundle.status.conditions, ROUTE_FAILING) is not None
+    return is_reported or find_route_failure(before) != find_route_failure(after)
+
+
+def _routed_bundles(tx: Tx, edge: Edge) -> list[Ref]:
+    """A node's results may have arrived before it counted as serving."""
+    return [] if read_check_results(tx, edge) is None else list(list_claiming_bundles(tx))
+
+
 def _awaited_bundles(_tx: Tx, job: Job) -> list[Ref]:
     """Return the other bundles in the job's `after`, whose `deleteAfterSeconds` it postpones while it is waiting."""
     if not job.spec.after:
@@ -104,7 +118,10 @@ BUNDLE_WATCHES = (
     Watches(
         Job, _used_bundles, on=("spec",), when=lambda before, after: before.spec.peers.keys() != after.spec.peers.keys()
     ),
-    Owns(Route, when=lambda *_: False),
+    Owns(Route, when=_route_failure_changed),
+    Watches(
+        Edge, _routed_bundles, on=("status",), when=lambda before, after: before.status.nodes != after.status.nodes
+    ),
     Watches(Route, _next_claimants, on=("removal",)),
     Watches(Template, referring("bundle"), on=("spec", "removal")),
 )

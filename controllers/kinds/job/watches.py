@@ -20,7 +20,7 @@ from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import PROJECT
-from rmctl.resources.kinds.route import Route
+from rmctl.resources.kinds.route import HTTP, Route
 from rmctl.resources.labels import BUNDLE_LABEL, PROXY_LABEL
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_key
@@ -40,7 +40,8 @@ def _proxies(tx: Tx, _changed: Edge) -> Sequence[Ref]:
 
 
 def _proxies_of(tx: Tx, route: Route) -> Sequence[Ref]:
-    jobs = listing.list_refs(tx, "job", (BUNDLE_LABEL, service_name(route.spec.proxy)))
+    proxies = sorted({route.spec.proxy, HTTP}) if route.spec.checks else [route.spec.proxy]
+    jobs = (job for proxy in proxies for job in listing.list_refs(tx, "job", (BUNDLE_LABEL, service_name(proxy))))
     return [ref for ref in jobs if ref.project == PROJECT]
 
 

@@ -37,6 +37,7 @@ from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.status.health import SERVER_ERRORS, STALE_EDGE
+from rmctl.resources.status.traffic_verdict import describe_failures
 from rmctl.store import listing
 from rmctl.store.db.transaction import Tx
 
@@ -202,6 +203,12 @@ def _backend_state(route: Route, status: RouteStatus, view: RouteView, now: floa
         until = rfc3339(spec.hold_until)
         return "Holding", f"is holding requests while {spec.bundle}/{spec.job} restarts, until {until} at the latest"
     if not spec.is_ready:
+        for job in (place.job for place in spec.backends):
+            check = spec.checks.get(job)
+            if check is not None and check.state == "Pending":
+                return "Reloading", f"is waiting for the edge to connect to {job}"
+            if check is not None and check.state == "Unreachable":
+                return "NoBackend", f"has no usable job: {job} is running, but {check.problem}"
         why = quoted("why", Ref("bundle", spec.bundle, route.project))
         return "NoBackend", f"has no ready job of {spec.bundle}/{spec.job}; see {why}"
     if view.misaddressed and len(view.misaddressed) == len(spec.backends):
@@ -261,7 +268,7 @@ def _no_holder(ready: Condition) -> Condition | None:
 def _server_errors(view: RouteView) -> Condition | None:
     if (tally := view.server_errors) is None:
         return None
-    message = f"answered {tally.errors} of {tally.requests} requests with 5xx in the last minute"
+    message = f"{describe_failures(tally.requests, tally.errors, tally.unanswered)} in the last minute"
     return condition(SERVER_ERRORS, True, SERVER_ERRORS, message)
 
 

@@ -22,15 +22,6 @@ def failover_seconds(spec: BundleSpec, jobs: Iterable[JobSpec]) -> float | None:
     return failover.after_seconds if failover is not None and failover.enabled else None
 
 
-def route_warnings(path: str, job: JobSpec) -> Iterator[str]:
-    """A container's ports are published, but a process has to listen on the right address itself."""
-    if job.routed and job.readiness is None and not job.image and job.requirements.host_ports[0].endswith("tcp"):
-        yield (
-            f"{path}.routes: without a readiness probe, the job gets traffic as soon as it starts,"
-            " even if it does not listen on ${node.address}; add `readiness`"
-        )
-
-
 def is_service(spec: JobSpec) -> bool:
     return not spec.runs_to_completion and spec.schedule is None
 

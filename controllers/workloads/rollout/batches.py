@@ -29,6 +29,7 @@ from rmctl.resources.values import changed
 State = Literal["missing", "outdated", "busy", "lastReady", "unready", "ready"]
 """`missing`: not created yet. `outdated`: has not received the version. Jobs in the other states have received it;
 `busy` and `lastReady` jobs are waiting for a permit to apply it."""
+COUNTS_POLL_SECONDS = 2.0
 RETRIAL_MARGIN_SECONDS, MAX_RETRIAL_SECONDS = 5.0, 60.0
 """A restarted job has overcome a crash once it has outlived it by the margin, or has been ready for the maximum."""
 
@@ -70,6 +71,8 @@ class RolloutMember:
     starts: bool = False
     """True if the change starts the job by lifting `startMode: manual`. Like a new version, that has to pass."""
     ready_since: float = 0.0
+    awaits_counts: bool = False
+    """True if the job has been ready for long enough, but the edge's counts do not cover that time yet."""
     failure: JobCrash | None = None
     server_errors: str = ""
     """Why real traffic has condemned the version. The job stays ready, so its passing must not end the rollout."""
@@ -380,11 +383,16 @@ class _Rollout:
             halt=halt,
             retrying=retrying,
         )
-        checks = [m.ready_since + required_ready_seconds(m, self.policy, self.groups) for m in settling]
+        checks = list(map(self.passes_at, settling))
         checks += [at for at in self.deadlines(awaited).values() if at > self.now]
         canaries = tuple(member.label for member in self.watched()) if reason == "Canary" else ()
         waiting_for = next(iter((*unready, *settling)), None)
         return RolloutBatch(progress, release, held, waiting_for, min(checks, default=None), canaries)
+
+    def passes_at(self, member: RolloutMember) -> float:
+        if member.awaits_counts:
+            return self.now + COUNTS_POLL_SECONDS
+        return member.ready_since + required_ready_seconds(member, self.policy, self.groups)
 
     def awaited(self, unproven: Iterable[RolloutMember]) -> tuple[AwaitedJob, ...]:
         """Return the awaited jobs. A timeout starts when its job is first awaited, and restarts after a permit wait.
@@ -442,6 +450,8 @@ class _Rollout:
 
     def has_passed(self, member: RolloutMember) -> bool:
         seconds = required_ready_seconds(member, self.policy, self.groups)
+        if member.awaits_counts:
+            return False
         return member.state == "ready" and (not seconds or self.now >= member.ready_since + seconds)
 
     def has_passed_canary(self) -> bool:

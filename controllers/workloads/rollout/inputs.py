@@ -216,6 +216,8 @@ def describe_wait(batch: RolloutBatch, policy: Policy, owner: Bundle | NodeServi
         return f"paused after the canary{names and f' on {names}'}: run {quoted('promote', owner.ref)} to continue"
     if member is None or (member.state in ("missing", "unready") and not (member.serving and member.detail)):
         return ""
+    if member.awaits_counts:
+        return f"waiting for the edge to count the requests to {member.label}"
     if member.state == "ready":
         seconds = required_ready_seconds(member, policy, batch.progress.groups)
         return f"waiting until {member.label} has been ready for {format_duration(seconds)}"

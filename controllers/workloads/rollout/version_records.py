@@ -93,7 +93,7 @@ def source_of(ref: Ref) -> str:
 
 def describe_failure(record: VersionRecord) -> str:
     if record.state != "failed":
-        return f"{record.entry}: {record.probe_failure}"
+        return f"{record.entry}: {record.probe_failure or record.request_failure}"
     return f"{record.entry} kept crashing, and was never ready for a minute ({record.failure})"
 
 

@@ -6,7 +6,7 @@ import json
 import shutil
 import sys
 from collections import Counter
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from http.client import HTTPException
 from itertools import count
 from pathlib import Path
@@ -38,6 +38,7 @@ class Site:
     def __init__(self, lan, stack, engines):
         self.lan, self.directory = lan, lan.directory / "app"
         self.has_image = bool(engines)
+        self.bundle, self.stop_signal = {}, "SIGTERM"
         self.directory.mkdir()
         self.directory.chmod(0o777)
         flags = dict.fromkeys("ab", ())
@@ -67,14 +68,13 @@ class Site:
         if self.has_image:
             port, fields["command"][3:] = "8101:8000/tcp", ("8000", "/app")
             container = {"volumes": {"/usr": "/usr:ro", "/app": str(self.directory)}, "init": True}
-            fields |= {"image": database_site.IMAGE, "container": container | {"stopSignal": "SIGTERM"}}
+            fields |= {"image": database_site.IMAGE, "container": container | {"stopSignal": self.stop_signal}}
+        fields |= {"env": env, "readiness": {"tcp": 8101, "periodSeconds": 0.2}}
         job = a_job_entry(
-            env=env,
-            readiness={"tcp": 8101, "periodSeconds": 0.2},
             requirements={"requiredCapacity": 0.1, "requiredHostPorts": [port]},
             **fields | entry,
         )
-        return a_bundle(job, pool="default")
+        return a_bundle(job, pool="default", **self.bundle)
 
     def send(self, number, path="/"):
         """Send a POST through one of the edge nodes, and return its connection."""
@@ -113,7 +113,7 @@ def status_of(connection):
 
 
 @contextmanager
-def steady_clients(site, *paths, method="POST", pause_seconds=0.02):
+def steady_clients(site, *paths, method="POST", pause_seconds=0.02, timeout_seconds=TIMEOUT_SECONDS):
     """Yield each request's status or error, by its number. A client keeps its connection, and never retries."""
     numbers, results = count(), {}
 
@@ -123,7 +123,7 @@ def steady_clients(site, *paths, method="POST", pause_seconds=0.02):
             number = next(numbers)
             try:
                 if connection is None or connection.sock is None:
-                    connection = site.lan.connect(ip, HOST, TIMEOUT_SECONDS)
+                    connection = site.lan.connect(ip, HOST, timeout_seconds)
                 connection.request(method, path, b"%d" % number if method == "POST" else None)
                 response = connection.getresponse()
                 response.read()
@@ -216,6 +216,52 @@ def test_releases_that_fail_requests_halt_at_the_first_of_three_jobs_and_are_und
                 assert lan.get(WEB)["spec"]["env"] == {"VERSION": "1"}
         assert {job: lan.get(job)["status"]["instanceId"] for job in others} == others
         assert set(results.values()) == {200, 500}
+
+
+@pytest.mark.night
+def test_releases_that_answer_nothing_halt_at_the_first_of_three_jobs_and_are_undone():
+    with a_site("") as site:
+        lan = site.lan
+        lan.join("c")
+        site.bundle = {"update": {"readyTimeoutSeconds": 25}}
+        site.deploy(1, count=3, readiness=None)
+        others = {job: lan.get(job)["status"]["instanceId"] for job in (f"{WEB}-2", f"{WEB}-3")}
+
+        def visit(stop):
+            while not stop.wait(0.2):
+                with suppress(OSError), closing(lan.connect(site.edges[0], HOST, 1)) as connection:
+                    connection.request("GET", "/")
+                    connection.getresponse().read()
+
+        closed = ":8101; check that it listens on that port"
+        releases = [({"PORT": "8102"}, closed), ({"ADDRESS": "127.0.0.1"}, closed), ({"HANGING": "1"}, "unanswered")]
+        with in_background(visit):
+            for env, message in releases:
+                result = site.try_release(env, count=3, readiness=None)
+                assert result.code == 8, result
+                assert message in result.err
+                lan.ok("wait", "bundle/shop", "--timeout=90s")
+                assert lan.get(WEB)["spec"]["env"] == {"VERSION": "1"}
+        assert {job: lan.get(job)["status"]["instanceId"] for job in others} == others
+
+
+@pytest.mark.night
+@pytest.mark.needs(*NETWORK_PROGRAMS, "postgres")
+def test_a_slow_container_without_a_probe_fails_no_request_even_behind_a_long_one():
+    with a_site("a") as site:
+        site.stop_signal = "SIGWINCH"  # the app ignores it, so every stop takes the whole grace period
+
+        def deploy(version):
+            site.deploy(version, readiness=None, env={"VERSION": version, "DELAY": "8"})
+
+        deploy("1")
+        with steady_clients(site, "/", method="GET", pause_seconds=0.2, timeout_seconds=150) as results:
+            for method, path in (("POST", "/90"), ("GET", "/endless")):
+                with closing(site.lan.connect(site.edges[0], HOST, TIMEOUT_SECONDS)) as long:
+                    long.request(method, path)
+                    deploy(path)
+            until(lambda: len(results) >= 100)
+        assert Counter(results.values()) == {200: len(results)}
 
 
 @pytest.mark.night

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 HOLD = "http-request lua.hold"
 LAG_SECONDS = 10.0
-MAX_HOLD_SECONDS = 60.0
+MAX_HOLD_SECONDS = 120.0
 PLANNED = ("update", "restart", "addresses", "move")
 
 

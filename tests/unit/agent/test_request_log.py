@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import socket
 import subprocess
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from http.client import HTTPConnection
 
 import pytest
 
-from rmctl.agent.edge import proxies
+from rmctl.agent.edge import open_requests, proxies, sessions
 from rmctl.agent.edge import request_log as requests
 from rmctl.agent.edge.request_log import RequestCounter, read_route
 from rmctl.agent.logs import reading as logs
@@ -19,7 +19,7 @@ from rmctl.api.proto.responses import parse_edge_report
 from rmctl.controllers.providers.proxy_config import proxy_files
 from rmctl.resources.records.requests import parse_requests, without_requests
 from tests.support.request_lines import START, a_line
-from tests.support.waiting import until
+from tests.support.waiting import TIMEOUT_SECONDS, until
 
 APP = """
 frontend app
@@ -95,6 +95,49 @@ def test_a_busy_route_logs_every_error_and_a_sample_whose_weights_add_up(tmp_pat
     assert (1980 < sum(served) <= sent, len(served) < 1980) == (True, True)
 
 
+@pytest.mark.needs("haproxy")
+def test_the_agent_sees_closed_ports_waiting_requests_and_clients_that_have_left(tmp_path, monkeypatch):
+    monkeypatch.setattr(open_requests, "PROMPT_SECONDS", 1)
+    with ExitStack() as stack:
+        app, front = (stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2))
+        app.settimeout(TIMEOUT_SECONDS)
+        closed = stack.enter_context(socket.socket())
+        closed.bind(("127.0.0.1", 0))
+        endpoint = f"127.0.0.1:{app.getsockname()[1]}"
+        logged = {"uid": "shop", "jobs": {endpoint: "web"}, "instances": {endpoint: "new"}, "lineup": "x"}
+        table = {"proxy": "http", "ports": [1, 2], "thumbprint": "", "revision": "7"}
+        table["routes"] = {"shop.example.com": {"backends": [endpoint], "plain": True}}
+        table["log"] = {"showsClients": True, "routes": {"shop.example.com": logged}}
+        table["checks"] = {"aa": endpoint, "bb": f"127.0.0.1:{closed.getsockname()[1]}"}
+        for file in proxy_files(table, lambda *_: None):
+            text = file.text.replace("bind :1", f"bind fd@{front.fileno()}").replace("bind :", "bind unix@port")
+            (tmp_path / file.path).write_text(text)
+        output = stack.enter_context((tmp_path / "output").open("wb"))
+        options = {"cwd": tmp_path, "stdout": output, "pass_fds": [front.fileno()]}
+        stack.callback(stack.enter_context(subprocess.Popen(command_of("haproxy"), **options)).terminate)
+        until(lambda: sessions.read_checks(tmp_path), lambda checks: checks == {"aa": True, "bb": False})
+
+        def send(path):
+            client = stack.enter_context(socket.create_connection(front.getsockname()))
+            client.sendall(b"GET %s HTTP/1.1\r\nHost: shop.example.com\r\n\r\n" % path)
+            while True:
+                with suppress(ConnectionResetError):  # a delayed health check
+                    if (accepted := stack.enter_context(app.accept()[0])).recv(4096):
+                        return client, accepted
+
+        (impatient, first), (_, second) = send(b"/left"), send(b"/stayed")
+        impatient.close()
+        inspected = until(
+            lambda: open_requests.inspect_open_requests(tmp_path), lambda seen: seen and 2 in seen.waiting.values()
+        )
+        sample = RequestCounter(0).sample(tmp_path / "logs", inspected.listed_at + 8, inspected)
+        assert parse_edge_report(sample) == ({"shop": [("x", "new", 2, 0, 2, 0)]}, True, {"new": 8})
+        for accepted in (first, second):
+            accepted.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+        lines = until(lambda: list(parse_requests((tmp_path / "output").read_bytes())), lambda seen: len(seen) == 2)
+    assert {each.client_text.split()[-1]: each.status for each in lines} == {'"/left"': 499, '"/stayed"': 200}
+
+
 def test_a_client_that_leaves_is_not_a_server_error():
     lines = a_line(status=503, state="CC--") + a_line(status=-1, ms=-1, state="CR--") + a_line(status=200, state="CD--")
     assert [each.status for each in parse_requests(lines + a_line(status=503, state="SC--"))] == [499, 499, 499, 503]
@@ -146,9 +189,13 @@ def test_responses_are_counted_per_instance_and_lineup_unless_the_agent_is_old(t
     log.write(a_line(tag=":y:new", status=503, state="CH--") + a_line(job="", status=503))
     sample = counter.sample(tmp_path / "logs", START + 20)
     sample.by_instance.add(route_uid="shop", instance="impossible", requests=1, errors=2)
-    assert parse_edge_report(sample) == ({"shop": [("x", "old", 3, 0), ("y", "new", 2, 1), ("y", "old", 1, 0)]}, True)
+    assert parse_edge_report(sample) == (
+        {"shop": [("x", "old", 3, 0, 0, 0), ("y", "new", 2, 1, 1, 0), ("y", "old", 1, 0, 0, 0)]},
+        True,
+        {},
+    )
     sample.counts_instances = False
-    assert parse_edge_report(sample) == ({"shop": [("", "", 6, 1)]}, False)
+    assert parse_edge_report(sample) == ({"shop": [("", "", 6, 1, 0, 0)]}, False, {})
 
 
 @pytest.mark.parametrize(("keep", "limit"), [(1 << 20, 1000), (4000, 1 << 20)], ids=["too much", "discarded"])

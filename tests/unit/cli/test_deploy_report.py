@@ -83,6 +83,16 @@ def test_it_ends_with_routes_and_requests(api: FakeApi, apply: Apply, outcome: s
     ]
 
 
+def test_a_plain_deploy_that_is_clearly_worse_succeeds_with_a_warning_and_the_undo(apply: Apply) -> None:
+    record = {"entry": "web", "current": True, "requestFailure": "all 500", "deployedBy": {"bundle/shop": 2}}
+    result = apply(an_object("bundle", "shop", READY, versions=[record]))
+    assert result.code == 0
+    assert result.err.splitlines()[1:] == [
+        "rmctl: warning: shop/web fails clearly more requests than its previous version",
+        "To undo the change: rmctl undo bundle/shop",
+    ]
+
+
 def test_it_warns_of_a_hold_that_has_expired_during_the_wait(api: FakeApi, rmctl: Rmctl, tmp_path: Path) -> None:
     job = a_running_job("shop/primary/web", "a", 7, holdUntil=ago(1))
     job["metadata"]["resourceVersion"] = "5"

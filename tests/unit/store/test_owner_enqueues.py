@@ -82,6 +82,8 @@ CHANGED_VALUES: dict[str, Any] = {
     "active_instance": "i",
     "pending_stops": (PendingStop(instance="i", since=7.0),),
     "hold_until": NOW + 7,
+    "hold_since": NOW,
+    "hold_instance": "held",
     "gpu_index": 7,
     "devices": ("gpu-7",),
     "reservation": TakenFrom(name="r", uid="r"),

@@ -16,7 +16,7 @@ from rmctl.controllers.workloads.peers import is_listed_as_ready
 from rmctl.resources import conditions
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.route import Route
+from rmctl.resources.kinds.route import DEFAULT_HOLD_SECONDS, LONGEST_HOLD_SECONDS, Route
 from rmctl.resources.names import job_display_name
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.messages import abridged
@@ -38,19 +38,41 @@ def begin_or_cancel(builder: DecisionBuilder) -> DecisionBuilder:
     previous = instances.wanted(job.uid, job.status)
     state = builder.states.get(previous)
     if not seconds or not _will_restart(builder) or _has_failed(builder, previous):
-        return builder.with_status(hold_until=None)
+        return _without_hold(builder)
     was_ready = isinstance(state, Running) and state.row.state == "ready" and state.row.ready
     is_leaving = previous in builder.draining and builder.wanted_life != "serving"
     if was_ready and (is_leaving or _begins_cutover(builder)) and _is_last_backend(builder):
-        return builder.with_status(hold_until=builder.now + seconds)
+        builder = builder.with_status(
+            hold_since=builder.now, hold_instance=None if _begins_cutover(builder) else previous
+        )
+        return builder.with_status(hold_until=_latest_end(builder))
     move = builder.active_move
     if move is not None and move.phase == "cutover" and move.pause_at is not None and not move.position_stored:
         if builder.now >= move.pause_at + CHECKPOINT_SECONDS:
-            return builder.with_status(hold_until=None)
+            return _without_hold(builder)
         builder = builder.requeue_at(move.pause_at + CHECKPOINT_SECONDS)
     if hold_until is None or builder.now >= hold_until:
         return _end(builder)
-    return builder.with_status(hold_until=min(hold_until, builder.now + seconds))  # the clock may have been set back
+    return builder.with_status(hold_until=min(hold_until, _latest_end(builder)))
+
+
+def _without_hold(builder: DecisionBuilder) -> DecisionBuilder:
+    return builder.with_status(hold_until=None, hold_since=None, hold_instance=None)
+
+
+def _latest_end(builder: DecisionBuilder) -> float:
+    """An explicit `holdSeconds` counts from the start of the hold, and the default from the old instance's exit."""
+    since = min(builder.status.hold_since or builder.now, builder.now)  # the clock may have been set back
+    old = builder.view.instance(builder.status.hold_instance or "")
+    ends = []
+    for route in open_requests.own_routes(builder):
+        if route.spec.hold_seconds is not None:
+            ends.append(since + route.spec.hold_seconds)
+        elif route.spec.forwards_http and old is not None and old.alive:
+            ends.append(since + LONGEST_HOLD_SECONDS)
+        else:
+            ends.append(builder.now + route.spec.max_hold_seconds)
+    return max(ends)
 
 
 def _begins_cutover(builder: DecisionBuilder) -> bool:
@@ -111,16 +133,19 @@ def settle(builder: DecisionBuilder) -> DecisionBuilder:
 def _end(builder: DecisionBuilder) -> DecisionBuilder:
     """End the hold, which lasts as long as the most patient route's, and name the routes whose own has expired."""
     hold_until = builder.status.hold_until
-    ended = builder.with_status(hold_until=None)
+    ended = _without_hold(builder)
     if hold_until is None or has_ready_fellow(builder):
         return ended
-    holds = {route.spec.claim: route.spec.max_hold_seconds for route in open_requests.own_routes(builder)}
-    elapsed = builder.now - hold_until + max(holds.values(), default=0)
-    expired = [f"{claim} ({format_duration(seconds)})" for claim, seconds in holds.items() if 0 < seconds <= elapsed]
+    since = builder.status.hold_since or hold_until - DEFAULT_HOLD_SECONDS
+    routes = (route.spec for route in open_requests.own_routes(builder) if route.spec.max_hold_seconds)
+    ends = {route.claim: since + route.hold_seconds if route.hold_seconds else hold_until for route in routes}
+    expired = [f"{claim} ({format_duration(round(end - since))})" for claim, end in ends.items() if end <= builder.now]
     if not expired:
         return ended
     remedy = "Raise holdSeconds, or run a second job with `count`"
     if builder.status.phase == "stopping":
-        remedy = "Its old instance was still stopping: make it exit sooner after SIGTERM, or raise holdSeconds"
+        remedy = "Its old instance was still stopping: make it exit sooner after SIGTERM"
+        if hold_until - since < LONGEST_HOLD_SECONDS:
+            remedy += ", or remove holdSeconds"
     message = f"was not ready within the hold of {abridged(expired, MAX_NAMED_ROUTES)}, so requests got 503. {remedy}"
     return ended.adding(events=(Event("HoldExpired", message, "Warning"),))

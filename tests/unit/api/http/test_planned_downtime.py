@@ -56,6 +56,11 @@ def plan(fleet: ElasticFleet, spec: dict[str, Any]) -> list[str]:
         ({"routes": [ROUTE]}, {}, [f"{DOWN}, and its route holds requests for 30s, so some will fail"]),
         ({"routes": [{**ROUTE, "holdSeconds": 60}]}, {}, [f"{HELD}{OUTLASTED}"]),
         ({"routes": [{**ROUTE, "holdSeconds": 60}], "drainSeconds": 5, "stopGraceSeconds": 10}, {}, [HELD]),
+        (
+            {"routes": [ROUTE], "stopGraceSeconds": 120},
+            {},
+            [f"{DOWN}, and its route holds requests for 30s, so some will fail"],
+        ),
         ({"routes": [{"listen": "9000/tcp"}]}, {}, [f"{DOWN}, and its route does not hold requests"]),
         ({"count": 2}, {}, []),
         ({"count": 2}, {"update": {"strategy": "allAtOnce"}}, [DOWN]),

@@ -226,10 +226,6 @@ def test_a_limited_token_cannot_enter_a_proxy(server):
     assert (response.status_code, "belongs to the edge" in response.text) == (403, True)
 
 
-def test_a_routed_process_without_a_probe_gets_a_warning(server):
-    assert "without a readiness probe" in server.apply(to("a.example.com"), dryRun=True).headers["Warning"]
-
-
 @pytest.mark.parametrize(
     ("routes", "loop"),
     [

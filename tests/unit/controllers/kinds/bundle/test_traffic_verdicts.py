@@ -7,87 +7,17 @@ from random import Random
 import pytest
 
 from rmctl.api.http.operations.diagnosis import describe_traffic as diagnose
+from rmctl.api.http.presenters.versions import list_failed_deploys
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.records.proxies import CONFIG
 from rmctl.resources.status.health import health_of
+from rmctl.resources.status.incidents import Harm, find_incidents, state_of
 from rmctl.resources.status.traffic_verdict import describe_traffic
-from tests.support.api_user import ApiUser
-from tests.support.builders import a_bundle, a_job_entry
-from tests.support.edge_traffic import EdgeTraffic
+from tests.support.builders import a_job_entry
 from tests.support.failover_bundle import first_alert
+from tests.support.routed_site import ROUTE, SHOP, UNDO, WATCH, Site
 from tests.support.traffic_fleet import traffic_fleet
 
 pytestmark = pytest.mark.slow
-SHOP, ROUTE = "bundle/shop", "route/app.example.com"
-UNDO, WATCH = {"onFailure": "undo"}, {"haltOnErrors": True, "minReadySeconds": 30}
-STEP_SECONDS, SAMPLE_SECONDS = 2, 10
-
-
-class Site:
-    """A routed entry under steady traffic. Each version fails the share of requests that its `env` names."""
-
-    def __init__(self, fleet):
-        self.fleet, self.user, self.traffic, self.random = fleet, ApiUser(fleet), EdgeTraffic(), Random(1)
-        self.per_second, self.outage, self.edit_report = 10, lambda: 0.0, lambda report: report
-        self.bundle, self.entry, self.others, self.version, self.sampled_at = {}, {}, [], 0, 0.0
-        fleet.set_up(1)
-        fleet.apply("edge/edge", {"nodes": ""})
-
-    def start(self, count, update, failing=0.0):
-        self.bundle["update"], self.entry["count"] = update, count
-        self.release(failing)
-        self.run(20)
-
-    def release(self, failing, **options):
-        self.version += 1
-        self.entry["env"] = {"VERSION": str(self.version), "FAILING": str(failing)}
-        self.apply(**options)
-
-    def apply(self, **options):
-        requirements = {"requiredCapacity": 0.25, "requiredHostPorts": ["8101+/tcp"]}
-        web = a_job_entry(requirements=requirements, routes=[{"host": "app.example.com", "tls": False}], **self.entry)
-        self.user.apply(SHOP, a_bundle(web, *self.others, **self.bundle), **options)
-
-    def run(self, seconds):
-        fleet = self.fleet
-        for _ in range(seconds // STEP_SECONDS):
-            self._send()
-            if (now := fleet.clock.time) >= self.sampled_at + SAMPLE_SECONDS:
-                self.sampled_at = now
-                if report := self.edit_report(self.traffic.report(now)):
-                    fleet.facts.responses("a", report)
-            fleet.advance(STEP_SECONDS, STEP_SECONDS)
-
-    def _send(self):
-        fleet = self.fleet
-        config = fleet.files[fleet.get("job/rmctl-edge/primary/a").status.instance_id][CONFIG]
-        shares = {start.job: float(start.spec.env.get("FAILING", 0)) for start in fleet.agents["a"].starts}
-
-        def fails(job, _endpoint):
-            return self.random.random() < max(shares[job], self.outage())
-
-        self.traffic.send(config, self.per_second * STEP_SECONDS, fleet.clock.time, fails)
-
-    def finish(self):
-        """Return the number of seconds until the rollout completes, halts or pauses."""
-        for seconds in range(0, 200, STEP_SECONDS):
-            if not self.rollout.is_active or self.rollout.is_in_doubt:
-                return seconds
-            self.run(STEP_SECONDS)
-        raise AssertionError(self.rollout)
-
-    @property
-    def rollout(self):
-        return self.fleet.get(SHOP).status.rollout
-
-    @property
-    def outcome(self):
-        verdict = self.rollout.traffic.get("web")
-        return self.rollout.phase, verdict and verdict.outcome
-
-    @property
-    def versions(self):
-        return [int(job.spec.env["VERSION"]) for job in self.fleet.list("job") if job.spec.routed]
 
 
 @pytest.fixture
@@ -305,3 +235,127 @@ def test_a_route_reports_its_errors_only_after_the_rollout(site):
     assert health_of(site.fleet.get(ROUTE)).reason == "Serving"
     site.run(20)
     assert health_of(site.fleet.get(ROUTE)).reason == "ServerErrors"
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_release_whose_pages_hang_halts_at_its_first_job(site, count):
+    site.seconds_for = lambda version: 300 if version == 2 else 0
+    site.start(count, UNDO)
+    site.release(0)
+    site.finish()
+    assert (site.outcome, site.versions) == (("stopped", "Worse"), [2, 1, 1][:count])
+    assert "requests unanswered, and the old one 0 of " in site.rollout.halt.message
+
+
+@pytest.mark.parametrize(("poll_seconds", "outcome"), [(8, "Passed"), (50, "SlowBefore")])
+def test_long_polls_halt_nothing(site, poll_seconds, outcome):
+    site.seconds_for = lambda _version: poll_seconds
+    site.start(1, UNDO)
+    site.run(90)
+    site.release(0)
+    site.finish()
+    assert site.outcome == ("idle", outcome)
+
+
+@pytest.mark.night
+@pytest.mark.timeout(900)
+def test_two_hundred_healthy_rollouts_with_long_polls_halt_at_most_once(site):
+    random, halts = Random(3), []
+    site.listens = lambda _version: True
+    site.start(1, WATCH)
+    for number in range(200):
+        share, seconds = random.choice((0.01, 0.03, 0.05, 0.2, 0.6, 1)), random.choice((6, 25, 55, 120))
+        site.seconds_for = lambda _version, share=share, seconds=seconds: seconds if random.random() < share else 0
+        site.entry["count"] = 1 if number < 100 else 3
+        site.run(60)
+        site.release(0)
+        site.finish()
+        if site.rollout.halt is not None:
+            halts.append((number, site.rollout.halt.message))
+            site.user.promote(SHOP)
+            site.finish()
+    assert len(halts) <= 1, halts
+
+
+def test_a_route_that_answers_nothing_is_an_outage_of_its_bundle(site):
+    fleet = site.fleet
+    site.seconds_for = lambda _version: 300
+    site.start(1, {})
+    assert health_of(fleet.get(ROUTE)).message == "is serving, but left 60 of 60 requests unanswered in the last minute"
+    assert health_of(fleet.get(SHOP)).message == f"1 of 1 job running, but {ROUTE} is failing most requests"
+    assert fleet.condition(SHOP)[0] == "AllRunning"
+    (incident,) = find_incidents(state_of(fleet.get(ref), fleet.clock.time) for ref in (SHOP, ROUTE))
+    assert incident.harm == Harm.DOWN
+    assert first_alert(fleet, ROUTE) == ("ServerErrors", 1)
+
+
+@pytest.mark.parametrize("lateness", ["missing", "old"])
+def test_a_watch_waits_for_counts_that_cover_it(site, lateness):
+    site.listens = lambda _version: True
+    site.start(3, UNDO)
+    old = site.traffic.report(site.fleet.clock.time)
+    site.edit_report = lambda _report: old if lateness == "old" else None
+    site.release(1)
+    site.run(60)
+    assert "waiting for the edge to count the requests to shop/primary/web" in site.fleet.condition(SHOP)[1]
+    site.edit_report = lambda report: report
+    site.finish()
+    assert (site.outcome, site.versions) == (("stopped", "Worse"), [2, 1, 1])
+
+
+def test_a_watch_does_not_wait_forever_for_its_counts(site):
+    site.listens = lambda _version: True
+    site.start(1, UNDO)
+    site.edit_report = lambda _report: None
+    site.release(0)
+    site.finish()
+    assert site.outcome == ("idle", "SilentEdge")
+
+
+def test_counts_that_arrive_between_two_watches_are_judged(site):
+    site.start(3, UNDO)
+    site.edit_report = lambda _report: None
+    site.release(1)
+    site.run(10)
+    site.fleet.becomes_ready = False
+    site.run(30)
+    site.edit_report = lambda report: report
+    site.run(12)
+    assert (site.outcome, site.versions) == (("stopped", "Worse"), [2, 2, 1])
+
+
+def failed_deploys(site, ref):
+    with site.fleet.store.read() as tx:
+        return list(list_failed_deploys(tx, site.fleet.get(ref)))
+
+
+def test_no_automatic_undo_returns_to_a_plain_deploy_that_failed_its_requests(site):
+    site.start(1, {})
+    site.others = [a_job_entry("worker")]
+    site.release(1)
+    site.run(20)
+    assert site.outcome == ("idle", "Unwatched")
+    for ref in (SHOP, ROUTE):
+        (deploy,) = failed_deploys(site, ref)
+        assert deploy.change.startswith("generation 2 of bundle/shop")
+        assert deploy.undo.to == 1
+    site.fleet.becomes_ready = False
+    site.release(0, undo_within=10)
+    site.run(20)
+    site.user.settle_guards()
+    site.run(4)
+    assert site.versions == [1]
+    assert site.fleet.condition("job/shop/primary/worker")[0] == "Running"
+
+
+def test_a_version_is_marked_only_until_it_serves_well(site):
+    site.start(1, {})
+    site.release(0)
+    site.run(4)
+    site.outage = lambda: 1
+    site.run(70)
+    assert failed_deploys(site, SHOP)
+    site.outage = lambda: 0
+    site.run(70)
+    assert not failed_deploys(site, SHOP)
+    assert health_of(site.fleet.get(SHOP)).reason == "AllRunning"

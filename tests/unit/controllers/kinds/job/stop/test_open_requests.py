@@ -102,7 +102,7 @@ class Shop:
         fleet.advance(2)
 
 
-HELD = [("30", "1000")] * 2
+HELD = [("120", "1000")] * 2
 
 
 @pytest.mark.parametrize("cause", ["update", "restart", "move"])
@@ -237,9 +237,23 @@ def test_a_hold_ends_when_the_replacement_fails(shop, failure):
     if failure == "timeout":
         fleet.advance(25, step=5)
         assert shop.holds() == HELD
-        fleet.advance(3)
+        fleet.advance(5)
     assert (shop.holds(), fleet.get(WEB).status.hold_until) == ([], None)
     assert ("HoldExpired" in str(fleet.why(WEB).sections)) == (failure == "timeout")
+
+
+@pytest.mark.parametrize(
+    ("route", "stop_seconds", "hold_seconds"), [({}, 40, 70), ({}, 110, 120), ({"holdSeconds": 30}, 20, 30)]
+)
+def test_only_the_default_hold_counts_from_the_old_instances_exit(shop, route, stop_seconds, hold_seconds):
+    fleet = shop.fleet
+    shop.apply(routes=[{"host": HOST, **route}], stopGraceSeconds=200)
+    shop.request("restart")
+    began = fleet.get(WEB).status.hold_since
+    fleet.becomes_ready = False
+    fleet.advance(began + stop_seconds - fleet.clock.time, step=5)
+    shop.finish_stops()
+    assert fleet.get(f"route/{HOST}").spec.hold_until == pytest.approx(began + hold_seconds, abs=1)
 
 
 @pytest.mark.parametrize("seconds", [1, 8])
@@ -281,7 +295,7 @@ def test_held_requests_are_shared_between_routes(shop):
     hosts = [{"host": HOST}, {"host": "b.example.com", "holdSeconds": 6}, {"host": "c.example.com", "holdSeconds": 0}]
     shop.apply(routes=hosts)
     shop.request("restart")
-    assert (shop.waits, shop.holds()) == ([ConnectionDrain(2, (8101,))], [("30", "500"), ("6", "500")] * 2)
+    assert (shop.waits, shop.holds()) == ([ConnectionDrain(2, (8101,))], [("120", "500"), ("6", "500")] * 2)
 
 
 @pytest.mark.parametrize(
@@ -406,12 +420,12 @@ def test_a_hold_lasts_through_an_automatic_undo(shop, guard, failure, ending):
     user.settle_guards()
     shop.finish_stops()
     assert fleet.get(WEB).spec.env == {}
-    assert (shop.holds(), fleet.get(f"route/{HOST}").generation) == (HELD, holding)
+    assert (shop.holds(), fleet.get(f"route/{HOST}").generation) == (HELD, holding + 1)  # the exit set its end
 
     status = fleet.get(WEB).status
     if ending == "ready":
         fleet.agents[status.node].report(status.instance_id, state="ready")
     if ending == "exit":
         fleet.exit(WEB, 1)
-    fleet.advance(22 if ending == "timeout" else 0.5, step=2)
+    fleet.advance(24 if ending == "timeout" else 0.5, step=2)
     assert shop.holds() == []

@@ -1,0 +1,115 @@
+"""Tracks whether the edge can connect to each ready job of a route. A job can be ready long before it listens.
+
+Only an instance's first connection is awaited. After that, HAProxy's health checks decide where requests go.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from rmctl.controllers.fleet.edge_responses import instance_tag
+from rmctl.controllers.kinds.bundle.view import BundleView
+from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
+from rmctl.controllers.workloads.expansion.traffic_fields import backend_port, port_index
+from rmctl.controllers.workloads.peers import is_listed_as_ready
+from rmctl.controllers.workloads.rollout.batches import RolloutMember
+from rmctl.resources.canonical_json import digest_of
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_fields.references import Place
+from rmctl.resources.kinds.route import BackendCheck, RouteEntry, RouteSpec
+from rmctl.resources.model import updated
+from rmctl.resources.names import job_display_name, route_name
+from rmctl.resources.values import changed
+
+RESULT_TIMEOUT_SECONDS = 30.0
+"""An edge that has not even tried to connect after this long counts as silent."""
+
+
+def with_checks(bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleView, now: float) -> BundleView:
+    """Fill in `view.checks`, from which both the rollout and the routes are planned."""
+    stored = {route.name: route.spec for route in view.routes}
+    checks: dict[str, dict[str, BackendCheck]] = {}
+    for entry, route, index in list_routes(bundle, expected):
+        before = stored.get(route_name(route.claim))
+        earlier = {} if before is None else before.checks
+        if route.protocol != "tcp" or route.redirect or (view.check_results is None and not earlier):
+            continue
+        checks[route.claim] = {}
+        for job in (job for job in view.jobs if job.spec.entry == entry):
+            name = job_display_name(job.name)
+            check = _check_of(job, find_place(job, route, index, view), before, now)
+            checks[route.claim][name] = _with_result(check, view.check_results, bundle, now)
+    return changed(view, checks=checks) if checks else view
+
+
+def list_routes(bundle: Bundle, expected: Sequence[ExpectedJob]) -> Iterator[tuple[str, RouteEntry, int]]:
+    """Yield each route with its entry's name and its `port_index`."""
+    for entry in bundle.spec.jobs:
+        for route in entry.routes:
+            first = next((job.spec for job in expected if job.spec.job_name == entry.job_name), None)
+            ports = () if first is None else first.requirements.required_host_ports
+            yield entry.job_name, route, port_index(route, ports) or 0
+
+
+def find_place(job: Job, route: RouteEntry, index: int, view: BundleView) -> Place | None:
+    port = backend_port(job.spec, job.status.ports or job.spec.requirements.host_ports, index, route.protocol)
+    node = job.status.node or ""
+    address = view.peers.addresses.get(node)
+    if not (address and port):
+        return None
+    return Place(job=job_display_name(job.name), node=node, address=address, port=port)
+
+
+def _check_of(job: Job, place: Place | None, route: RouteSpec | None, now: float) -> BackendCheck:
+    earlier = None if route is None else route.checks.get(job_display_name(job.name))
+    is_required = earlier is not None and earlier.is_required
+    if place is None or not is_listed_as_ready(job):
+        return BackendCheck(state="NotReady", is_required=is_required)
+    check_id = digest_of(f"{instance_tag(job)} {place}")[:12]
+    if earlier is not None and earlier.id == check_id:
+        return earlier
+    check = BackendCheck(state="Pending", id=check_id, endpoint=str(place), since=now, is_required=is_required)
+    if route is not None and route.is_ready and not route.checks:  # it was serving before the edge was upgraded
+        return updated(check, state="Unchecked")
+    return check
+
+
+def _with_result(check: BackendCheck, results: Mapping[str, bool] | None, bundle: Bundle, now: float) -> BackendCheck:
+    has_connected = None if results is None else results.get(check.id)
+    if has_connected is None:
+        if check.state == "Pending" and (results is None or now >= check.since + RESULT_TIMEOUT_SECONDS):
+            return updated(check, state="Unchecked")
+        return check
+    if has_connected:
+        return updated(check, state="Reached", since=now if check.is_awaited else check.since, is_required=True)
+    if not bundle.status.rollout.is_active:  # a failed version must not excuse its fix
+        check = updated(check, is_required=False)
+    return updated(check, state="Unreachable") if check.state == "Pending" else check
+
+
+def list_timeouts(view: BundleView) -> Iterator[float]:
+    for checks in view.checks.values():
+        yield from (check.since + RESULT_TIMEOUT_SECONDS for check in checks.values() if check.state == "Pending")
+
+
+def as_seen_by_edge(member: RolloutMember, job: Job | None, view: BundleView) -> RolloutMember:
+    """Count a job as ready only since the edge has connected to it.
+
+    A replica that the rollout has demoted is exempt, because it may listen only while it is active.
+    """
+    if job is None or member.state != "ready" or (job.spec.is_standby and not member.backup):
+        return member
+    for check in view.checks_of(member.label):
+        if check.is_awaited and check.is_required:
+            return changed(member, state="unready", detail=f"is running, but {check.problem}")
+        if check.state == "Reached":
+            member = changed(member, ready_since=max(member.ready_since, check.since))
+    return member
+
+
+def describe_unreachable(member: RolloutMember | None, view: BundleView) -> str | None:
+    if member is None or member.state != "unready":
+        return None
+    failed = (check for check in view.checks_of(member.label) if check.state == "Unreachable")
+    return next((f"waiting for {member.label} to accept connections at {check.endpoint}" for check in failed), None)

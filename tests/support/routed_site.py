@@ -1,0 +1,92 @@
+"""A routed bundle under steady traffic, with the real controllers and a model of the edge."""
+
+from __future__ import annotations
+
+from random import Random
+
+from rmctl.resources.records.proxies import CONFIG
+from tests.support.api_user import ApiUser
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.edge_traffic import EdgeTraffic, list_checks
+
+SHOP, ROUTE = "bundle/shop", "route/app.example.com"
+UNDO, WATCH = {"onFailure": "undo"}, {"haltOnErrors": True, "minReadySeconds": 30}
+STEP_SECONDS, SAMPLE_SECONDS = 2, 10
+
+
+class Site:
+    """A routed entry under steady traffic. Each version fails the share of requests that its `env` names."""
+
+    def __init__(self, fleet):
+        self.fleet, self.user, self.traffic, self.random = fleet, ApiUser(fleet), EdgeTraffic(), Random(1)
+        self.per_second, self.outage, self.edit_report = 10, lambda: 0.0, lambda report: report
+        self.bundle, self.entry, self.others, self.version, self.sampled_at = {}, {}, [], 0, 0.0
+        self.route = {"host": "app.example.com", "tls": False}
+        self.listens = None
+        """Whether a version accepts connections. If unset, the edge's agent is too old to tell."""
+        self.seconds_for = lambda _version: 0.0
+        fleet.set_up(1)
+        fleet.apply("edge/edge", {"nodes": ""})
+
+    def start(self, count, update, failing=0.0):
+        self.bundle["update"], self.entry["count"] = update, count
+        self.release(failing)
+        self.run(20)
+
+    def release(self, failing, **options):
+        self.version += 1
+        self.entry["env"] = {"VERSION": str(self.version), "FAILING": str(failing)}
+        self.apply(**options)
+
+    def apply(self, **options):
+        requirements = {"requiredCapacity": 0.25, "requiredHostPorts": ["8101+/tcp"]}
+        web = a_job_entry(requirements=requirements, routes=[self.route], **self.entry)
+        self.user.apply(SHOP, a_bundle(web, *self.others, **self.bundle), **options)
+
+    def run(self, seconds):
+        fleet = self.fleet
+        for _ in range(seconds // STEP_SECONDS):
+            self._send()
+            if (now := fleet.clock.time) >= self.sampled_at + SAMPLE_SECONDS:
+                self.sampled_at = now
+                if report := self.edit_report(self.traffic.report(now)):
+                    fleet.facts.responses("a", report)
+            fleet.advance(STEP_SECONDS, STEP_SECONDS)
+
+    def _send(self):
+        fleet = self.fleet
+        config = fleet.files[fleet.get("job/rmctl-edge/primary/a").status.instance_id][CONFIG]
+        shares = {start.job: float(start.spec.env.get("FAILING", 0)) for start in fleet.agents["a"].starts}
+
+        def fails(job, _endpoint):
+            return self.random.random() < max(shares[job], self.outage())
+
+        starts = [start for start in fleet.agents["a"].starts if "VERSION" in start.spec.env]
+        by_job = {start.job: int(start.spec.env["VERSION"]) for start in starts}
+        by_port = {start.spec.requirements.host_ports[0]: by_job[start.job] for start in starts}
+        if self.listens is not None:
+            checks = list_checks(config).items()
+            fleet.facts.backend_checks("a", {name: self.listens(by_port[f"{port}/tcp"]) for name, port in checks})
+        self.traffic.seconds_for = lambda job: self.seconds_for(by_job[job])
+        self.traffic.send(config, self.per_second * STEP_SECONDS, fleet.clock.time, fails)
+
+    def finish(self):
+        """Return the number of seconds until the rollout completes, halts or pauses."""
+        for seconds in range(0, 200, STEP_SECONDS):
+            if not self.rollout.is_active or self.rollout.is_in_doubt:
+                return seconds
+            self.run(STEP_SECONDS)
+        raise AssertionError(self.rollout)
+
+    @property
+    def rollout(self):
+        return self.fleet.get(SHOP).status.rollout
+
+    @property
+    def outcome(self):
+        verdict = self.rollout.traffic.get("web")
+        return self.rollout.phase, verdict and verdict.outcome
+
+    @property
+    def versions(self):
+        return [int(job.spec.env["VERSION"]) for job in self.fleet.list("job") if job.spec.routed]
