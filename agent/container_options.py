@@ -31,6 +31,7 @@ class ContainerOptions:
     stop_signal: str = ""
     cpu_limit_milli: int = 0
     pids_limit: int = 0
+    group_add: tuple[str, ...] = ()
 
 
 def options_from_wire(message: wire.ContainerOptions) -> ContainerOptions:
@@ -57,6 +58,7 @@ def options_from_wire(message: wire.ContainerOptions) -> ContainerOptions:
             sysctls=dict(message.sysctls),
             cap_add=tuple(map(rules.check_capability, message.cap_add)),
             cap_drop=tuple(map(rules.check_capability, message.cap_drop)),
+            group_add=tuple(map(rules.check_group, message.group_add)),
             no_new_privileges=message.no_new_privileges,
             read_only=message.read_only,
             init=message.init,

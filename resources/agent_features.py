@@ -13,6 +13,9 @@ if TYPE_CHECKING:  # the agent does not load the models
 BATCH = "batch"
 CONTROL = "control"
 CONTAINER_OPTIONS = "container-options"
+CONTAINER_LIMITS = "container-limits"
+ENV_REFERENCES = "env-references"
+STREAMS = "streams"
 TRAFFIC = "traffic"
 TOO_OLD_FOR_BATCH = "RM_AGENT_TOO_OLD_FOR_BATCH"
 
@@ -33,7 +36,13 @@ AGENT_FEATURES = (
     AgentFeature(BATCH, lambda spec: spec.needs_batch_agent, "batch jobs", TOO_OLD_FOR_BATCH),
     AgentFeature(CONTROL, lambda spec: spec.warning is not None, "warning signals"),
     AgentFeature(
-        "container-limits",
+        "container-groups",
+        lambda spec: spec.container is not None and bool(spec.container.group_add),
+        "container.groupAdd",
+        "RM_AGENT_TOO_OLD_FOR_CONTAINER_GROUPS",
+    ),
+    AgentFeature(
+        CONTAINER_LIMITS,
         lambda spec: spec.container is not None and spec.container.has_limits,
         "CPU and process limits",
         "RM_AGENT_TOO_OLD_FOR_CONTAINER_LIMITS",
@@ -44,7 +53,7 @@ AGENT_FEATURES = (
         "container options",
         "RM_AGENT_TOO_OLD_FOR_CONTAINER_OPTIONS",
     ),
-    AgentFeature("env-references", lambda spec: spec.has_secrets_in_env, "secret references in env"),
+    AgentFeature(ENV_REFERENCES, lambda spec: spec.has_secrets_in_env, "secret references in env"),
     AgentFeature(
         "http-probes",
         lambda spec: any(probe is not None and probe.has_http_options for probe in (spec.readiness, spec.liveness)),
@@ -52,7 +61,7 @@ AGENT_FEATURES = (
         "RM_AGENT_TOO_OLD_FOR_HTTP_PROBES",
     ),
     AgentFeature(
-        "streams", lambda spec: bool(spec.interactive or spec.writable_directory), "interactive jobs and file copies"
+        STREAMS, lambda spec: bool(spec.interactive or spec.writable_directory), "interactive jobs and file copies"
     ),
     AgentFeature(TRAFFIC, lambda spec: spec.needs_traffic_agent, "port ranges, ${replica.state} and reloaded secrets"),
     AgentFeature(VOLUMES_DRIVER, lambda spec: bool(spec.used_volumes), None),

@@ -15,6 +15,7 @@ from rmctl.agent.settings import AgentSettings
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.agent_features import FEATURE_DRIVERS
 from rmctl.resources.quantities import milli
+from rmctl.resources.records.images import ARCHITECTURE_DRIVER
 from rmctl.resources.records.permissions import EDGE
 from rmctl.resources.version import VERSION
 
@@ -61,6 +62,7 @@ def read_inventory(settings: AgentSettings) -> wire.Inventory:
             ),
             *([wire.Driver(id="owner", version=VERSION)] if settings.run_as_owner else []),
             *(wire.Driver(id=driver, version=VERSION) for driver in FEATURE_DRIVERS),
+            wire.Driver(id=ARCHITECTURE_DRIVER, version=architecture()),
         ],
     )
 
@@ -69,6 +71,11 @@ def _capabilities(settings: AgentSettings) -> tuple[str, ...]:
     """Return the configured capabilities, plus `devices.limits` if a devices file is set."""
     configured = settings.capabilities
     return configured if settings.devices is None or DEVICE_LIMITS in configured else (*configured, DEVICE_LIMITS)
+
+
+def architecture() -> str:
+    machine = os.uname().machine
+    return {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm"}.get(machine, machine)
 
 
 def machine_id() -> str:

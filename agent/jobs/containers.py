@@ -134,6 +134,8 @@ def settings_of(
             **_device_options(gpus_of(request.devices), access),
         },
     }
+    if groups := [*container.options.group_add, *map(str, access.groups)]:
+        settings["HostConfig"]["GroupAdd"] = groups
     if cpu_list:
         settings["HostConfig"]["CpusetCpus"] = cpu_list
     if container.network:
@@ -205,7 +207,6 @@ def _device_options(gpus: Sequence[str], access: DeviceAccess) -> Document:
     fields: Document = {
         "DeviceRequests": [request for request in requests if request["DeviceIDs"]],
         "Devices": [{"PathOnHost": path, "PathInContainer": path, "CgroupPermissions": "rw"} for path in access.paths],
-        "GroupAdd": list(map(str, access.groups)),
     }
     return {name: value for name, value in fields.items() if value}
 

@@ -514,6 +514,7 @@ def _container_options(container: Container) -> wire.ContainerOptions:
         sysctls=container.sysctls,
         cap_add=container.cap_add,
         cap_drop=container.cap_drop,
+        group_add=container.group_add,
         no_new_privileges=container.no_new_privileges,
         read_only=container.read_only,
         init=container.init,

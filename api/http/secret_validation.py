@@ -7,7 +7,7 @@ import re
 from rmctl.resources.names import label_problem
 from rmctl.resources.validation import FieldError
 
-KEY = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9_])?", re.ASCII)
+KEY = re.compile(r"[A-Za-z0-9_][-A-Za-z0-9_.]{0,252}", re.ASCII)
 MAX_VALUE_BYTES = 64 * 1024
 
 
@@ -17,7 +17,9 @@ def name_errors(name: str, key: str | None) -> list[FieldError]:
     if problem:
         errors.append(FieldError("name", problem))
     if key is not None and not KEY.fullmatch(key):
-        errors.append(FieldError("key", f"must match {KEY.pattern}"))
+        errors.append(
+            FieldError("key", 'must be at most 253 letters, digits, "_", "-" and ".", and not start with "-" or "."')
+        )
     return errors
 
 

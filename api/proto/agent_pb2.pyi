@@ -2198,6 +2198,7 @@ class ContainerOptions(_message.Message):
     STOP_SIGNAL_FIELD_NUMBER: _builtins.int
     CPU_LIMIT_MILLI_FIELD_NUMBER: _builtins.int
     PIDS_LIMIT_FIELD_NUMBER: _builtins.int
+    GROUP_ADD_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     shm_mib: _builtins.int
     no_new_privileges: _builtins.bool
@@ -2226,6 +2227,10 @@ class ContainerOptions(_message.Message):
     def cap_add(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def cap_drop(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def group_add(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Requires the driver `container-groups`."""
+
     def __init__(
         self,
         *,
@@ -2244,10 +2249,11 @@ class ContainerOptions(_message.Message):
         stop_signal: _builtins.str = ...,
         cpu_limit_milli: _builtins.int = ...,
         pids_limit: _builtins.int = ...,
+        group_add: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cap_add", b"cap_add", "cap_drop", b"cap_drop", "cpu_limit_milli", b"cpu_limit_milli", "dns", b"dns", "extra_hosts", b"extra_hosts", "hostname", b"hostname", "init", b"init", "no_new_privileges", b"no_new_privileges", "pids_limit", b"pids_limit", "read_only", b"read_only", "shm_mib", b"shm_mib", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tmpfs", b"tmpfs", "ulimits", b"ulimits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cap_add", b"cap_add", "cap_drop", b"cap_drop", "cpu_limit_milli", b"cpu_limit_milli", "dns", b"dns", "extra_hosts", b"extra_hosts", "group_add", b"group_add", "hostname", b"hostname", "init", b"init", "no_new_privileges", b"no_new_privileges", "pids_limit", b"pids_limit", "read_only", b"read_only", "shm_mib", b"shm_mib", "stop_signal", b"stop_signal", "sysctls", b"sysctls", "tmpfs", b"tmpfs", "ulimits", b"ulimits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

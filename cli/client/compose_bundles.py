@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection, Iterator, Sequence
 from functools import cache, partial
 
@@ -101,6 +102,22 @@ def complete_manifests(session: Session, manifests: list[Manifest]) -> LimitReco
     elif live is not None:
         keep_deployed_values(manifest, live)
     return record
+
+
+def check_guessed_name(session: Session, bundle: Manifest, *, may_ask: bool) -> None:
+    """Two projects may both be in a directory such as `docker`. Raises CliError if the user declines."""
+    live = _find(session, Target(BUNDLE, bundle.name)) if bundle.is_name_guessed else None
+    running = [job["jobName"] for job in spec(live or {}).get("jobs", ())]
+    if not running or any(job["jobName"] in running for job in spec(bundle.document)["jobs"]):
+        return
+    message = (
+        f"bundle/{bundle.name} has this directory's name, but none of its services. The file replaces "
+        f"{', '.join(running)}, and takes over the volumes of the same names; for a separate project, pass --name"
+    )
+    if may_ask and sys.stdin is not None and sys.stdin.isatty():
+        volumes.confirm(f"{message}.", yes=False)
+    else:
+        warn(message)
 
 
 def _missing_volumes(session: Session, bundle: Manifest, manifests: Sequence[Manifest]) -> Iterator[Manifest]:

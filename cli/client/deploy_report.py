@@ -154,6 +154,9 @@ class DeployReport:
         for job in jobs:
             self._jobs.observe(job)
             self._warn_of_image_volumes(job)
+            trial = status(job).get("probeTrial") or {}
+            if self._is_guarded and trial.get("state") in ("unknown", "skipped"):
+                warn(f"{title(job)} has not tried its new probe: {trial.get('message')}")
 
     def _warn_of_image_volumes(self, job: Document) -> None:
         """Only the job's node can read its image, so the server's response to the write could not name these."""

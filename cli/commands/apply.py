@@ -14,6 +14,7 @@ from rmctl.cli import messages
 from rmctl.cli.client import paths
 from rmctl.cli.client.compose_bundles import (
     DEFAULT_POOL,
+    check_guessed_name,
     complete_manifests,
     endpoint_lines,
     load_manifests,
@@ -79,7 +80,14 @@ from rmctl.cli.views.losses import loss_lines
 from rmctl.cli.views.previews import disruption_lines, launch_lines, preview_lines, refuse_incomplete
 from rmctl.cli.views.wire import Document, ready, spec, title
 from rmctl.resources.names import display_ref
-from rmctl.resources.records.images import LOCAL_BUILDS, MAX_PULL_SECONDS, SHORT_DIGEST, digest_of
+from rmctl.resources.records.images import (
+    LOCAL_BUILDS,
+    MAX_PULL_SECONDS,
+    SHORT_DIGEST,
+    digest_of,
+    is_reference,
+    names_registry,
+)
 from rmctl.resources.records.messages import abridged, ask_administrator
 from rmctl.resources.records.plan_rows import is_schedulable, job_name, placement_cells, removed_rows
 
@@ -121,6 +129,12 @@ def apply(
     pull: Annotated[
         bool, typer.Option("--pull", help="pull the bundles' images again, and roll out those that have changed")
     ] = False,
+    build: Annotated[
+        bool, typer.Option("--build", help="build and push a compose file's images, and deploy their digests")
+    ] = False,
+    registry: Annotated[
+        str, typer.Option(metavar="HOST[/PATH]", help="with --build: the registry for images that do not name one")
+    ] = "",
     prune: PruneFlag = False,
     selector: PruneSelector = "",
     env_files: EnvFiles = None,
@@ -141,21 +155,24 @@ def apply(
     timeout_seconds = parse_duration(timeout, "--timeout")
     output_format = session.output("json", "yaml", "name")
     _check_dry_run(dry_run, pull=pull)
+    _check_build(registry, dry_run, build=build)
     if undo_on_failure and (dry_run or not wait):
         raise UsageError("--undo-on-failure requires --wait and cannot be combined with --dry-run")
     pruning = PruneOptions(prune, selector)
     client_flag = "--dry-run=client" if dry_run == "client" else ""
     pruning.check_flags(conflicting="--undo-on-failure" if undo_on_failure else client_flag)
-    options = ComposeOptions(env_files, profiles, pool, name)
+    options = ComposeOptions(env_files, profiles, pool, name, build=build, registry=registry)
     manifests = load_manifests(session, files, recursive, options, offline=dry_run == "client")
     pruning.check_input(files, manifests)
     compose = next((manifest for manifest in manifests if manifest.is_compose), None)
     limit_record = None
     if dry_run != "client":
         limit_record = complete_manifests(session, manifests)
-        if compose is not None and not delete_volumes:
-            planned = send(session, manifests, dry_run=True, force=force_conflicts)
-            refuse_data_loss(planned, alternative="keep a service that mounts each volume")
+        if compose is not None:
+            check_guessed_name(session, compose, may_ask=not dry_run)
+            _prepare_compose(
+                session, manifests, compose, force=force_conflicts, build=build, delete_volumes=delete_volumes
+            )
     if pull:
         _pull_images(session, manifests, force=force_conflicts)
     body = {"fieldManager": MANAGER, "dryRun": bool(dry_run), "force": force_conflicts}
@@ -192,6 +209,33 @@ def _check_dry_run(dry_run: str, *, pull: bool) -> None:
         raise UsageError(messages.DRY_RUN.format(text=dry_run))
     if pull and dry_run:
         raise UsageError("--pull changes the nodes' images, and cannot be combined with --dry-run")
+
+
+def _check_build(registry: str, dry_run: str, *, build: bool) -> None:
+    if build and dry_run:
+        raise UsageError("--build pushes images, and cannot be combined with --dry-run")
+    if registry and not build:
+        raise UsageError("--registry requires --build")
+    if registry and not (names_registry(image := f"{registry}/name") and is_reference(image)):
+        raise UsageError(f'--registry: expected HOST[/PATH], such as registry.example.com/team, got "{safe(registry)}"')
+
+
+def _prepare_compose(
+    session: Session,
+    manifests: Sequence[Manifest],
+    compose: Manifest,
+    *,
+    force: bool,
+    build: bool,
+    delete_volumes: bool,
+) -> None:
+    if not delete_volumes:
+        planned = send(session, manifests, dry_run=True, force=force)
+        refuse_data_loss(planned, alternative="keep a service that mounts each volume")
+    if build:
+        from rmctl.cli.client.image_builds import build_and_push
+
+        build_and_push(session, compose)
 
 
 def _pull_images(session: Session, manifests: Sequence[Manifest], *, force: bool) -> None:

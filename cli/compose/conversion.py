@@ -12,7 +12,18 @@ from rmctl.cli.compose.local_files import DiskFiles, LocalFiles
 from rmctl.cli.compose.nodes import entries_of
 from rmctl.cli.compose.project import Loaded, Project
 from rmctl.cli.compose.result import Conversion
-from rmctl.cli.compose.translation import lifecycle, mounts, names, networking, options, overrides, process, routes
+from rmctl.cli.compose.translation import (
+    builds,
+    devices,
+    lifecycle,
+    mounts,
+    names,
+    networking,
+    options,
+    overrides,
+    process,
+    routes,
+)
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.passwords import MIN_SEARCHED_LENGTH, from_variables
 from rmctl.cli.compose.translation.setting import Setting, SettingRejected
@@ -34,6 +45,7 @@ JOB_STEPS = (
     options.translate_security_options,
     options.translate_resources,
     options.translate_limits,
+    devices.translate_devices,
     networking.translate_network_mode,
     networking.translate_extra_hosts,
     mounts.translate_volumes,
@@ -44,6 +56,7 @@ JOB_STEPS = (
     lifecycle.translate_stop_grace,
 )
 BUNDLE_STEPS = (
+    builds.translate_builds,
     networking.translate_ports,
     networking.choose_host_ports,
     routes.translate_routes,
@@ -62,11 +75,17 @@ DISK = DiskFiles()
 
 
 def convert(
-    project: Project, *, pool: str | None = None, files: LocalFiles = DISK, deployment: Deployment = OFFLINE
+    project: Project,
+    *,
+    pool: str | None = None,
+    files: LocalFiles = DISK,
+    deployment: Deployment = OFFLINE,
+    build: bool = False,
+    registry: str = "",
 ) -> Conversion:
     """Convert a project, and validate the bundle. Every problem is a finding; they are sorted by file and line."""
     name = bundle_name(project.name)
-    bundle = BundleDraft(project, files, names.label(f"{name}-compose"), deployment)
+    bundle = BundleDraft(project, files, names.label(f"{name}-compose"), deployment, build, registry)
     bundle.findings += [*routes.key_findings(bundle.document), *_skipped_services(project)]
     password_names = list(_passwords_in_names(project))
     bundle.findings += password_names
@@ -91,6 +110,8 @@ def convert(
         named_volumes=named_volumes,
         compose_limits=limits,
         former_values=tuple(_former_values(bundle)),
+        builds=tuple(bundle.builds.values()),
+        is_name_guessed=project.is_name_guessed,
         outside_files=frozenset(bundle.outside_files),
     )
 

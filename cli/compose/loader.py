@@ -53,6 +53,7 @@ class _Inputs:
     env_files: list[Path]
     documents: list[Mapping]
     is_complete: bool
+    is_name_guessed: bool
 
 
 def load(
@@ -144,8 +145,18 @@ def _read_inputs(
     parsed = [sources.documents(path) for path in paths]
     documents = [document for file_documents in parsed for document in file_documents or ()]
     chosen = _project_name(name, documents, variables, directory, start, sources.report)
+    is_named = name or _text(variables, NAME_VARIABLE) or any(value_of(find(each, "name")) for each in documents)
     variables[NAME_VARIABLE] = (Part(str(chosen.value)),)
-    return _Inputs(chosen, directory, start, variables, env_paths, documents, is_complete=None not in parsed)
+    return _Inputs(
+        chosen,
+        directory,
+        start,
+        variables,
+        env_paths,
+        documents,
+        is_complete=None not in parsed,
+        is_name_guessed=not is_named,
+    )
 
 
 def _build_project(inputs: _Inputs, sources: Sources, profiles: Sequence[str]) -> Project | None:
@@ -178,7 +189,17 @@ def _build_project(inputs: _Inputs, sources: Sources, profiles: Sequence[str]) -
     env_files = list(_service_env_files(services, directory, sources))
     all_paths = dict.fromkeys([*inputs.env_files, *(env_file.file for env_file in (*env_files, *assembler.env_files))])
     used = (*(env_file for env_file in env_files if env_file.path[1] in active), *assembler.env_files)
-    return Project(name, directory, document, tuple(all_paths), skipped, used, report.interpolated_names, sources.home)
+    return Project(
+        name,
+        directory,
+        document,
+        tuple(all_paths),
+        skipped,
+        used,
+        report.interpolated_names,
+        sources.home,
+        inputs.is_name_guessed,
+    )
 
 
 def _text(variables: Variables, name: str) -> str:

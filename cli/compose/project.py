@@ -58,6 +58,8 @@ class Project:
     """The mapping keys and profiles that came from the shell or an env file, such as the name in `- ${NAME}=1`."""
     home: str = ""
     """The caller's HOME, which a leading `~` stands for."""
+    is_name_guessed: bool = False
+    """True if the name comes from the directory."""
 
 
 @dataclass(frozen=True)

@@ -91,6 +91,8 @@ def compose_manifest(files: Sequence[ManifestSource], options: ComposeOptions) -
         external_volumes=external,
         compose_limits=conversion.compose_limits,
         former_values=conversion.former_values,
+        builds=conversion.builds,
+        is_name_guessed=conversion.is_name_guessed,
     )
 
 
@@ -110,7 +112,13 @@ def _convert(files: Sequence[ManifestSource], options: ComposeOptions) -> Conver
     loaded = loader.load(**_loader_arguments(files, options), profiles=options.profiles or ())
     _report(load_findings(loaded))
     assert loaded.project is not None, "there was no error"
-    conversion = convert(loaded.project, pool=options.pool or None, deployment=options.deployment)
+    conversion = convert(
+        loaded.project,
+        pool=options.pool or None,
+        deployment=options.deployment,
+        build=options.build,
+        registry=options.registry,
+    )
     _report(conversion.findings)
     return conversion
 

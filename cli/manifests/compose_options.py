@@ -40,6 +40,8 @@ class ComposeOptions(NamedTuple):
     pool: str = ""
     name: str = ""
     deployment: Deployment = OFFLINE
+    build: bool = False
+    registry: str = ""
 
     def arguments(self) -> list[tuple[str, str]]:
         """Return the (flag, value) pairs that were passed."""
@@ -51,6 +53,8 @@ class ComposeOptions(NamedTuple):
 
     def reject(self) -> None:
         """Raise UsageError if any flag was passed. Call this if there is no compose file."""
+        if self.build:
+            raise UsageError("--build applies only to compose files")
         if arguments := self.arguments():
             raise UsageError(f"{arguments[0][0]} applies only to compose files")
 

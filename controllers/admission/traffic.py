@@ -149,6 +149,12 @@ def _route_warnings(path: str, route: RouteEntry, edge: EdgeSpec | None) -> Iter
         yield f"{path}: {route.claim} will not be served until the fleet has an edge; see `rmctl explain edge`"
     elif route.has_tls and route.certificate is None and edge.acme is None:
         yield f"{path}: {route.host} will have no certificate; set `certificate` here, or `acme` in the edge"
+    guards = [name for name, value in (("allowFrom", route.allow_from), ("basicAuth", route.basic_auth)) if value]
+    if guards and route.redirect is None:
+        yield (
+            f"{path}: the job's host port bypasses the {' and '.join(guards)} of {route.claim}; "
+            "make sure that only trusted machines can reach its node's address"
+        )
 
 
 def _check_limits(

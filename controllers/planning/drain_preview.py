@@ -13,7 +13,13 @@ from rmctl.controllers.fleet.volumes.image_volumes import describe_move
 from rmctl.controllers.fleet.volumes.lookup import list_users
 from rmctl.controllers.kinds.drain import report
 from rmctl.controllers.kinds.drain.jobs import REQUEUED, ObservedJob, name_of
-from rmctl.controllers.kinds.drain.obstacles import DrainContext, Obstacle, check_disruption, find_obstacles
+from rmctl.controllers.kinds.drain.obstacles import (
+    DrainContext,
+    Obstacle,
+    check_disruption,
+    find_obstacles,
+    find_pin_by_move,
+)
 from rmctl.controllers.kinds.drain.targets import MoveTarget
 from rmctl.controllers.kinds.drain.view import observe_jobs
 from rmctl.controllers.kinds.drain.volumes import read_volume_moves
@@ -336,6 +342,8 @@ def _preview(
             obstacle=obstacle.reason,
         )
     if volume_move := terms.volume_move_of(seen.ref):
+        if pinned := find_pin_by_move(volume_move, node):
+            return replace(preview, reason=pinned.message, fits=False, obstacle=pinned.reason)
         return replace(preview, reason=f"will move with {volume_move.volume.ref}")
     if place is not None:
         return replace(

@@ -20,6 +20,7 @@ from rmctl.resources.kinds.job_fields.container import (
     Aliases,
     CpuLimit,
     ExtraHosts,
+    Groups,
     HostName,
     LinuxCapabilities,
     NameServers,
@@ -405,6 +406,8 @@ class Container(Frozen):
     grants it with `--allow`."""
     cap_drop: LinuxCapabilities = ()
     """Linux capabilities to remove, or `ALL` to keep only those in `capAdd`."""
+    group_add: Groups = ()
+    """Further groups of the container's user, each as a name in the image or as a quoted ID."""
     no_new_privileges: Bool = False
     """Prevent processes from gaining privileges through setuid programs or file capabilities."""
     read_only: Bool = False

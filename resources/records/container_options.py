@@ -10,6 +10,7 @@ import json
 import posixpath
 import re
 
+from rmctl.resources.quoting import quoted
 from rmctl.resources.records.images import JOB_DIRECTORY, SOCKET_DIRECTORY
 
 ALL = "ALL"
@@ -109,6 +110,13 @@ def check_cpu_limit(vcpus: float) -> float:
     if not MIN_CPU_LIMIT <= vcpus <= MAX_CPU_LIMIT:
         raise ValueError(f"expected {MIN_CPU_LIMIT} to {MAX_CPU_LIMIT} vCPUs, got {vcpus:g}")
     return vcpus
+
+
+def check_group(group: str) -> str:
+    """Podman's `keep-groups` would pass on the groups of the engine's own user."""
+    if group == "keep-groups" or not re.fullmatch(r"\w[-.\w]{0,31}", group, re.ASCII):
+        raise ValueError(f"expected a group's name or ID, got {quoted(group)}")
+    return group
 
 
 def check_pids_limit(count: int) -> int:

@@ -12,6 +12,8 @@ HUB = ("index.docker.io", "docker.io")
 """The default registry, used when a reference does not specify one."""
 LOCAL_BUILDS = "localhost/"
 """Podman's prefix for locally built images. Other nodes cannot pull their digests from any registry."""
+ARCHITECTURE_DRIVER = "arch"
+"""The driver whose version is the node's CPU architecture, as images name it."""
 HOST = r"[A-Za-z0-9](?:[A-Za-z0-9.-]*[A-Za-z0-9])?(?::[0-9]+)?"
 NAME = r"[a-z0-9]+(?:(?:\.|_|__|-+)[a-z0-9]+)*"
 DIGEST = re.compile(r"[A-Za-z0-9+._-]{1,32}:[0-9a-fA-F]{32,128}", re.ASCII)
@@ -62,6 +64,12 @@ def registry_of(reference: str) -> str:
     """Return the registry host and port, which default to `docker.io`."""
     first, slash, _ = short_reference(reference).partition("/")
     return first if slash and (first == "localhost" or "." in first or ":" in first) else HUB[-1]
+
+
+def names_registry(reference: str) -> bool:
+    """Return True if the reference begins with a registry's host. `localhost/` only marks a local build."""
+    first, slash, _ = reference.partition("/")
+    return bool(slash) and ("." in first or ":" in first)
 
 
 def split_mode(source: str) -> tuple[str, str]:

@@ -10,6 +10,7 @@ from rmctl.api.http.pending_starts import find_pending
 from rmctl.api.http.presenters.base import Findings
 from rmctl.api.http.presenters.report import Link, Section, truncated
 from rmctl.controllers.workloads.rollout.cause import Owner, entry_of
+from rmctl.controllers.workloads.rollout.inputs import mention_secrets
 from rmctl.controllers.workloads.rollout.version_records import describe_failure
 from rmctl.resources.commands import command
 from rmctl.resources.durations import format_age
@@ -56,7 +57,7 @@ def list_failed_deploys(tx: Tx, resource: AnyResource) -> Iterator[FailedDeploy]
             continue
         problem = record.probe_failure
         if record.state == "failed" or record.request_failure:
-            problem = describe_failure(record)
+            problem = describe_failure(record) + mention_secrets(owner)
         for changed, number in _list_deploys(tx, owner, record) if problem else ():
             history = generations.of(tx, changed.uid)
             change = f"generation {number} of {changed.ref}{_describe_write(history, number, tx.now)}"

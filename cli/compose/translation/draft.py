@@ -11,6 +11,7 @@ from typing import Any
 from rmctl.cli.compose.deployment import Deployment
 from rmctl.cli.compose.findings import Cause, ComposeFinding, warning
 from rmctl.cli.compose.former_values import Correction, FormerValue
+from rmctl.cli.compose.image_build import ImageBuild
 from rmctl.cli.compose.local_files import LocalFiles
 from rmctl.cli.compose.project import Project
 from rmctl.cli.compose.result import NamedVolume
@@ -70,6 +71,10 @@ class BundleDraft:
     files: LocalFiles
     secret_name: str
     deployment: Deployment
+    is_building: bool = False
+    registry: str = ""
+    builds: dict[str, ImageBuild] = field(default_factory=dict)
+    """By image."""
     jobs: dict[str, JobDraft] = field(default_factory=dict)
     """By service name."""
     volumes: dict[str, tuple[str, Setting]] = field(default_factory=dict)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
 
 from rmctl.cli.compose.findings import ComposeFinding, error, warning
 from rmctl.cli.compose.nodes import Mapping, Scalar, plain
-from rmctl.cli.compose.translation.devices import SHARE_A_GPU, explain_devices, request_lines
+from rmctl.cli.compose.translation.devices import SHARE_A_GPU, request_lines
 from rmctl.cli.compose.translation.setting import Setting
 from rmctl.resources.suggestions import closest, did_you_mean
 
@@ -32,7 +32,7 @@ class Ignored:
 class Unsupported:
     """A key that is an error, unless its value is empty or one of `defaults`."""
 
-    remedy: str | Callable[[Setting], str] = "remove it"
+    remedy: str = "remove it"
     defaults: tuple[str | bool, ...] = (False,)
 
 
@@ -52,7 +52,7 @@ USE_PUBLISHED_PORTS = (
 )
 USE_CAPABILITIES = (
     "use cap_add for the capabilities that the service needs, and grant them with the agent's --allow; "
-    "for a device, list it under `devices` to see how to request it"
+    "for a device, list it under `devices`"
 )
 USE_DEVICES = f"for a GPU, {request_lines('gpu')}; {SHARE_A_GPU}"
 USE_NODE_STORAGE = "mount the storage on the node, and use its absolute path, which the agent shares with --share"
@@ -125,7 +125,7 @@ SERVICE: Table = {
     **dict.fromkeys(("user", "working_dir", "init", "read_only", "stop_signal", "stop_grace_period"), CONVERTED),
     **dict.fromkeys(("container_name", "hostname", "links", "network_mode", "dns", "extra_hosts"), CONVERTED),
     **dict.fromkeys(("cap_add", "cap_drop", "security_opt", "sysctls", "shm_size", "tmpfs"), CONVERTED),
-    **dict.fromkeys(("restart", "scale", "mem_limit", "cpus", "pids_limit"), CONVERTED),
+    **dict.fromkeys(("restart", "scale", "mem_limit", "cpus", "pids_limit", "devices", "group_add"), CONVERTED),
     "ulimits": Each({"soft": CONVERTED, "hard": CONVERTED}),
     "depends_on": Each(dict.fromkeys(("condition", "required", "restart"), CONVERTED)),
     "healthcheck": HEALTHCHECK,
@@ -148,8 +148,7 @@ SERVICE: Table = {
     "develop": Ignored("rmctl does not watch files"),
     "pull_refresh_after": Ignored("rmctl does not refresh images periodically"),
     "privileged": Unsupported(USE_CAPABILITIES),
-    "devices": Unsupported(explain_devices),
-    "device_cgroup_rules": Unsupported("remove it, and list each device under `devices` to see how to request it"),
+    "device_cgroup_rules": Unsupported("remove it, and list each device under `devices`"),
     "gpus": Unsupported(USE_DEVICES),
     "runtime": Unsupported(USE_DEVICES, ("runc",)),
     **dict.fromkeys(("ipc", "cgroup"), Unsupported(defaults=("private",))),
@@ -157,7 +156,6 @@ SERVICE: Table = {
     "external_links": Unsupported(f"remove it; {USE_PUBLISHED_PORTS}"),
     "mac_address": FIXED_ADDRESS,
     "volumes_from": Unsupported("mount the same named volume in both services"),
-    "group_add": Unsupported("set the group with user: UID:GID"),
     "use_api_socket": Unsupported("mount the engine's socket by its absolute path"),
     **dict.fromkeys(("pre_start", "post_start"), Unsupported(USE_A_SERVICE)),
     "pre_stop": Unsupported("run the command from a trap for the stop signal in the service's entrypoint"),
@@ -217,7 +215,7 @@ def check_keys(parent: Setting, table: Table = TOP_LEVEL) -> Iterator[ComposeFin
             case Ignored(reason, defaults) if _has_effect(setting, defaults):
                 yield warning(*where, f"ignored: {reason}")
             case Unsupported(remedy, defaults) if _has_effect(setting, defaults):
-                yield error(*where, f"not supported; {remedy if isinstance(remedy, str) else remedy(setting)}")
+                yield error(*where, f"not supported; {remedy}")
             case None if not setting.key.startswith("x-"):
                 similar = closest(setting.key, table)
                 yield error(*where, f"unknown key{did_you_mean(similar)}" if similar else "unknown key; remove it")

@@ -64,7 +64,10 @@ def translate_restart(bundle: BundleDraft, job: JobDraft) -> None:
     if rules.children and not policy.text:
         words = ["any"]
         _record_former_policy(job, "drop" if is_awaited else None)
-    if attempts and words[0] != "on-failure":
+    if attempts and words[0] in ("always", "unless-stopped", "any") and not is_awaited:
+        consequence = "the service restarts without this limit, also after exit 0"
+        bundle.warn(max_attempts, f"ignored: {consequence}; to apply the limit, set `condition: on-failure`")
+    elif attempts and words[0] != "on-failure":
         bundle.warn(max_attempts, "ignored: only the condition on-failure has a limit")
     match words:
         case ["always" | "unless-stopped" | "any"] if is_awaited:

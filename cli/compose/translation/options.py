@@ -14,7 +14,7 @@ from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 MIB = 1024 * 1024
 FORMER_DEFAULT_VCPUS = 0.1
 MIN_VCPUS = 0.001
-NOT_BUILT = "ignored: rmctl does not build images, so the node must be able to pull {}"
+NOT_BUILT = "ignored without `apply --build`, so the node must be able to pull {}"
 NO_NEW_PRIVILEGES = re.compile(r"no-new-privileges(?:[:=](true|false))?")
 UNCONFINED = re.compile(r"(seccomp|apparmor)[:=]unconfined|label[:=]disable")
 """Options that only lift a restriction, so that ignoring them exposes nothing."""
@@ -22,15 +22,17 @@ LIMITS = (("cpuLimit", "cpus", "cpus"), ("pidsLimit", "pids", "pids_limit"))
 """Each container field, with its key under `deploy.resources.limits` and in a service."""
 TEXT_OPTIONS = {"user": "user", "hostname": "hostname", "stop_signal": "stopSignal"}
 FLAG_OPTIONS = {"init": "init", "read_only": "readOnly"}
-LIST_OPTIONS = {"cap_add": "capAdd", "dns": "dns"}
+LIST_OPTIONS = {"cap_add": "capAdd", "dns": "dns", "group_add": "groupAdd"}
 
 
 def translate_image(bundle: BundleDraft, job: JobDraft) -> None:
     image, build, policy = (job.service[key] for key in ("image", "build", "pull_policy"))
+    if build.is_set and bundle.is_building:
+        return
     if not image.text:
         if build.is_set:
             raise SettingRejected(
-                build, "rmctl does not build images; push the image to a registry, and name it with image"
+                build, "needs `rmctl apply --build`; or push the image to a registry, and name it with image"
             )
         raise SettingRejected(job.service, "has no image")
     job.set("image", image.text, image)

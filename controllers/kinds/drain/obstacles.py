@@ -203,13 +203,15 @@ def _running_to_completion(terms: DrainContext, state: str = "has not completed 
     return Obstacle("RunningToCompletion", f"{waiting}, then evicting it" if terms.forced else waiting)
 
 
+def find_pin_by_move(move: VolumeMove, node: str) -> Obstacle | None:
+    if not move.problem:
+        return None
+    return Obstacle("Pinned", f"is pinned to {node}: {move.volume.ref} cannot move: {move.problem}")
+
+
 def _pinned(job: Job, node: str, move: VolumeMove | None) -> Obstacle | None:
     if move is not None:
-        return (
-            Obstacle("Pinned", f"is pinned to {node}: {move.volume.ref} cannot move: {move.problem}")
-            if move.problem
-            else None
-        )
+        return find_pin_by_move(move, node)
     if job.spec.node == node:
         return Obstacle("Pinned", f"is pinned to {node} by its `node` field")
     container = job.spec.container

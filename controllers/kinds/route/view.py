@@ -58,7 +58,7 @@ class RouteView:
     misaddressed: Sequence[Misaddressed] = ()
     """Read for a port, whose proxy checks nothing, and for a host that is `failing`."""
     ready_since: float = 0.0
-    """When the first of the backends became ready. Read only for a host that is `failing`."""
+    """When the first of the backends was ready and listening. Read only for a host that is `failing`."""
     has_starting_proxy: bool = False
     server_errors: Tally | None = None
     """The backends' responses in the last minute, if most were 5xx, or none succeeded."""
@@ -158,7 +158,9 @@ def _list_misaddressed(route: Route, reader: FleetReader) -> list[Misaddressed]:
 def _ready_since(route: Route, reader: FleetReader) -> float:
     jobs = filter(None, (_find_job(route, place, reader) for place in route.spec.backends))
     conditions = filter(None, (find(job.status.conditions, "Ready") for job in jobs))
-    return min((ready.last_transition_time for ready in conditions), default=0.0)
+    ready_at = min((ready.last_transition_time for ready in conditions), default=0.0)
+    checks = filter(None, (route.spec.checks.get(place.job) for place in route.spec.backends))
+    return max(ready_at, min((check.since for check in checks), default=0.0))
 
 
 def _find_job(route: Route, place: Place, reader: FleetReader) -> Job | None:

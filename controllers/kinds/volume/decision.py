@@ -12,6 +12,7 @@ from rmctl.controllers.providers.agent_driver import PULL
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, ForgetEffects
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
+from rmctl.controllers.workloads.rollout.image_pins import is_registry_tag
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import Action, Copy, Operation, Volume, VolumeStatus
 from rmctl.resources.model import updated
@@ -95,4 +96,4 @@ class VolumeDecisionBuilder(Builder[VolumeStatus]):
 def _restart_digest(job: Job) -> str | None:
     """Return the digest that the job will restart with. A new spec or a cron job's next run resolves the tag again."""
     is_same_run = job.spec.schedule is None and job.status.run_fingerprint == run_fingerprint(job.spec)
-    return job.status.image_digest if is_same_run else None
+    return job.status.image_digest if is_same_run and is_registry_tag(job.spec.image or "") else None

@@ -44,7 +44,7 @@ INHERITED_FIELDS = {
     *("env", "secret_env", "secret_env_from", "parameters", "files", "peers"),
 }
 INHERITED_OPTIONS = {
-    *("entrypoint", "login", "user", "hostname", "shm_mib", "tmpfs", "ulimits"),
+    *("entrypoint", "login", "user", "group_add", "hostname", "shm_mib", "tmpfs", "ulimits"),
     *("cap_drop", "no_new_privileges", "read_only", "init", "cpu_limit", "pids_limit"),
 }
 """Whatever is not listed is withheld from the drill, and so is every new field."""

@@ -247,13 +247,13 @@ def describe_halt(
     if has_held_jobs or is_condemned:
         options.append(f"continue anyway with {quoted('promote', owner.ref)}")
     if cause is None or not cause.changes:
-        problem += _mention_secrets(owner)
+        problem += mention_secrets(owner)
     *others, last = options
     return f"{problem}. {', '.join([*others, f'or {last}' if others else last])}"
 
 
-def _mention_secrets(owner: Bundle | NodeService) -> str:
-    """Return a sentence to append to a halt that no spec change explains. A secret's value may have changed instead."""
+def mention_secrets(owner: Bundle | NodeService) -> str:
+    """Return a sentence to append to a failure, which a secret's changed value may have caused."""
     with_keys = (reference["secret"] for reference in secret_references(owner.document))
     names = sorted({*with_keys, *whole_secrets(owner.document)})
     if not names:

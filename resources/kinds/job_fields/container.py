@@ -63,6 +63,7 @@ HostName = Annotated[Text, Field(max_length=64), AfterValidator(rules.check_host
 Aliases = Annotated[tuple[Annotated[Text, AfterValidator(rules.check_host_name)], ...], *_List]
 NameServers = Annotated[tuple[Annotated[Text, AfterValidator(rules.check_ip_address)], ...], *_List]
 LinuxCapabilities = Annotated[tuple[Annotated[Text, AfterValidator(rules.check_capability)], ...], *_List]
+Groups = Annotated[tuple[Annotated[Text, AfterValidator(rules.check_group)], ...], *_List]
 CpuLimit = Annotated[Number, AfterValidator(rules.check_cpu_limit)]
 PidsLimit = Annotated[Int, AfterValidator(rules.check_pids_limit)]
 StopSignal = Annotated[Text, AfterValidator(rules.check_signal)]

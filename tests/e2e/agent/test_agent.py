@@ -15,6 +15,7 @@ import anyio
 import anyio.to_thread
 import pytest
 
+from rmctl.agent.hardware.inventory import architecture
 from rmctl.agent.jobs.handover import socket_path
 from rmctl.controllers.providers.agent_commands import ExecJob
 from rmctl.resources.names import Ref
@@ -49,7 +50,9 @@ async def test_the_hello_that_redeems_the_token_creates_the_node(world: World):
     assert (node.spec.pool, node.spec.zone) == ("local", "zone-a")
     assert dict(node.labels) == {
         "rmctl/cap.nvenc": "1",
+        "rmctl/driver.arch": architecture(),
         "rmctl/driver.batch": VERSION,
+        "rmctl/driver.container-groups": VERSION,
         "rmctl/driver.container-limits": VERSION,
         "rmctl/driver.container-options": VERSION,
         "rmctl/driver.control": VERSION,

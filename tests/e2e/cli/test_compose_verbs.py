@@ -408,3 +408,27 @@ def test_a_mount_that_leaves_no_data_behind_draws_no_warning(shop: Shop, before:
     write(".env", after)
     result = shop.rmctl("apply -f compose.yaml")
     assert (result.code, "not copied" in result.err) == (0, False)
+
+
+def test_another_project_in_a_directory_of_the_same_name_is_not_applied_silently(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def apply(service: str, flags: str = "") -> str:
+        write("compose.yaml", f"services: {{{service}: {{image: app}}}}")
+        return shop.rmctl(f"apply -f compose.yaml {flags}").err
+
+    assert "--name" not in apply("wiki") + apply("wiki") + apply("blog", "--name shop")
+    assert "The file replaces blog, and" in apply("wiki")
+    keyboard, terminal = os.openpty()
+    with os.fdopen(keyboard, "wb", 0) as keys, os.fdopen(terminal) as stdin:
+        monkeypatch.setattr("sys.stdin", stdin)
+        keys.write(b"n\n")
+        assert "pass --name. Continue?" in apply("blog")
+    assert shop.spec()["jobs"][0]["jobName"] == "wiki"
+
+
+def test_a_secrets_key_can_be_any_variable_name(shop: Shop) -> None:
+    keys = ("A" * 80, "_APP_ENV", "__")
+    write("app.env", "".join(f"{key}=production\n" for key in keys))
+    assert shop.rmctl("secret set app --from-env-file app.env").code == 0
+    assert shop.files.keys("default", "app") == keys

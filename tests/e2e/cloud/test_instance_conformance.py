@@ -33,6 +33,7 @@ GPU = {"id": "gpu-0", "class": "gpu", "attributes": {"gpuModel": "T4"}}
 HALF_A_T4 = {"requiredGpuCapacity": 0.5, "requiredGpuModel": "T4"}
 SAME_AZ = {"resiliencePolicy": {"sameAz": "forbid"}}
 OPTIONAL_TOOLS = {"rmctl/driver.restic", "rmctl/driver.rsync"}
+UNPLANNED = {*OPTIONAL_TOOLS, "rmctl/driver.arch"}  # no job requires these
 """These depend on the machine's image, and no job is placed by them."""
 
 
@@ -94,7 +95,7 @@ class Provider(NamedTuple):
         return {
             "zone": status.get("zone"),
             "fast": "rmctl/cap.fast" in labels,
-            "drivers": sorted(key for key in labels.keys() - OPTIONAL_TOOLS if key.startswith("rmctl/driver.")),
+            "drivers": sorted(key for key in labels.keys() - UNPLANNED if key.startswith("rmctl/driver.")),
             "labels": {key: value for key, value in labels.items() if not key.startswith("rmctl/")},
             "vcpu": status["capacity"]["vcpu"]["total"],
         }
@@ -134,6 +135,7 @@ def test_the_booted_node_equals_the_planned_node(provider: Provider) -> None:
                 "drivers": [
                     "rmctl/driver.batch",
                     "rmctl/driver.container",
+                    "rmctl/driver.container-groups",
                     "rmctl/driver.container-limits",
                     "rmctl/driver.container-options",
                     "rmctl/driver.control",

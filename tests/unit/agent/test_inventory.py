@@ -13,7 +13,7 @@ import pytest
 from rmctl.agent.errors import InvalidSettings
 from rmctl.agent.hardware import inventory
 from rmctl.agent.hardware.device_list import DeviceList
-from rmctl.agent.hardware.inventory import read_inventory
+from rmctl.agent.hardware.inventory import architecture, read_inventory
 from rmctl.agent.settings import AgentSettings
 from rmctl.api.agents.messages import hello_of
 from rmctl.api.proto import agent_pb2 as wire
@@ -151,6 +151,7 @@ def test_the_inventory_is_stored_and_shown_in_the_node_status(tmp_path: Path):
         ("edge", VERSION, []),
         ("batch", VERSION, []),
         ("control", VERSION, []),
+        ("container-groups", VERSION, []),
         ("container-limits", VERSION, []),
         ("container-options", VERSION, []),
         ("env-references", VERSION, []),
@@ -158,6 +159,7 @@ def test_the_inventory_is_stored_and_shown_in_the_node_status(tmp_path: Path):
         ("streams", VERSION, []),
         ("traffic", VERSION, []),
         ("volumes", VERSION, []),
+        ("arch", architecture(), []),
     ]
     reported.images.append("registry.example/encoder:3")
     reported.nics.add(name="eth9", addresses=["10.0.0.9"], speed_mbit=25_000)

@@ -45,6 +45,7 @@ def test_a_project_becomes_one_private_bundle(shop: Shop) -> None:
         ("security_opt: [no-new-privileges=false]", {}),
         ("cpus: 1.5\npids_limit: -1", {"container": {"cpuLimit": 1.5, "pidsLimit": -1}}),
         ("deploy: {resources: {limits: {cpus: '0.5', pids: 20}}}", {"container": {"cpuLimit": 0.5, "pidsLimit": 20}}),
+        ("group_add: [mail, 44]", {"container": {"groupAdd": ["mail", "44"]}}),
         ("cpus: 0\npids_limit: 0", {}),
         (
             "shm_size: 1500k\nsysctls: {net.core.somaxconn: 777}\nulimits: {core: 0, nofile: {soft: 1, hard: 2}}",
@@ -104,6 +105,15 @@ def test_a_key_becomes_a_field(shop: Shop, keys: str, expected: Document) -> Non
         ("network_mode: none", 'error 4 services.web.network_mode: "none" is not supported'),
         ("security_opt: ['seccomp:own.json']", 'error 4 services.web.security_opt: "seccomp:own.json" is not'),
         ("cpus: 0.001", "error 4 services.web.cpus: expected 0.01 to 8192 vCPUs, got 0.001"),
+        ("group_add: [keep-groups]", "error 4 services.web.group_add: expected a group's name or ID"),
+        ("devices: ['/dev/sda:/dev/sda:r']", "error 4 services.web.devices: not supported"),
+        (
+            "deploy: {restart_policy: {max_attempts: 2}}",
+            (
+                "warning 4 services.web.deploy.restart_policy.max_attempts: ignored: the service restarts without this "
+                "limit, also after exit 0; to apply the limit, set `condition: on-failure`"
+            ),
+        ),
         ("pids_limit: -2", "error 4 services.web.pids_limit: expected 1 to 4194304 processes, or -1 for no limit"),
         ("ports: ['80-180']", "error 4 services.web.ports: rmctl chooses at most 32 host ports"),
         ("ports: ['80-89:80']", "error 4 services.web.ports: rmctl does not choose from a range"),
@@ -128,10 +138,13 @@ def test_all_errors_are_reported_together(shop: Shop) -> None:
             stop_signal: LATER
     """)
     assert findings(conversion) == [
-        "error 3 services.web.build: rmctl does not build images; push the image to a registry, and name it with image",
+        (
+            "error 3 services.web.build: needs `rmctl apply --build`; "
+            "or push the image to a registry, and name it with image"
+        ),
         (
             "error 4 services.web.privileged: not supported; use cap_add for the capabilities that the service needs, "
-            "and grant them with the agent's --allow; for a device, list it under `devices` to see how to request it"
+            "and grant them with the agent's --allow; for a device, list it under `devices`"
         ),
         'error 5 services.web.stop_signal: expected a signal such as INT, QUIT or RTMIN+3, got "LATER"',
     ]

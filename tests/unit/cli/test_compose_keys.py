@@ -20,7 +20,7 @@ SERVICE_KEYS = {
         "pull_policy": "always", "read_only": "true", "restart": "always", "scale": "2", "secrets": "[token]",
         "security_opt": "[no-new-privileges]", "shm_size": "1g", "stop_grace_period": "1m", "stop_signal": "SIGINT",
         "sysctls": "[net.core.somaxconn=1]", "tmpfs": "/tmp", "ulimits": "{nofile: 9}", "user": "www",
-        "volumes": "[/data]", "working_dir": "/app", "cpus": "1", "pids_limit": "1",
+        "volumes": "[/data]", "working_dir": "/app", "cpus": "1", "pids_limit": "1", "group_add": "[mail]",
     },
     WARNING: {
         "annotations": "[a=b]", "attach": "false", "blkio_config": "{weight: 10}", "build": ".", "cpu_count": "1",
@@ -33,8 +33,9 @@ SERVICE_KEYS = {
     },
     ERROR: {
         "cgroup": "host", "cgroup_parent": "a", "credential_spec": "{file: a}", "device_cgroup_rules": "['c 1:3 mr']",
-        "devices": "[/dev/a]", "dns_opt": "[use-vc]", "dns_search": "a", "domainname": "a", "external_links": "[a]",
-        "gpus": "all", "group_add": "[mail]", "ipc": "host", "isolation": "hyperv", "mac_address": "02:00:00:00:00:01",
+        "devices": "['/dev/a:/dev/b']",
+        "dns_opt": "[use-vc]", "dns_search": "a", "domainname": "a", "external_links": "[a]",
+        "gpus": "all", "ipc": "host", "isolation": "hyperv", "mac_address": "02:00:00:00:00:01",
         "models": "[a]", "pid": "host", "post_start": HOOK, "pre_start": HOOK, "pre_stop": HOOK, "privileged": "true",
         "provider": "{type: a}", "runtime": "nvidia", "use_api_socket": "true", "userns_mode": "host", "uts": "host",
         "volumes_from": "[db]",

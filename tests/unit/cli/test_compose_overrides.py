@@ -59,9 +59,12 @@ def test_the_lines_in_a_refusal_are_accepted(shop: Shop, keys: str, classes: lis
     )
 
 
-def test_the_refusal_of_a_device_shows_the_agents_file(shop: Shop) -> None:
-    (refusal,) = findings(shop.service("devices: [/dev/ttyUSB0]"))
-    assert '`[{"id": "ttyusb0", "class": "ttyusb0", "paths": ["/dev/ttyUSB0"]}]`' in refusal
+def test_a_device_becomes_a_request_and_the_warning_shows_the_agents_file(shop: Shop) -> None:
+    conversion = shop.service("devices: ['/dev/ttyUSB0:/dev/ttyUSB0']")
+    assert fields(conversion) == {"devices": [{"class": "ttyusb0", "units": 10}]}
+    (warning,) = findings(conversion)
+    assert warning.startswith("warning")
+    assert '`[{"id": "ttyusb0", "class": "ttyusb0", "paths": ["/dev/ttyUSB0"]}]`' in warning
 
 
 @pytest.mark.parametrize(

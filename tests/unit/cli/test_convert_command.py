@@ -61,7 +61,7 @@ def test_a_rejected_project_prints_no_bundle(rmctl: Rmctl, tmp_path: Path) -> No
     path.write_text("services:\n  web:\n    build: .\n", encoding="utf-8")
     result = rmctl("convert", "-f", str(path))
     assert (result.code, result.out) == (2, "")
-    assert "compose.yaml:3: services.web.build: rmctl does not build images" in result.err
+    assert "compose.yaml:3: services.web.build: needs `rmctl apply --build`" in result.err
 
 
 def test_a_renamed_service_and_an_unknown_profile_draw_warnings(

@@ -217,7 +217,7 @@ def test_a_damaged_spec_keeps_the_keys_of_its_project(server: Server) -> None:
         ({"values": {"A": 7}}, "secrets: expected a list of"),
         ({"document": 1}, "secrets[0].document: expected the index of a document"),
         ({"name": "No"}, "secrets[0].name: expected lower-case letters"),
-        ({"values": {"a/b": "hunter2"}}, "secrets[0].values.a/b: must match"),
+        ({"values": {"a/b": "hunter2"}}, "secrets[0].values.a/b: must be at most 253"),
         ({"values": {"A": "hunter2\0"}}, "secrets[0].values.A: must not contain a null character"),
     ],
 )

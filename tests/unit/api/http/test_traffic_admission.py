@@ -226,6 +226,12 @@ def test_a_limited_token_cannot_enter_a_proxy(server):
     assert (response.status_code, "belongs to the edge" in response.text) == (403, True)
 
 
+def test_a_restricted_route_gets_a_warning_about_its_host_port(server):
+    bundle = to("a.example.com")
+    bundle["spec"]["jobs"][0]["routes"][0]["allowFrom"] = ["192.0.2.0/24"]
+    assert "host port bypasses the allowFrom of a.example.com" in server.apply(bundle, dryRun=True).headers["Warning"]
+
+
 @pytest.mark.parametrize(
     ("routes", "loop"),
     [
@@ -243,7 +249,7 @@ def test_a_redirect_loop_gets_a_warning(server, routes, loop):
         plain(host, f"site-{index}", "other", path=path, redirect=target)
         for index, (host, path, target) in enumerate(routes)
     )
-    warnings = server.apply(*sites, dryRun=True).raise_for_status().headers["Warning"]
+    warnings = server.apply(*sites, dryRun=True).raise_for_status().headers.get("Warning", "")
     assert f"redirects in a loop: {loop}" in warnings if loop else "loop" not in warnings
 
 

@@ -187,6 +187,7 @@ def test_a_pool_becomes_a_policy_tier_by_tier() -> None:
             "rmctl/driver.process": "1",
             "rmctl/driver.batch": "1",
             "rmctl/driver.control": "1",
+            "rmctl/driver.container-groups": "1",
             "rmctl/driver.container-limits": "1",
             "rmctl/driver.container-options": "1",
             "rmctl/driver.edge": "1",

@@ -15,7 +15,10 @@ from rmctl.controllers.fleet.upgrades.volume_upgrade import create_existing_volu
 from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.controllers.fleet.volumes.requests import VolumeRefused
 from rmctl.controllers.kinds.volume import operations
+from rmctl.controllers.planning.drain_preview import preview_drain
+from rmctl.controllers.planning.sandbox import Sandbox
 from rmctl.controllers.providers.agent_commands import PullImage
+from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.volume import Action
 from rmctl.resources.records.agent_report import Driver
 from rmctl.resources.records.copies import VOLUMES_DRIVER, CopyRef, Snapshot
@@ -346,10 +349,10 @@ def test_a_move_stops_no_job_if_the_target_cannot_pull_its_image(fleet: ElasticF
     assert copies(fleet) == [("a", "current")]
 
 
-@pytest.mark.parametrize("has_update", [False, True])
-def test_a_move_pulls_the_image_that_the_job_will_start_with(fleet: ElasticFleet, has_update: bool) -> None:
+@pytest.mark.parametrize(("image", "has_update"), [("db:1", False), ("db:1", True), ("localhost/db:1", False)])
+def test_a_move_pulls_the_image_that_the_job_will_start_with(fleet: ElasticFleet, image: str, has_update: bool) -> None:
     """The tag may have moved since the job started, and the registry may no longer have the old digest."""
-    shop_with_data(fleet, image="db:1")
+    shop_with_data(fleet, image=image)
     digest = f"sha256:{'1' * 64}"
     fleet.agents["a"].report(fleet.get(DB).status.instance_id, image_digest=digest)
     fleet.advance(1)
@@ -364,7 +367,17 @@ def test_a_move_pulls_the_image_that_the_job_will_start_with(fleet: ElasticFleet
 
     fleet.agents["b"].execute = record_pulls
     assert (run(fleet, "move").error, len(fleet.agents["a"].starts)) == ("does not exist", 1)
-    assert set(pulls) == {"db:2" if has_update else f"db@{digest}"}
+    current = f"db@{digest}" if image == "db:1" else image  # no registry has a local build's digest
+    assert set(pulls) == {"db:2" if has_update else current}
+
+
+def test_a_drain_preview_does_not_promise_to_move_a_pinned_job_between_its_crashes(fleet: ElasticFleet) -> None:
+    shop_with_data(fleet, node="a")
+    fleet.exit(DB, 1)
+    assert fleet.get(DB).status.phase == "backoff"
+    with fleet.store.read() as tx, Sandbox(tx, fleet.manager.fleet.copy()) as sandbox:
+        (job,) = preview_drain(sandbox, ["a"], DrainSpec(node="a", move_volumes=True))["jobs"]
+    assert job["reason"].startswith("is pinned to a: ")
 
 
 @pytest.mark.parametrize(("is_final", "starts"), [(False, 1), (True, 2)])

@@ -1,0 +1,99 @@
+"""A web app: from a directory with a Dockerfile to HTTPS, an update, a replaced node and an undo."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.support.container_engine import ENGINE, HTPASSWD, PASSWORD, STORAGE, USER
+from tests.support.container_nodes import NETWORK_PROGRAMS
+from tests.support.journeys import MARKS, Journey, a_journey
+from tests.support.waiting import until
+
+pytestmark = [*MARKS, pytest.mark.needs(*NETWORK_PROGRAMS, "docker-registry", "haproxy", "nginx", "curl", "pebble")]
+SETTINGS = ENGINE.replace('netns = "host"', "pids_limit = 0").replace('"cni"', '"netavark"')
+CONFIGURE_PODMAN = f"""set -e
+echo 203.0.113.1 registry.example.com blog.example.com >>/etc/hosts
+touch /etc/resolv.conf
+echo '{SETTINGS.format(directory="/var/lib/podman")}' >/etc/containers/containers.conf
+echo '{STORAGE.format(directory="/var/lib/podman")}' >/etc/containers/storage.conf
+mkdir -p /etc/containers/certs.d/registry.example.com /run/podman /run/lock
+tee /etc/root.crt >/etc/containers/certs.d/registry.example.com/ca.crt
+"""
+START_PODMAN = "systemd-run -p Delegate=yes podman system service --time=0 unix:///run/podman/podman.sock"
+PODMAN_AS_DOCKER = """set -e
+printf 'Defaults umask=022\\nops ALL=NOPASSWD: /usr/bin/podman\\n' >>/etc/sudoers
+printf '#!/bin/sh\\nexec sudo podman "$@"\\n' | install /proc/self/fd/0 /usr/local/bin/docker
+"""
+# Debian's build of the same program stands in for the public image.
+IMPORT_REGISTRY = """set -e
+mkdir -p /tmp/image/bin && cd /tmp/image
+cp /usr/bin/docker-registry bin/registry
+cp --parents $(ldd bin/registry | grep -o '/[^ ]*') .
+cp /bin/busybox bin && bin/busybox --install bin
+tar -c . | podman import --change 'ENV PATH=/bin' - docker.io/library/registry:2
+"""
+START_PEBBLE = """set -e
+openssl req -x509 -newkey rsa:2048 -nodes -keyout key -out cert -subj /CN=localhost -addext subjectAltName=DNS:localhost
+echo '{"pebble": {"listenAddress": "127.0.0.1:14000", "managementListenAddress": "127.0.0.1:15000",
+    "httpPort": 80, "certificate": "cert", "privateKey": "key"}}' >ca
+systemd-run --same-dir -E PEBBLE_VA_NOSLEEP=1 -E PEBBLE_WFE_NONCEREJECT=0 pebble -config ca
+cat cert
+"""
+DOCKERFILE = """FROM scratch
+COPY busybox /bin/
+COPY index.html /site/
+CMD ["/bin/busybox", "sh", "-c", "/bin/busybox sleep 4; exec /bin/busybox httpd -f -h /site"]
+"""
+BUILD = "rmctl apply -f compose.yaml --build --registry registry.example.com"
+
+
+def test_web_app() -> None:
+    with a_journey("a", "b", "c") as journey:
+        acme = prepare(journey)
+        journey.run("rmctl setup root@a --edge a")
+        journey.run(f"rmctl patch edge/edge --type merge --patch '{json.dumps({'spec': {'acme': acme}})}'")
+        journey.follow("compose.md", "Run your own registry", {"htpasswd -nB deploy": f"echo '{HTPASSWD.strip()}'"})
+        assert journey.site["b"].ok("root", "curl -so /dev/null -w '%{http_code}' 10.77.0.1:5000/v2/") == "401"
+
+        journey.run("rmctl setup root@a root@b && rmctl cordon a")
+        typed = {
+            "docker login": f"echo {PASSWORD} | docker login -u {USER} --password-stdin",
+            "rmctl secret set": f"echo {USER}:{PASSWORD} | rmctl secret set",
+        }
+        journey.follow("compose.md", "Build from source", typed)
+        assert visit(journey) == "one\n"
+
+        unused = "registry.example.com/blog/web"
+        journey.run(f"echo never deployed >index.html; docker build -t {unused} . && docker push {unused}")
+        journey.run(f"echo two >index.html; {BUILD} --wait --undo-on-failure")
+        assert visit(journey) == "two\n"
+        assert journey.run("sh examples/17-registry/prune.sh").out.count("removed ") == 1
+
+        journey.run("rmctl setup root@a root@c && rmctl drain b")
+        journey.site.power_off("b")
+        assert visit(journey) == "two\n"
+        journey.run("rmctl undo bundle/blog --wait")
+        assert visit(journey) == "one\n"
+
+
+def prepare(journey: Journey) -> dict[str, object]:
+    """Provide DNS, container engines, the source code and a certificate authority, whose settings are returned."""
+    site = journey.site
+    certificate = site["a"].ok("root", START_PEBBLE)
+    root = until(lambda: site["a"].run("root", "curl -sf --cacert cert https://localhost:15000/roots/0").out)
+    for name, machine in site.machines.items():
+        machine.ok("root", CONFIGURE_PODMAN, root)
+        if name != "laptop":
+            machine.ok("root", START_PODMAN)
+            until(lambda machine=machine: machine.run("root", "chmod 666 /run/podman/podman.sock").code == 0)
+    site["laptop"].ok("root", PODMAN_AS_DOCKER)
+    site["a"].ok("root", IMPORT_REGISTRY)
+    journey.run("cp -r /bin/busybox /srv/checkout/examples .; echo one >index.html; cat >Dockerfile", DOCKERFILE)
+    return {"agreeToTerms": True, "directory": "https://localhost:14000/dir", "caCertificate": certificate}
+
+
+def visit(journey: Journey) -> str:
+    journey.run("rmctl wait route/blog.example.com")
+    return journey.run("curl -fsS --cacert /etc/root.crt https://blog.example.com").out
