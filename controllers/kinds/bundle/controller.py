@@ -158,7 +158,6 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     next_check = earliest(
         (
             plan.next_check,
-            plan.rollout.counted_until,
             routes.next_check,
             failover.next_check,
             versions.next_check,

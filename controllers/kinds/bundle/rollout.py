@@ -144,7 +144,7 @@ def plan_rollout(
         rollout = with_late_watch(rollout, before, now)
     backup_problem = _unschedulable_backup(members, jobs) if batch.held and not policy.all_at_once else ""
     surplus = keep_surplus(bundle, expected, jobs, rollout, view.obstacles)
-    next_check = earliest((batch.next_check, now + RECHECK_SECONDS)) if surplus.jobs else batch.next_check
+    next_check = earliest((batch.next_check, rollout.counted_until, now + RECHECK_SECONDS if surplus.jobs else None))
     plan = RolloutPlan(
         rollout,
         batch.held | fallback.held | (spared - ended),

@@ -85,7 +85,9 @@ def test_it_ends_with_routes_and_requests(api: FakeApi, apply: Apply, outcome: s
 
 def test_a_plain_deploy_that_is_clearly_worse_succeeds_with_a_warning_and_the_undo(apply: Apply) -> None:
     record = {"entry": "web", "current": True, "requestFailure": "all 500", "deployedBy": {"bundle/shop": 2}}
-    result = apply(an_object("bundle", "shop", READY, versions=[record]))
+    result = apply(
+        an_object("bundle", "shop", READY, versions=[record], rollout={"traffic": {"web": {"isWorse": True}}})
+    )
     assert result.code == 0
     assert result.err.splitlines()[1:] == [
         "rmctl: warning: shop/web fails clearly more requests than its previous version",
