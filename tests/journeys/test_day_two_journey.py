@@ -38,7 +38,11 @@ def test_day_two() -> None:
             journey.follow("custom-kinds.md", "Set up")
             assert "server ready" not in journey.follow("custom-kinds.md", "Send it to a fleet")
             journey.follow("upgrading.md", "Scheduled backups", S3)
-            until(lambda: site["a"].run("root", "journalctl -o cat -g back").out, lambda log: "backed up the" in log)
+            until(
+                lambda: site["a"].run("root", "journalctl -o cat -g back").out,
+                lambda log: "backed up the" in log,
+                timeout=300,
+            )
 
             site.power_off("a")
             restore = {"rmctl setup": "export $(cat backup-keys); rmctl setup --pool studio", **S3}

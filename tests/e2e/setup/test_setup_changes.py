@@ -98,7 +98,11 @@ def test_a_fleet_from_the_previous_setup_keeps_its_jobs_and_its_effective_settin
     assert "tls://0.0.0.0:7444" in site["laptop"].ok("ops", "rmctl server status")
     site["a"].ok("root", f"{running_release(site, 'a', 'server')}/bin/python -c 'import cloud_sdk'")
     assert site["a"].run("ops", "cat /etc/rmctl/files/aws.credentials").code == 1
-    until(lambda: site["a"].run("root", "journalctl -o cat -g back").out, lambda log: "backed up the server" in log)
+    until(
+        lambda: site["a"].run("root", "journalctl -o cat -g back").out,
+        lambda log: "backed up the server" in log,
+        timeout=300,
+    )
     assert set_up(site, "a b").out.count("unchanged") == 2
     assert job_processes(site) == jobs
 

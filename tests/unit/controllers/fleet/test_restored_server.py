@@ -174,6 +174,8 @@ def test_the_audit_names_the_replica_that_becomes_active_and_the_runs_that_go_on
 
 @pytest.mark.parametrize("reconnects", [True, False])
 def test_a_node_that_has_not_found_the_restored_server_times_out_only_after_the_resume(fleet, tmp_path, reconnects):
+    fleet.apply("pool/local", a_pool(disconnect={}))
+    fleet.restart_agent("a")
     deploy(fleet, a_job_entry("db", requirements={"onRuntimeFailure": "avoidSpare"}), network=None)
     fleet.join("b")
     back_up(tmp_path)
@@ -183,5 +185,5 @@ def test_a_node_that_has_not_found_the_restored_server_times_out_only_after_the_
         fleet._connect(late)
     resume_server(fleet)
     fleet.advance(80, step=5)
-    assert running(fleet) == {"a" if reconnects else "b": ["db"]}, fleet.get(DB).status.conditions
+    assert running(fleet) == {"a" if reconnects else "b": ["db"]}
     assert len(late.starts) == 1
