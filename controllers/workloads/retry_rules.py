@@ -15,6 +15,8 @@ from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job
 from rmctl.resources.kinds.job_fields.dependencies import EntryKey
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.template import Template
+from rmctl.resources.model import updated
+from rmctl.resources.values import changed
 
 POLICY_FIELDS = frozenset({"onRuntimeFailure", "maxRestartsPerHour", "failurePolicies"})
 Proof = Literal["thisVersion", "otherVersion"]
@@ -36,15 +38,21 @@ def find_proof(job: Job, reader: Reader) -> Proof | None:
 
 
 def keeps_trying(job: Job, reader: Reader) -> bool:
-    """Return True for a service whose manifests state no failure policy, and whose end nothing relies on."""
+    """Return True for a service that sets `retry` or states no failure policy, and whose end nothing relies on."""
     return not explain_final_limit(job, reader)
 
 
-def explain_final_limit(job: Job, reader: Reader) -> str:
-    """Return why the job is not tried again after its restart limit, as a clause to follow "because", or "".
+def would_retry_help(job: Job, reader: Reader) -> bool:
+    """Return True if only the lack of `afterRestartLimit: retry` keeps the job from being tried again."""
+    requirements = job.spec.requirements
+    if requirements.on_runtime_failure == "drop" or keeps_trying(job, reader) or find_proof(job, reader) is None:
+        return False
+    spec = updated(job.spec, requirements=updated(requirements, after_restart_limit="retry"))
+    return keeps_trying(changed(job, spec=spec), reader)
 
-    This reads the applied documents, because the job's spec cannot tell a default from a value that was written.
-    """
+
+def explain_final_limit(job: Job, reader: Reader) -> str:
+    """Return why the job is not tried again after its restart limit, as a clause to follow "because", or ""."""
     spec = job.spec
     if spec.runs_to_completion or spec.node_service:
         return "it is not a service of a bundle"
@@ -56,6 +64,16 @@ def explain_final_limit(job: Job, reader: Reader) -> str:
         return "its entry has been removed"
     if bundle.spec.delete_after_seconds is not None:
         return "its bundle sets deleteAfterSeconds"
+    if spec.requirements.after_restart_limit == "fail":
+        return "it sets afterRestartLimit: fail"
+    if spec.requirements.after_restart_limit is None and (policy := _find_stated_policy(job, entry, reader)):
+        return policy
+    return "another job awaits it as `ended`" if _is_awaited_as_ended(job, reader) else ""
+
+
+def _find_stated_policy(job: Job, entry: Document, reader: Reader) -> str | None:
+    """This reads the applied documents, because the job's spec cannot tell a default from a value that was written."""
+    spec = job.spec
     template = reader.by_name(Template, spec.template or spec.entry, job.project)
     pool = reader.by_name(Pool, spec.pool)
     documents: dict[str, Document | None] = {
@@ -68,7 +86,7 @@ def explain_final_limit(job: Job, reader: Reader) -> str:
             return f"its {source} sets {' and '.join(fields)}"
     if spec.requirements.on_runtime_failure != "avoidSpare" or spec.requirements.max_restarts_per_hour is not None:
         return "its version sets a failure policy"  # the entry has lost it, but the rollout has not reached the job
-    return "another job awaits it as `ended`" if _is_awaited_as_ended(job, reader) else ""
+    return None
 
 
 def _is_awaited_as_ended(job: Job, reader: Reader) -> bool:

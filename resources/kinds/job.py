@@ -387,7 +387,7 @@ class Verdict(Frozen):
 
 
 class Retry(Frozen):
-    """The next try of a service that has reached the default restart limit."""
+    """The next try of a service that has reached its restart limit."""
 
     at: Instant
     """When the try is due, or was."""
@@ -901,6 +901,9 @@ class JobStatus(Status):
     """The `usedUpAt` times of `launches`."""
     launches: tuple[Launch, ...] = ()
     """The cloud instances that the job has used up within the last hour, plus the latest one launched for it."""
+    crashed_on_spare: str | None = None
+    """With `afterRestartLimit: retry`, the hot spare on which the job crashed without a minute of readiness. It avoids
+    the other spares until it has been ready for that long."""
     planned_at: Instant | None = None
     """When a scheduling attempt last failed to find a node."""
     image_digest: str | None = None

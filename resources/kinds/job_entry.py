@@ -540,9 +540,18 @@ class PartialRequirements(Declared):
     """Whether the bundle is marked as broken when this job fails permanently. Defaults to false for an array, and
     for an entry whose `count` is greater than 1."""
     max_restarts_per_hour: Annotated[Annotated[Int, Field(ge=0, le=1_000_000)] | None, Use("live", "revert")] = None
-    """The number of restarts allowed per hour. After one more failure, the job is not restarted again. Node losses
-    count, but migrations, drains and reclaimed instances do not. Defaults to the pool's limit. A service for which no
-    manifest sets a limit or `onRuntimeFailure` is tried again every five minutes instead."""
+    """The number of restarts allowed per hour. One more failure drops the job. Node losses count, but migrations,
+    drains and reclaimed instances do not. Defaults to the pool's limit."""
+    after_restart_limit: Annotated[Literal["retry", "fail"] | None, Use("live", "revert")] = None
+    """Whether a service that has reached its restart limit is tried again every five minutes, or stays down. If unset,
+    it is tried again unless a manifest sets a limit or `onRuntimeFailure`."""
+
+    @model_validator(mode="after")
+    def _retry_needs_restarts(self) -> PartialRequirements:
+        if self.after_restart_limit == "retry" and self.on_runtime_failure == "drop":
+            problem = "`retry` cannot be combined with onRuntimeFailure: drop; use avoidSpare or preferSpare"
+            raise InvalidField("afterRestartLimit", problem)
+        return self
 
     @classmethod
     def defaults(cls) -> dict[str, Any]:

@@ -36,9 +36,9 @@ class ServiceJob(Work):
     restart_on: Literal["always"] = "always"
     """A node service is restarted after every exit."""
     requirements: PartialRequirements = PartialRequirements()
-    """The resources that the job needs on each node. `essential`, `maxRestartsPerHour` and `onRuntimeFailure: drop` are
-    not allowed. If set, it replaces the template's `requirements`, except that `requiredCapacity` is still
-    inherited."""
+    """The resources that the job needs on each node. `essential`, `maxRestartsPerHour`, `afterRestartLimit` and
+    `onRuntimeFailure: drop` are not allowed. If set, it replaces the template's `requirements`, except that
+    `requiredCapacity` is still inherited."""
 
     @model_validator(mode="after")
     def _always_restarted(self) -> ServiceJob:
@@ -47,6 +47,8 @@ class ServiceJob(Work):
             raise InvalidField("requirements.onRuntimeFailure", NEVER_DROPPED)
         if requirements.max_restarts_per_hour is not None:
             raise InvalidField("requirements.maxRestartsPerHour", "not supported: a node service has no restart limit")
+        if requirements.after_restart_limit is not None:
+            raise InvalidField("requirements.afterRestartLimit", "not supported: a node service has no restart limit")
         if requirements.essential is not None:
             raise InvalidField("requirements.essential", "not supported: a node service is not part of a bundle")
         return self

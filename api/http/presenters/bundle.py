@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from rmctl.api.http.presentation import as_shown
 from rmctl.api.http.presenters import image_files, permits, remedies
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, Tiers, joined
-from rmctl.api.http.presenters.job import JobPresenter
+from rmctl.api.http.presenters.job import JobPresenter, final_limit
 from rmctl.api.http.presenters.report import Fact, Section
 from rmctl.resources.commands import Name, command, quoted
 from rmctl.resources.durations import format_duration
@@ -106,7 +106,8 @@ class BundlePresenter(Presenter[Bundle]):
             for rows in [tuple(Presenter(each, tx.now).status_row() for each in routes)]
             if rows
         ]
-        if self.resource.status.broken:
+        if broken := self.resource.status.broken:
+            sections += [final_limit(tx, job) for job in jobs if job.ref == job_ref(broken.job, job.project)]
             return Findings(sections, (remedies.retry_bundle(tx, self.resource),))
         return Findings(
             sections,

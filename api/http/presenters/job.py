@@ -25,7 +25,7 @@ from rmctl.controllers.messages import despite_protection, retry_command
 from rmctl.controllers.planning.improvement.survey import needs_gpus
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.disruption.policy import Subject
-from rmctl.controllers.workloads.retry_rules import explain_final_limit, find_proof
+from rmctl.controllers.workloads.retry_rules import explain_final_limit, find_proof, would_retry_help
 from rmctl.controllers.workloads.rollout.cause import helpful_undo
 from rmctl.resources import conditions
 from rmctl.resources.commands import Name, command, quoted
@@ -407,7 +407,7 @@ def _evidence(tx: Tx, job: Job, migration: Migration | None) -> Iterator[Section
     if (deferred := job.status.deferred) is not None:
         yield Section("deferred", "Deferred", ((deferred.cause, deferred.reason, deferred.message),))
     yield _pending_change(tx, job)
-    yield _final_limit(tx, job)
+    yield final_limit(tx, job)
     yield deadlines.deadline_section(tx, job)
     yield permits.relevant_to(tx, job)
     yield from launch_sections(tx, job)
@@ -426,13 +426,15 @@ def _evidence(tx: Tx, job: Job, migration: Migration | None) -> Iterator[Section
         yield Section("choice", "Why this node", history.placement_rows(tx, job))
 
 
-def _final_limit(tx: Tx, job: Job) -> Section:
+def final_limit(tx: Tx, job: Job) -> Section:
     """Say why a service that has reached its restart limit is not tried again."""
     verdict, cause = job.status.verdict, ""
     if verdict is not None and verdict.reason == "RestartCeiling" and job.status.retry is None:
         unproven = UNPROVEN.get(find_proof(job, Reader(tx, 0.0)), "")
         cause = "" if job.spec.runs_to_completion else explain_final_limit(job, Reader(tx, 0.0)) or unproven
     text = f"final, because {cause}. Otherwise, a service is tried again every {RETRY_INTERVAL_SECONDS / 60:g} minutes"
+    if cause and would_retry_help(job, Reader(tx, 0.0)):
+        text = f"final, because {cause}. To keep trying, set `afterRestartLimit: retry` in its requirements"
     return Section("final-limit", "Restart limit", (text,) if cause else ())
 
 

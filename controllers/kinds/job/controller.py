@@ -13,7 +13,7 @@ from rmctl.controllers.kinds.job.array import controller as array_controller
 from rmctl.controllers.kinds.job.array import view as array_view
 from rmctl.controllers.kinds.job.array.view import ArrayView
 from rmctl.controllers.kinds.job.convergence import end_if_deleted, run_wanted, stop_unwanted
-from rmctl.controllers.kinds.job.core import causes, kept_spec, proxy_targets, ready_lists, retries
+from rmctl.controllers.kinds.job.core import causes, kept_spec, proxy_targets, ready_lists, retries, spare_crashes
 from rmctl.controllers.kinds.job.core.decision import RETRY_SECONDS, DecisionBuilder
 from rmctl.controllers.kinds.job.core.view import JobView
 from rmctl.controllers.kinds.job.gang import attempts as gang
@@ -84,6 +84,7 @@ RESTART: Stage = (
     control.leave_abandoned_machine,
     # After the update, which clears a failure, and with it the retry.
     retries.try_again,
+    spare_crashes.forget_once_stable,
     # After the update, so that a run that is due uses the new spec.
     cron.run_on_schedule,
     addresses.restart_on_address_change,

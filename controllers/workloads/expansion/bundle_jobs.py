@@ -322,6 +322,9 @@ def _job(
         *_early_warning(parsed),
         *(list(replica_conflicts(parsed)) or gang_conflicts(parsed)),
     ]
+    if parsed.requirements.after_restart_limit == "retry" and parsed.runs_to_completion:
+        conflict = "`retry` is only for services, and this job runs to completion; remove it, or use `fail`"
+        field_errors.append(("requirements.afterRestartLimit", conflict))
     if early_end := end_problem(parsed.start_date_time, parsed.end_date_time):
         field_errors.append(("endDateTime", early_end))
     errors.extend(FieldError(f"spec.jobs[{index}].{field}", problem) for field, problem in field_errors)

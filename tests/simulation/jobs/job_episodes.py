@@ -76,6 +76,8 @@ def dependency_outage(mix: EverythingMix) -> None:
     world, requirements = mix.world, mix.web["requirements"]
     del requirements["maxRestartsPerHour"], requirements["onRuntimeFailure"]
     requirements["essential"] = mix.pick(True, False)
+    if world.traits.select("stated_retry", 0.5):
+        requirements.update(onRuntimeFailure="preferSpare", afterRestartLimit="retry")
 
     def opening() -> None:
         world.scheduler.sleep(READY_SECONDS)

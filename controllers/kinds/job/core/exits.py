@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job.core import restart_policy, retries
+from rmctl.controllers.kinds.job.core import restart_policy, retries, spare_crashes
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import Exited, InstanceState, NodeLost, StartRefused
 from rmctl.controllers.kinds.job.core.life import REPLACEABLE
@@ -31,7 +31,7 @@ def after_end(builder: DecisionBuilder, allocation: Allocation, state: InstanceS
         )
     end = _observed_end(builder, allocation.node, state)
     if isinstance(state, Exited):
-        builder = builder.with_status(ever_ran=True)
+        builder = spare_crashes.record_exit(builder, state.row).with_status(ever_ran=True)
     if (end.exit.cause, end.exit.code) == ("exited", 0) and builder.job.spec.keeps_data:
         builder = builder.with_status(data_node=allocation.node)  # a short run may never have been ready
     return _with_failed_tier(recover(builder.without_instance(), end), builder.status.tier)

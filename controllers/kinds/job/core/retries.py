@@ -1,4 +1,4 @@
-"""Tries a service again after it has reached the default restart limit.
+"""Tries a service again after it has reached its restart limit.
 
 The job keeps its verdict until a try has succeeded, so its bundle, its rollout and the alerts see a single failure.
 """

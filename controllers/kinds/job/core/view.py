@@ -481,7 +481,7 @@ def _observe_instances(job: Job, reader: FleetReader) -> JobView:
         effects=effects,
         nodes=nodes,
         fleet=reader.fleet(),
-        keeps_trying=bool(job.status.restarts.at or job.status.retry) and keeps_trying(job, reader),
+        keeps_trying=_may_reach_limit(job) and keeps_trying(job, reader),
     )
     if view.keeps_trying:
         view = changed(view, proof=find_proof(job, reader))
@@ -489,6 +489,11 @@ def _observe_instances(job: Job, reader: FleetReader) -> JobView:
     if draining or any(node.reclaimed or node.terminating_since is not None for node in nodes.values()):
         return _with_departures(view, draining, reader)
     return view
+
+
+def _may_reach_limit(job: Job) -> bool:
+    """A limit of 0 is reached without any restart, but is final unless the job says otherwise."""
+    return bool(job.status.restarts.at or job.status.retry) or job.spec.requirements.after_restart_limit == "retry"
 
 
 def _with_departures(view: JobView, draining: Sequence[str], reader: FleetReader) -> JobView:

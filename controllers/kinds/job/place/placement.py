@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.cloud.launch_limits import hourly_limit
 from rmctl.controllers.fleet.changes import Reserve
-from rmctl.controllers.kinds.job.core import instances, messages, queue_fields, restart_fields
+from rmctl.controllers.kinds.job.core import instances, messages, queue_fields, restart_fields, spare_crashes
 from rmctl.controllers.kinds.job.core.conversions import (
     allocation_for,
     placement_event,
@@ -208,7 +208,7 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     view = builder.view
     status = builder.status
     provisioner = view.provisioner(pool).for_job(builder.job, status, builder.now)
-    if status.consecutive_failures > 1:
+    if status.consecutive_failures > 1 and status.crashed_on_spare is None:
         builder = _prefer_spare_to_failed_node(builder, provisioner)
     departure = plan_departure(builder, provisioner.policy)
     left_behind = dict.fromkeys((*departure.allocation_ids, *shared_node.stale_allocations(builder)))
@@ -239,7 +239,10 @@ def _attempt(
 ) -> scheduling.Attempt:
     status = builder.status
     candidate = scheduling.Candidate(builder, _preferred_node(builder))
-    attempt = scheduling.attempt([candidate], provisioner, fleet, without, excluded)
+    spares = spare_crashes.avoided_spares(builder)
+    attempt = scheduling.attempt([candidate], provisioner, fleet, without, {**spares, **excluded})
+    if isinstance(attempt.result, NoFit) and spares:  # it would otherwise stay down beside an idle spare
+        attempt = scheduling.attempt([candidate], provisioner, fleet, without, excluded)
     if isinstance(attempt.result, NoFit) and status.resuming and status.next_node and not attempt.result.request.pin:
         candidate = candidate._replace(overrides={"pin": status.next_node, "resumes": True})
         in_place = scheduling.attempt([candidate], provisioner, fleet, without, excluded)
