@@ -168,10 +168,10 @@ class CostFleet:
     def _terminated(self, instance_id: str) -> None:
         instance = self.cloud.instances[instance_id]
         if not instance.ended:
-            self.rentals.append(
-                Rental(self.types[instance.request.instance_type], instance.launched_at, self.scheduler.now)
-            )
-            if agent := self._agents.pop(instance_id, None):
+            agent = self._agents.pop(instance_id, None)
+            type_ = self.types[instance.request.instance_type]
+            self.rentals.append(Rental(type_, instance.launched_at, self.scheduler.now, agent.fill if agent else ()))
+            if agent:
                 self.scheduler.spawn("shutdown", agent.disconnect)
 
 
@@ -186,6 +186,7 @@ class Agent:
         self._starts: dict[str, StartJob] = {}
         self._running: dict[str, WorkloadJob] = {}
         self._sequence = count(1)
+        self.fill: list[tuple[float, float]] = []
 
     def connect(self) -> None:
         vcpu, memory_mib = self._type.vcpu, self._type.memory_mib
@@ -253,6 +254,9 @@ class Agent:
             fleet.completed.add(name)
 
     def _report(self, start: StartJob, **fields: Any) -> None:
+        cpu = sum(job.vcpu for job in self._running.values()) / self._type.vcpu
+        memory = sum(job.memory_mib for job in self._running.values()) / self._type.memory_mib
+        self.fill.append((self._fleet.scheduler.now, max(cpu, memory)))
         identity = (start.job_uid, start.instance, start.instance_key, self._node, start.attempt)
         instance = Instance(*identity, job=start.job, at=self._fleet.scheduler.now, **fields)
         self._fleet.facts.report(self._node, next(self._sequence), instance)

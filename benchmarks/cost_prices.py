@@ -27,6 +27,8 @@ class Rental(NamedTuple):
     type: InstanceType
     launched_at: float
     terminated_at: float
+    fill: Sequence[tuple[float, float]] = ()
+    """Each time at which its jobs changed, with the share of its CPU or memory, whichever is larger, that they took."""
 
 
 TYPES = tuple(

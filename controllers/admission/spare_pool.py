@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
 
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.admission.missing_references import check_pool, check_templates
-from rmctl.resources.kinds.pool import PoolSpec
+from rmctl.resources.kinds.pool import PoolSpec, Tier
 from rmctl.resources.kinds.spare_pool import SparePoolSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.type_patterns import is_pattern, matches
@@ -20,20 +21,24 @@ def validate_spare_pool(ref: Ref, spec: SparePoolSpec, lookups: Lookups) -> list
         problems.append(FieldError("spec.pool", f'must be "{ref.name}", the name of the spare-pool'))
     elif not problems:
         with suppress(Invalid):  # the same request may contain an invalid pool
-            problems += _spare_shape(spec, parse(PoolSpec, lookups.pool(spec.pool)))
+            problems += _spare_tiers(spec, parse(PoolSpec, lookups.pool(spec.pool)))
     return problems + check_templates("spec", spec, lookups)
 
 
-def _spare_shape(spec: SparePoolSpec, pool: PoolSpec) -> list[FieldError]:
-    """Check the shape against the pool's first elastic tier.
+def _spare_tiers(spec: SparePoolSpec, pool: PoolSpec) -> Iterator[FieldError]:
+    """If the pool has no elastic tier, its spares are self-registered nodes, so any shape is valid."""
+    elastic = [tier.name for tier in pool.tiers if tier.scale_out == "elastic"]
+    for index, name in enumerate(spec.tiers or ()):
+        if name not in elastic:
+            message = f'"{name}" is not an elastic tier of pool {spec.pool}: {", ".join(elastic) or "it has none"}'
+            yield FieldError(f"spec.tiers[{index}]", message)
+    for tier in spec.tiers_in(pool):
+        yield from _spare_shape(spec, tier)
 
-    If the pool has no elastic tier, its spares are self-registered nodes, so any shape is valid.
-    """
-    tier = pool.elastic_tier
-    if tier is None:
-        return []
+
+def _spare_shape(spec: SparePoolSpec, tier: Tier) -> list[FieldError]:
     types, patterns = [shape.instance_type for shape in tier.candidate_instance_types], tier.instance_types
-    tier_label = f"tier {tier.name}, the first elastic tier in pool {spec.pool}"
+    tier_label = f"tier {tier.name}" if spec.tiers else f"tier {tier.name}, the first elastic tier in pool {spec.pool}"
     problems = []
     is_selected = matches(spec.shape.instance_type, patterns) and not is_pattern(spec.shape.instance_type)
     if spec.shape.instance_type not in types and not is_selected:

@@ -29,7 +29,7 @@ def last_failure(
     for entry in backoffs:
         is_new = entry.tier == tier.name and whole_milliseconds(entry.until) not in known
         if is_new and entry.code not in (SKIPPED, "RECLAIMED"):
-            last = FailedLaunch(at=now, reason=entry.reason, code=entry.code, settings=_settings_of(tier))
+            last = FailedLaunch(at=now, reason=entry.reason, code=entry.code, settings=settings_digest(tier))
     if last is None or any(_disproves(node, last, tier) for node in nodes):
         return None
     return last
@@ -43,9 +43,9 @@ def launch_problems(pool: Pool) -> dict[str, str]:
 def _recorded(pool: Pool, tier: Tier) -> FailedLaunch | None:
     status = _status_of(pool, tier)
     if (failure := status.failed_launch) is not None:
-        return failure if failure.settings == _settings_of(tier) else None
+        return failure if failure.settings == settings_digest(tier) else None
     if (boot := status.failed_boot) is not None:  # all that version 0.4 recorded
-        return FailedLaunch(at=boot.at, reason=boot.reason, code=BOOT_TIMEOUT, settings=_settings_of(tier))
+        return FailedLaunch(at=boot.at, reason=boot.reason, code=BOOT_TIMEOUT, settings=settings_digest(tier))
     return None
 
 
@@ -60,8 +60,8 @@ def _disproves(node: Node, failure: FailedLaunch, tier: Tier) -> bool:
 
 
 def _status_of(pool: Pool, tier: Tier) -> TierStatus:
-    return next((status for status in pool.status.tiers if status.name == tier.name), TierStatus(name=tier.name))
+    return pool.status.tier(tier.name) or TierStatus(name=tier.name)
 
 
-def _settings_of(tier: Tier) -> str:
+def settings_digest(tier: Tier) -> str:
     return fingerprint(tier.model_dump(mode="json", exclude=NOT_LAUNCH_SETTINGS, exclude_defaults=True))[:16]

@@ -132,6 +132,8 @@ def decide(pool: Pool, view: ImprovementView, facts: Facts) -> ImprovementOutcom
     rollouts = progress.advance(pool, view.rollouts, now)
     step = _advance(pool, view, rollouts, facts)
     state, events = _record(pool, view, step.action, now)
+    if state is None and rollouts:
+        state = ImprovementStatus()
     rescues = [
         rescue(pool, _follow_planner(rollout, before, step, view, now), view.rollouts, now) for rollout in rollouts
     ]
@@ -295,11 +297,12 @@ def _move(pool: Pool, action: Action, view: ImprovementView) -> ActionStep:
         )
         return ActionStep(moving, children=tuple(migrations))
     stops_ms = sum(round(longest_stop(job).seconds * 1000) for job in view.jobs.values())
+    starts_ms = sum(pool.spec.migration.allowing(job.spec.readiness).starting_target_ms for job in view.jobs.values())
     spec = {
         "reason": reason,
         "targets": [{"job": move.job, "project": move.project, "node": move.node} for move in action.moves],
         "whenEmpty": "terminate" if action.terminates else "keep",
-        "timeoutMs": DRAIN_TIMEOUT_MS + stops_ms + len(action.moves) * pool.spec.migration.starting_target_ms,
+        "timeoutMs": DRAIN_TIMEOUT_MS + stops_ms + starts_ms,
     }
     if action.launch is not None and action.launch.is_spare and view.source is not None:
         return ActionStep(

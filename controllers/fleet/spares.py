@@ -91,8 +91,12 @@ def _find(tx: Tx, node: str) -> Node | None:
     return resource if isinstance(resource, Node) and resource.spec.spare is not None else None
 
 
-def spare_pool_of(_tx: Tx, node: Node) -> list[Ref]:
-    return [] if node.spec.spare is None else [Ref("spare-pool", node.spec.pool)]
+def spare_pool_of(tx: Tx, node: Node) -> list[Ref]:
+    """The removal of any instance may give a full tier the headroom for a spare."""
+    ref = Ref("spare-pool", node.spec.pool)
+    if node.spec.spare is not None or (node.spec.provider != "agent" and resources.contains(tx, ref)):
+        return [ref]
+    return []
 
 
 def spare_changed(before: Node, after: Node) -> bool:

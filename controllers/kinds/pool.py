@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
+from rmctl.controllers.cloud import join_backoff
 from rmctl.controllers.cloud.catalog_report import catalog_conditions, catalog_status
 from rmctl.controllers.cloud.failed_launches import last_failure
 from rmctl.controllers.cloud.provider_requests import CREDENTIALS_BACKOFF_SECONDS, UNREACHABLE_BACKOFF_SECONDS
@@ -91,6 +92,7 @@ class PoolView:
     """The active rebalance recommendations."""
     survival: SurvivalVerdict | None = None
     improvement: ImprovementView = field(default_factory=ImprovementView)
+    server_started_at: float = 0.0
 
     @property
     def supply(self) -> Supply:
@@ -132,6 +134,7 @@ class PoolController:
             spares=reader.by_name(SparePool, resource.name),
             survival=reader.survival(resource),
             improvement=improvement.observe(resource, reader),
+            server_started_at=reader.server_started_at,
         )
 
     def decide(self, resource: Pool, view: PoolView, facts: Facts) -> Decision:
@@ -175,8 +178,10 @@ class PoolController:
         checks += [recommendation.at + HOUR - facts.now for recommendation in recommendations]
         checks += [entry.until - facts.now for entry in view.launch_backoffs]
         checks += [_refused_at(tier.refused) + HOUR - facts.now for tier in tiers if tier.refused is not None]
+        checks += [at - facts.now for at in status.join_backoffs.values() if at is not None]
         checks += [BRAKE_POLL_SECONDS] if silent.exceeds(resource.spec.brake) else []
         changed = resource.generation != resource.status.observed_generation
+        changed = changed or status.join_backoffs != resource.status.join_backoffs
         wake = (view.spares.ref,) if view.spares is not None and changed else ()
         return Decision(
             status,
@@ -260,7 +265,7 @@ def _refused_at(refused: BackOff) -> float:
     return refused.until - CREDENTIALS_BACKOFF_SECONDS
 
 
-def _troubles(pool: Pool, view: PoolView, tiers: Iterable[TierStatus]) -> dict[Reason, str]:
+def _troubles(pool: Pool, view: PoolView, tiers: Sequence[TierStatus]) -> dict[Reason, str]:
     """Return the pool's provider problems, keyed by ProviderDegraded reason, most severe first."""
     problems: dict[str, tuple[str, str]] = {}
     kinds = {tier.name: tier.kind for tier in pool.spec.tiers}
@@ -269,6 +274,10 @@ def _troubles(pool: Pool, view: PoolView, tiers: Iterable[TierStatus]) -> dict[R
             continue
         if entry.code in DEGRADED_BY_CODE and entry.tier in kinds:
             problems[DEGRADED_BY_CODE[entry.code]] = kinds[entry.tier], entry.reason
+    for status in tiers:
+        if status.joins is not None and status.joins.next_launch_at is not None:
+            problem = f"tier {status.name}: {join_backoff.describe(pool, status.joins)}"
+            problems["BootTimeout"] = kinds[status.name], problem
     unterminated = 0
     for node in view.nodes:
         trouble = None if node.status.machine is None else node.status.machine.trouble
@@ -329,6 +338,9 @@ def _tier(pool: Pool, tier: Tier, view: PoolView, now: float) -> TierStatus:
     failed_boot = None
     if failure is not None and failure.code == BOOT_TIMEOUT:
         failed_boot = FailedBoot(at=failure.at, reason=failure.reason)
+    joins = None
+    if tier.scale_out == "elastic":
+        joins = join_backoff.track(pool, tier, launched, view.supply, view.server_started_at, now)
     return TierStatus(
         name=tier.name,
         nodes=len(nodes),
@@ -345,6 +357,7 @@ def _tier(pool: Pool, tier: Tier, view: PoolView, now: float) -> TierStatus:
         refused=_last_refusal(pool, tier, view, now),
         failed_boot=failed_boot,
         failed_launch=failure,
+        joins=joins,
     )
 
 

@@ -14,6 +14,7 @@ from rmctl.controllers.kinds.node_service import NodeServiceController, planned_
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.planning.bundle_change import read_change
 from rmctl.controllers.planning.explanation import advice_of, explain, members_of
+from rmctl.controllers.planning.memory_hint import suggest_less_memory
 from rmctl.controllers.planning.sandbox import Reconcile, Sandbox
 from rmctl.controllers.scheduling.conversions import node_of
 from rmctl.controllers.scheduling.loans import earliest_return
@@ -231,7 +232,9 @@ class JobPreviews:
         launches, view, image = self._sandbox.launches, reader.fleet().node(node), subject.spec.image or ""
         assert view is not None
         if node in launches:
-            return Preview(subject.name, None, view.tier, launches.describe(node), "provision", tree=tree, machine=node)
+            hints = tuple(_memory_hints(reader, subject, view.tier))
+            launch = launches.describe(node)
+            return Preview(subject.name, None, view.tier, launch, "provision", tree=tree, machine=node, warnings=hints)
         pulls = image if image and short_reference(image) not in view.images else ""
         outcome = "restarts" if subject.node else "placed"
         return Preview(subject.name, node, view.tier, message, outcome, tree=tree, pulls=pulls)
@@ -341,6 +344,20 @@ class JobPreviews:
         if victims := self._victims.get(subject.ref):
             answer = replace(answer, warnings=(*answer.warnings, f"would preempt {name_victims(victims)}"))
         return replace(answer, waits_for=", ".join(filter(None, (*waits, answer.waits_for))))
+
+
+def _memory_hints(reader: FleetReader, subject: _Subject, tier_name: str) -> Iterator[str]:
+    """An entry gets one hint. Co-located jobs get none, because their sum decides the type."""
+    spec = subject.spec
+    pool = reader.by_name(Pool, spec.pool)
+    if pool is None or spec.member > 1 or spec.co_locate_with or not spec.requirements.required_memory_mib:
+        return
+    provisioner = reader.provisioner(pool)
+    policy = replace(provisioner, supply=replace(provisioner.supply, spent=0.0)).policy  # the plan has spent the budget
+    request = request_for(subject.ref, spec, (), reader.fleet(), now=reader.now)
+    for tier in policy.tiers:
+        if tier.name == tier_name and (hint := suggest_less_memory(request, reader.fleet(), policy, tier)):
+            yield hint
 
 
 def _subjects(reader: FleetReader, owner: Bundle | NodeService) -> Iterator[_Subject]:

@@ -10,16 +10,17 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import chain
 from typing import Any, NamedTuple
 
-from rmctl.controllers.cloud import last_good
+from rmctl.controllers.cloud import join_backoff, last_good
 from rmctl.controllers.cloud.instance_description import describe, planned_devices, planned_shape
 from rmctl.controllers.cloud.launch_limits import SpareLimit, closed_tiers, spare_limits
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.scheduling.conversions import node_of
 from rmctl.controllers.scheduling.placement_requests import policy_of
 from rmctl.controllers.scheduling.settings import Scheduling
-from rmctl.placement import FleetView, Placed, Plan, PoolPolicy, Provision, Request, place, plan
+from rmctl.placement import FleetView, Placed, Plan, PoolPolicy, Provision, Request, Unschedulable, place, plan
 from rmctl.placement.claims import granted_devices
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job, JobStatus
@@ -35,6 +36,13 @@ class Assignment(NamedTuple):
     placed: Placed
     machine: LaunchRequest | None = None
     """The instance to launch, if `placed` refers to a new node."""
+
+
+class Alternative(NamedTuple):
+    """A node to use instead of the placer's choice, if the job fits there."""
+
+    node: str
+    reason: str
 
 
 @dataclass(frozen=True)
@@ -55,6 +63,8 @@ class Provisioner:
         pool, supply = last_good.substitute(self.pool, self.supply)
         object.__setattr__(self, "_launchable", (pool, supply))
         policy = policy_of(pool.spec, self.scheduling, archived=pool.deleting, supply=supply)
+        if pool.status.join_backoffs:
+            policy = replace(policy, tiers=tuple(join_backoff.restrict(tier, pool) for tier in policy.tiers))
         if self.closed:
             tiers = (replace(tier, closed=tier.closed or self.closed.get(tier.name, "")) for tier in policy.tiers)
             policy = replace(policy, tiers=tuple(tiers))
@@ -106,23 +116,21 @@ class Provisioner:
         """
         search = partial(plan, seed=seed) if full else partial(place, seed=seed, first=first)
         result = search(request, fleet, self.policy)
-        match outcome := result.outcome:
-            case Provision():
-                machine = self.launch(outcome, identity)
-                devices = granted_devices(request, node_of(machine), binpack=True)
-                return Assignment(
-                    request, result, Placed(machine.node, outcome.tier, outcome.violated, devices), machine
-                )
-            case Placed():
-                for name in self._used_spares(request, outcome, fleet):
-                    reason = f"{name} is an idle former spare, and using it saves a launch"
-                    pinned = replace(request, pin=name, pin_reason=reason)
-                    reuse = search(pinned, fleet, self.policy)
-                    if isinstance(reuse.outcome, Placed) and len(reuse.outcome.violated) <= len(outcome.violated):
-                        return Assignment(pinned, reuse, reuse.outcome)
-                return Assignment(request, result, outcome)
-            case _:
-                return result
+        outcome = result.outcome
+        if isinstance(outcome, Unschedulable):
+            return result
+        for name, reason in chain(
+            self._later_spares(request, outcome, fleet), self._used_spares(request, outcome, fleet)
+        ):
+            pinned = replace(request, pin=name, pin_reason=reason)
+            better = search(pinned, fleet, self.policy)
+            if isinstance(better.outcome, Placed) and len(better.outcome.violated) <= len(outcome.violated):
+                return Assignment(pinned, better, better.outcome)
+        if isinstance(outcome, Placed):
+            return Assignment(request, result, outcome)
+        machine = self.launch(outcome, identity)
+        devices = granted_devices(request, node_of(machine), binpack=True)
+        return Assignment(request, result, Placed(machine.node, outcome.tier, outcome.violated, devices), machine)
 
     def launch(self, provision: Provision, identity: str, fields: Mapping[str, Any] | None = None) -> LaunchRequest:
         """Plan the instance for a Provision, in the first available location. `fields` are added to the node's spec.
@@ -158,11 +166,30 @@ class Provisioner:
             is_last_good=tier is not self.pool.spec.tier(tier.name),
         )
 
-    def _used_spares(self, request: Request, placed: Placed, fleet: FleetView) -> Iterator[str]:
+    def _later_spares(self, request: Request, outcome: Placed | Provision, fleet: FleetView) -> Iterator[Alternative]:
+        """Yield the ready spares in later elastic tiers, if a job that prefers spares would get no ready, new node."""
+        if request.spare != "prefer" or request.pin is not None:
+            return
+        node = fleet.node(outcome.node) if isinstance(outcome, Placed) else None
+        if node is not None and node.booted and node.name not in request.excluded:
+            return
+        for tier in [tier.name for tier in self.policy.tiers if tier.elastic][1:]:
+            for spare in fleet.pool(request.pool):
+                if (
+                    spare.tier == tier
+                    and spare.unconsumed_spare
+                    and spare.booted
+                    and spare.name not in request.excluded
+                ):
+                    yield Alternative(spare.name, f"{spare.name} is a ready spare, which the job prefers")
+
+    def _used_spares(self, request: Request, placed: Placed | Provision, fleet: FleetView) -> Iterator[Alternative]:
         """If the placement would consume a spare, yield idle former spares in its tier that are at least as warm.
 
         Reusing a former spare is just as fast, and avoids launching a replacement.
         """
+        if isinstance(placed, Provision):
+            return
         spare = fleet.node(placed.node)
         if spare is None or not spare.unconsumed_spare or request.pin is not None or placed.inside is not None:
             return
@@ -172,7 +199,7 @@ class Provisioner:
             was_spare = node.spare is not None and not node.unconsumed_spare and node.tier == spare.tier
             idle = was_spare and node.booted and all(claim.service for claim in node.claims.values())
             if idle and node.name not in request.excluded and request.images & spare.images <= node.images:
-                yield node.name
+                yield Alternative(node.name, f"{node.name} is an idle former spare, and using it saves a launch")
 
 
 def node_name(tier: str, identity: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated, Literal
 
 from pydantic import Field
@@ -70,3 +71,8 @@ class ReplicaState(Frozen):
     """The value of `${replica.term}`."""
     vital: Bool = False
     """Whether the replica cannot serve without a ready job of this entry."""
+
+
+def lacks_durable_replica(primary: Sequence[bool], backup: Sequence[bool]) -> bool:
+    """Return True if reclaims could stop a bundle. Each argument says whether each of a replica's nodes is durable."""
+    return not all(primary) and not (backup and all(backup))

@@ -13,9 +13,10 @@ from pydantic import AfterValidator, Field, model_validator
 from rmctl.resources.cron import Cron, TimeZone
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.catalog_status import CatalogStatus
+from rmctl.resources.kinds.job_entry import Probe
 from rmctl.resources.kinds.pool_improvement import ImprovementStatus, Reason
 from rmctl.resources.kinds.pool_queue import PoolQueueStatus, QueuePolicy, broken_queue_rules
-from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int, Number, Text, merged_by
+from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int, Number, Text, merged_by, updated
 from rmctl.resources.records.permissions import check_permission
 from rmctl.resources.resource import ManagedResource, Spec, Status
 
@@ -371,14 +372,22 @@ class MigrationDeadlines(Frozen):
     preparing_ms: Annotated[Int, Field(gt=0)] = 600_000
     """The time allowed for the target node to prepare to start the job."""
     awaiting_target_ms: Annotated[Int, Field(gt=0)] = 120_000
-    """With `handover`, the time allowed for the new instance to signal that it is ready to take over."""
+    """With `handover`, the time allowed for the new instance to signal that it is ready to take over. Unless it is
+    set, a longer `readiness.graceSeconds` of the job applies."""
     cutover_ms: Annotated[Int, Field(gt=0)] = 30_000
     """With `handover`, the time allowed for the new instance to take over."""
     stopping_source_ms: Annotated[Int, Field(gt=0)] | None = None
     """The time allowed for the old instance to exit, in addition to the job's `drainSeconds`. Defaults to its
     `stopGraceSeconds` plus 15 seconds."""
     starting_target_ms: Annotated[Int, Field(gt=0)] = 120_000
-    """The time allowed for the new instance to become ready, or with `handover` to start."""
+    """The time allowed for the new instance to become ready, or with `handover` to start. Unless it is set, a longer
+    `readiness.graceSeconds` of the job applies."""
+
+    def allowing(self, readiness: Probe | None) -> MigrationDeadlines:
+        """Extend the default timeouts of a new instance to the grace period of its probe."""
+        grace_ms = 0 if readiness is None else round(readiness.grace_seconds * 1000)
+        defaulted = {"starting_target_ms", "awaiting_target_ms"} - self.model_fields_set
+        return updated(self, **{name: max(getattr(self, name), grace_ms) for name in defaulted})
 
 
 class Window(Frozen):
@@ -403,11 +412,12 @@ class Disruption(Frozen):
     improve: tuple[Reason, ...] = ()
     """The reasons for which the pool moves `movable` jobs by itself. `separate`: to restore a resilience rule.
     `outdated`: to replace an instance that no longer matches its tier. `makeRoom`: to start a waiting GPU job.
-    `return`: to empty an instance onto your own machines. `spot`: an on-demand instance onto an earlier, cheaper spot
-    tier. `consolidate`: any instance onto any nodes, or a cheaper instance."""
+    `earlierTier`: to empty an instance onto any earlier tier. `return`: only onto your own machines. `spot`: only an
+    on-demand instance, onto an earlier, cheaper spot tier.
+    `consolidate`: any instance onto any nodes, or a cheaper instance."""
     quiet_seconds: Count = 1800
-    """How long `return`, `spot` and `consolidate` wait after an instance has received a job, or the pool has launched
-    one."""
+    """How long `return`, `spot`, `earlierTier` and `consolidate` wait after an instance has received a job, or the pool
+    has launched one."""
 
 
 class InterruptionRule(Frozen):
@@ -521,6 +531,21 @@ class FailedLaunch(Frozen):
     """A digest of the tier's launch settings at that time."""
 
 
+class JoinHistory(Frozen):
+    """Whether a tier's launch settings have ever produced a node."""
+
+    settings: str
+    """A digest of the current launch settings."""
+    joined: tuple[str, ...] = ()
+    """The digests of the latest settings with which an instance has joined."""
+    missed: tuple[str, ...] = ()
+    """The latest instances that did not join in time, as long as none with the current settings has."""
+    backed_off_at: Instant | None = None
+    """When the tier last delayed its launches. While this is set, it launches one instance at a time."""
+    next_launch_at: Instant | None = None
+    """When that delay ends."""
+
+
 class Spend(Frozen):
     """The hourly cost of the instances that rmctl has launched."""
 
@@ -560,6 +585,8 @@ class TierStatus(Frozen):
     """Set if `failedLaunch` is an instance that did not join."""
     failed_launch: FailedLaunch | None = None
     """The last launch that failed. Cleared when a later instance joins, or the tier's launch settings change."""
+    joins: JoinHistory | None = None
+    """For an elastic tier, whether its instances have ever joined."""
 
 
 class Reclaim(Frozen):
@@ -613,7 +640,19 @@ class PoolStatus(Status):
     recommendations: tuple[Recommendation, ...] = ()
     """The rebalance recommendations received within the last hour."""
     improvement: ImprovementStatus | None = None
-    """The actions of `disruption.improve`."""
+    """The actions of `disruption.improve`, and the tiers' rollouts."""
+
+    def tier(self, name: str) -> TierStatus | None:
+        return next((tier for tier in self.tiers if tier.name == name), None)
+
+    @property
+    def join_backoffs(self) -> dict[str, float | None]:
+        """The tiers that are backing off because no instance has joined, each with the end of its current delay."""
+        return {
+            tier.name: tier.joins.next_launch_at
+            for tier in self.tiers
+            if tier.joins is not None and tier.joins.backed_off_at is not None
+        }
 
 
 class Pool(ManagedResource[PoolSpec, PoolStatus]):

@@ -9,7 +9,7 @@ from pydantic import Field
 from rmctl.resources.kinds.tier_rollout import TierRollout
 from rmctl.resources.model import Frozen, Instant
 
-Reason = Literal["separate", "outdated", "makeRoom", "return", "spot", "consolidate"]
+Reason = Literal["separate", "outdated", "makeRoom", "return", "spot", "earlierTier", "consolidate"]
 """In order of precedence."""
 IMPROVES_LABEL = "rmctl/improves"
 """The label on the migrations that a pool creates. Its value is the pool's name."""
@@ -120,7 +120,7 @@ class ImprovementStatus(Frozen):
     """The consecutive failures per reason since the pool's spec last changed. A reason stops at two, except for
     `outdated`, whose rollouts halt instead."""
     rollouts: tuple[TierRollout, ...] = ()
-    """With `outdated`, the latest rollout of each tier."""
+    """The latest rollout of each tier."""
     cordoned: tuple[str, ...] = ()
     """The instances that accept no new jobs, because they are being replaced."""
     closed: tuple[str, ...] = ()

@@ -8,6 +8,8 @@ from typing import Annotated, Any, ClassVar
 from pydantic import Field, JsonValue
 
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.job_entry import Names
+from rmctl.resources.kinds.pool import PoolSpec, Tier
 from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int, Text, duplicates
 from rmctl.resources.resource import ManagedResource, Spec, Status
 
@@ -22,7 +24,7 @@ class SpareShape(Frozen):
     """The instances to launch as spares."""
 
     instance_type: Annotated[Text, Field(min_length=1)]
-    """One of the `candidateInstanceTypes` of the pool's first elastic tier."""
+    """An instance type that each of the `tiers` offers."""
     region: Annotated[Text, Field(min_length=1)]
     """The region to launch in. It must match the tier's region if the tier has one."""
 
@@ -37,6 +39,8 @@ class SparePoolSpec(Spec):
     """The number of spares to maintain. A spare that receives a job is replaced."""
     shape: SpareShape
     """The instances to launch as spares. A change affects only new spares."""
+    tiers: Annotated[Names, Field(min_length=1)] | None = None
+    """The elastic tiers in which spares are launched, in order of preference. Defaults to the pool's first one."""
     warm_for: tuple[Text, ...] = ()
     """The templates whose images the spares pull in advance."""
     reserved_for: tuple[Text, ...] = ()
@@ -48,6 +52,11 @@ class SparePoolSpec(Spec):
     @classmethod
     def broken_rules(cls, document: Mapping[str, Any]) -> Iterable[BrokenRule]:
         return broken_tag_rules(document)
+
+    def tiers_in(self, pool: PoolSpec) -> list[Tier]:
+        """Return the tiers to refill from, without those that the pool no longer has."""
+        elastic = {tier.name: tier for tier in pool.tiers if tier.scale_out == "elastic"}
+        return [elastic[name] for name in self.tiers or list(elastic)[:1] if name in elastic]
 
 
 def broken_tag_rules(document: Mapping[str, Any]) -> Iterable[BrokenRule]:

@@ -83,6 +83,8 @@ class TierRollout(Frozen):
     phase: Literal["canary", "rolling", "idle"]
     """`canary`: the new settings have yet to keep jobs ready for five minutes. `rolling`: the spares and the other
     instances are being replaced. `idle`: the rollout is complete."""
+    is_passive: bool = False
+    """Whether the pool lacks `outdated`. The rollout then replaces nothing, and only watches the `unproven` entries."""
     outdated: int = 0
     """The number of instances that remain to be replaced."""
     replaced: int = 0

@@ -71,7 +71,7 @@ class SpareStage:
             provisioner=Provisioner(
                 self._pool(), Scheduling(clouds=self.clouds), Supply({}, self.launch_backoffs, 0.1 * len(self.machines))
             ),
-            tier_nodes=len(self.machines),
+            node_tiers=["spot"] * len(self.machines),
         )
         resource = self.resource
         decision = SparePoolController().decide(resource, view, Facts(now=self.now))

@@ -71,7 +71,7 @@ def test_the_planner_suite_fails_if_a_kind_of_action_is_never_taken(monkeypatch)
     plan = simulation.read_plan()
     taken = Counter(f"{reason} actions done" for reason in ("separate", "outdated", "makeRoom", "return", "spot"))
     tally = Tally(seeds=plan.seeds, counts=taken + Counter(["consolidate actions cancelled"]))
-    assert simulation.list_untaken_actions(plan, tally) == ["consolidate"]
+    assert simulation.list_untaken_actions(plan, tally) == ["earlierTier", "consolidate"]
 
 
 def test_a_failed_suite_fails_the_run_but_does_not_stop_it(tmp_path, capsys):

@@ -11,14 +11,17 @@ from rmctl.api.http.access import audit
 from rmctl.api.http.access.roles import action_paths
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, requested_ref
+from rmctl.controllers.cloud.join_backoff import without_delays
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import set_secret
+from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.route import CHAIN_KEY
 from rmctl.resources.kinds.route import Route as RouteResource
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.store import effects, queue, resources
 from rmctl.store.auth import certificates
+from rmctl.store.capacity.machines import clear_unavailable
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance import queue_repair
 
@@ -59,6 +62,9 @@ class ReconcileRoutes(RouteGroup):
 
 def reconcile_now(tx: Tx, ref: Ref) -> Document:
     resource = resources.get(tx, ref)
+    if isinstance(resource, Pool) and resource.status.join_backoffs:
+        clear_unavailable(tx, resource.name)
+        resources.replace_status(tx, resource, without_delays(resource.status))
     for each in _routes_of_host(tx, resource) if isinstance(resource, RouteResource) else (resource,):
         if isinstance(each, RouteResource) and (issuance := each.status.issuance) and issuance.retry_at:
             resources.replace_status(tx, each, updated(each.status, issuance=updated(issuance, retry_at=None)))

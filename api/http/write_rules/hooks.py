@@ -21,6 +21,7 @@ from rmctl.api.http.write_rules import (
     traffic,
     volumes,
 )
+from rmctl.api.http.write_rules.interruptible_replicas import warn_of_interruptible_replicas
 from rmctl.api.http.write_rules.outdated_instances import warn_of_instances
 from rmctl.api.http.write_rules.unjudged_rollouts import warn_of_unjudged_rollout
 from rmctl.controllers.admission.alert import validate_alert
@@ -143,7 +144,7 @@ HOOKS = {
         deletion_warnings=affected_jobs.warn_of_protected_jobs,
         kept_counts=scaled_counts.find_kept,
         with_kept_fields=pulled_images.with_live_pulls,
-        advice=volumes.describe_existing_data,
+        advice=lambda *write: (*volumes.describe_existing_data(*write), *warn_of_interruptible_replicas(*write)),
         option_warnings=warn_of_unjudged_rollout,
         revivable=True,
         has_user=True,

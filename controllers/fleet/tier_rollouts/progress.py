@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from rmctl.controllers.cloud import last_good
+from rmctl.controllers.cloud import join_backoff, last_good
 from rmctl.controllers.cloud.outdated import find_difference, settings_of
 from rmctl.controllers.fleet.tier_rollouts.view import (
     REMOVED,
     RolloutView,
+    continuing_rollouts,
     entry_of,
     is_active_service,
+    is_passive,
     is_pinned,
     is_unproven,
-    rollouts_of,
 )
 from rmctl.controllers.workloads.disruption.policy import is_movable, is_serving
 from rmctl.resources import conditions
@@ -35,17 +36,18 @@ EARLIER_CRASH_SECONDS = 600.0
 
 def advance(pool: Pool, view: RolloutView, now: float) -> tuple[TierRollout, ...]:
     """Return the rollouts as they stand before the pool's action takes its next step."""
-    if "outdated" not in pool.spec.disruption.improve:
-        return ()
-    previous = {rollout.tier: rollout for rollout in rollouts_of(pool)}
+    previous = {rollout.tier: rollout for rollout in continuing_rollouts(pool)}
     rollouts = []
     for tier in sorted({*previous, *view.versions}):
+        if is_passive(pool) and (view.versions.get(tier) == REMOVED or pool.spec.elastic_tier is None):
+            continue
         rollout = previous.get(tier)
         if tier in view.versions:
             outdated = [
                 node for node in view.instances.values() if node.spec.tier == tier and node.name in view.outdated
             ]
-            rollout = _follow(pool, _begin(pool, tier, rollout, outdated, view, now), len(outdated), view, now)
+            rollout = _begin(pool, tier, rollout, outdated, view, now)
+            rollout = _follow(pool, rollout, 0 if is_passive(pool) else len(outdated), view, now)
         elif rollout is not None and (spec := pool.spec.tier(tier)) is not None:
             rollout = with_obstacle(rollout, f"it cannot launch instances: {view.supply.obstacle(spec)}", now)
         if rollout is not None and (rollout.is_active or rollout.version != REMOVED):
@@ -68,7 +70,7 @@ def _begin(
     ):
         return updated(previous, version=version)
     if previous is not None and previous.version == version:
-        if previous.is_active or not outdated:
+        if previous.is_active or previous.is_passive or not outdated:
             return previous
         if previous.unproven:
             return updated(previous, since=now, phase="rolling", replaced=0)
@@ -87,7 +89,7 @@ def _begin(
         return updated(previous, version=version)  # only a type or a zone was added
     elif previous is None or good is None or _is_proven(previous, view):
         good = last_good.capture([node for node in changed if node.name not in abandoned] or changed)
-    return TierRollout(
+    rollout = TierRollout(
         tier=tier,
         version=version,
         since=now,
@@ -96,6 +98,18 @@ def _begin(
         unproven=() if good is None else _running_entries(view),
         abandoned=tuple(node.name for node in outdated if node.name in abandoned),
     )
+    return _as_passive(rollout, previous, view) if is_passive(pool) else rollout
+
+
+def _as_passive(rollout: TierRollout, previous: TierRollout | None, view: RolloutView) -> TierRollout:
+    """Nothing is replaced, so the rollout is complete. It watches the entries that have run only on earlier images."""
+    running = [job for job in view.jobs.values() if job.status.started_at and job.status.node in view.instances]
+    on_old = {entry_of(job) for job in running if job.status.node in view.outdated}
+    on_old.update(previous.unproven if previous else ())
+    new_instances = _new_instances(rollout, view)
+    on_new = {entry_of(job) for job in running if job.status.node in new_instances}
+    unproven = tuple(entry for entry in rollout.unproven if entry in on_old and entry not in on_new)
+    return updated(rollout, is_passive=True, phase="idle", completed_at=rollout.since, unproven=unproven)
 
 
 def _running_entries(view: RolloutView) -> tuple[str, ...]:
@@ -135,7 +149,8 @@ def _follow(
     rollout = updated(rollout, outdated=outdated, abandoned=abandoned, instances=_new_instances(rollout, view))
     if rollout.halt is not None:
         return _follow_fallback(pool, rollout, view)
-    machine_steps = (_follow_boots, _follow_losses) if rollout.completed_at is None else ()
+    is_untried = rollout.is_passive and join_backoff.find_backoff(pool, rollout.tier) is not None
+    machine_steps = (_follow_boots, _follow_losses) if rollout.completed_at is None or is_untried else ()
     for step in (_follow_crashes, _follow_rejections, *machine_steps, _follow_canary):
         if (halt := (rollout := step(rollout, view, now)).halt) is not None:
             return _halted(rollout, halt, view, now)
@@ -174,7 +189,7 @@ def _completed(rollout: TierRollout, now: float) -> TierRollout:
         unproven=unproven,
         instances=rollout.instances if unproven else (),
         ignored=(),
-        retried=(),
+        retried=rollout.retried if rollout.abandoned else (),
         obstacle=None,
     )
 
@@ -213,7 +228,10 @@ def _follow_crashes(rollout: TierRollout, view: RolloutView, _now: float) -> Tie
         if rollout.completed_at is not None and not _is_first_try(job, rollout, view):
             continue
         if last.node not in rollout.instances:
-            ignored |= {entry_of(job)} if last.node in view.outdated else set()
+            # A passive rollout lasts for months, and an occasional crash is what brings a job to the new image.
+            is_occasional = rollout.is_passive and last.ran_seconds >= EARLIER_CRASH_SECONDS
+            if last.node in view.outdated and not is_occasional:
+                ignored.add(entry_of(job))
         elif last.at <= (rollout.promoted_at or 0.0):
             ignored.add(entry_of(job))
         elif last.at >= rollout.since and entry_of(job) not in ignored:
@@ -295,7 +313,7 @@ def proven_at(rollout: TierRollout, jobs: Mapping[str, Job]) -> float | None:
 
 
 def with_obstacle(rollout: TierRollout, message: str, now: float) -> TierRollout:
-    if not message or not rollout.is_active or rollout.halt is not None:
+    if not message or not rollout.is_active or rollout.is_passive or rollout.halt is not None:
         return updated(rollout, obstacle=None)
     since = now if rollout.obstacle is None else rollout.obstacle.since
     return updated(rollout, obstacle=TierObstacle(message=message, since=since))

@@ -23,6 +23,8 @@ POLL_SECONDS = 30.0
 def describe(rollout: TierRollout, wait: str = "") -> str:
     """`wait` is why the planner is starting no replacement. A routine wait is not recorded as an obstacle."""
     progress = f"{rollout.replaced} of {counted(rollout.replaced + rollout.outdated, 'instance')} replaced"
+    if rollout.is_passive:
+        progress = "applies only to new instances"
     if rollout.halt is not None:
         return f"{progress}; halted: {rollout.halt.message}"
     if rollout.canary is not None:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from rmctl.controllers.cloud.instance_description import describe
+from rmctl.controllers.cloud.launch_limits import image_of, machine_image
 from rmctl.controllers.cloud.outdated import find_difference, settings_of
 from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
 from rmctl.controllers.fleet.reader import FleetReader
@@ -19,14 +20,17 @@ from rmctl.resources.kinds.job import Job, LastExit, Refusal
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool, Tier
 from rmctl.resources.kinds.tier_rollout import TierRollout
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import ROLLOUT_HALTED
 from rmctl.resources.records.exits import FAILURE_CAUSES
+from rmctl.resources.values import IdentityCache
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 
 REMOVED = "removed"
 """The version of a tier that is no longer in the spec."""
+_machine_image = IdentityCache(machine_image)
 
 
 class Crash(NamedTuple):
@@ -87,13 +91,28 @@ def rollouts_of(pool: Pool) -> tuple[TierRollout, ...]:
     return () if pool.status.improvement is None else pool.status.improvement.rollouts
 
 
+def is_passive(pool: Pool) -> bool:
+    return "outdated" not in pool.spec.disruption.improve
+
+
+def continuing_rollouts(pool: Pool) -> tuple[TierRollout, ...]:
+    """Enabling or disabling `outdated` starts each rollout over, unless it has halted."""
+    passive = is_passive(pool)
+    kept = (each for each in rollouts_of(pool) if each.is_passive == passive or each.halt is not None)
+    return tuple(updated(rollout, is_passive=passive) for rollout in kept)
+
+
 def observe(pool: Pool, reader: FleetReader) -> RolloutView:
-    if "outdated" not in pool.spec.disruption.improve:
+    if is_passive(pool) and pool.spec.elastic_tier is None:
         return RolloutView()
-    supply, rollouts = Supply.of(reader, pool.name), rollouts_of(pool)
+    supply = Supply.of(reader, pool.name)
+    rollouts = continuing_rollouts(pool)
     nodes = (node for node in reader.nodes(pool.name) if node.spec.provider != "agent")
     instances = {node.name: node for node in nodes if node.status.terminate is None}
-    outdated = {name for name, node in instances.items() if find_difference(node, pool.spec, supply, reader.now)}
+    if is_passive(pool):
+        outdated = set(_with_previous_image(pool, instances, supply))
+    else:
+        outdated = {name for name, node in instances.items() if find_difference(node, pool.spec, supply, reader.now)}
     versions = dict.fromkeys((node.spec.tier or "" for node in instances.values()), REMOVED)
     versions |= dict.fromkeys((rollout.tier for rollout in rollouts), REMOVED)
     for tier in (tier for tier in pool.spec.tiers if tier.scale_out == "elastic"):
@@ -128,6 +147,15 @@ def observe(pool: Pool, reader: FleetReader) -> RolloutView:
         supply, instances, frozenset(outdated), versions, crashes, jobs, pinned, empty, updating, arrivals, rejections
     )
     return _with_halts(view, pool, reader)
+
+
+def _with_previous_image(pool: Pool, instances: Mapping[str, Node], supply: Supply) -> Iterator[str]:
+    tiers = (tier for tier in pool.spec.tiers if tier.scale_out == "elastic" and not supply.obstacle(tier))
+    images = {tier.name: image_of(tier, supply) for tier in tiers}
+    for name, node in instances.items():
+        current = images.get(node.spec.tier or "")
+        if current and node.spec.instance is not None and _machine_image(node.spec.instance) != current:
+            yield name
 
 
 def _arrivals(rollout: TierRollout, reader: FleetReader) -> Iterator[Job]:

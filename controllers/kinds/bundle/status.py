@@ -20,6 +20,7 @@ from rmctl.resources import conditions
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.bundle import Broken, Bundle, JobCounts, ResiliencePolicy
+from rmctl.resources.kinds.failover import lacks_durable_replica
 from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobSpec, Verdict
 from rmctl.resources.model import updated
 from rmctl.resources.names import JobKey
@@ -513,7 +514,7 @@ def _violations(
     if policy.same_az == "forbid" and not shared["SameAz"][1] and (unknown := _without_zone(primary, backup)):
         problem = f"the zone of {', '.join(unknown)} is unknown"
         yield "ZoneUnknown", f"ZoneUnknown: {problem} (set the tier's zones, or the agent's --zone)"
-    if any(not d.durable for d in primary) and not (backup and all(d.durable for d in backup)):
+    if lacks_durable_replica([d.durable for d in primary], [d.durable for d in backup]):
         where = ", ".join(sorted(d.node for d in primary if not d.durable))
         yield (
             "InterruptiblePrimary",

@@ -48,8 +48,8 @@ class SparePoolView:
     """The images of the templates in `warmFor`."""
     provisioner: Provisioner | None = None
     """None if the pool does not exist."""
-    tier_nodes: int = 0
-    """The size of the pool's first elastic tier."""
+    node_tiers: Sequence[str] = ()
+    """The tier of each of the pool's nodes."""
     check_seconds: float = 60.0
     busy_zones: Sequence[str] = ()
     """The zone of each node that has jobs."""
@@ -67,7 +67,6 @@ class SparePoolController:
         name = resource.spec.pool
         pool = reader.by_name(Pool, name)
         nodes = reader.nodes(name)
-        tier = None if pool is None else pool.spec.elastic_tier
         allocations = [allocation for allocation in reader.allocations(pool=name) if not allocation.service]
         allocated = {allocation.node for allocation in allocations}
         return SparePoolView(
@@ -78,7 +77,7 @@ class SparePoolController:
             ),
             images=reader.images_of(resource.spec.warm_for),
             provisioner=None if pool is None else reader.provisioner(pool),
-            tier_nodes=0 if tier is None else sum(node.spec.tier == tier.name for node in nodes),
+            node_tiers=[node.spec.tier or "" for node in nodes],
             check_seconds=reader.scheduling().spare_seconds,
             busy_zones=[_zone_of(node) for node in nodes if node.name in allocated],
             dependents=coverage.observe(allocations, reader) if resource.spec.target_count else (),
@@ -103,7 +102,7 @@ def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision
     awaited = [seconds for spare in view.spares if (seconds := spare.seconds_to_await(now))]
     zones = ZoneUse([_zone_of(spare.node) for spare in retained], view.busy_zones)
     count = min(spec.target_count - len(retained) - len(awaited), MAX_CONCURRENT_LAUNCHES - provisioning)
-    machines, obstacle = launch_spares(resource, status, view.provisioner, view.tier_nodes, count, now, zones=zones)
+    machines, obstacle = launch_spares(resource, status, view.provisioner, view.node_tiers, count, now, zones=zones)
     if any(now < spare.node.created_at + HOUR for spare in excess):
         suggested = max(len(effective), status.suggested_target or 0)
         status = updated(status, replaced_at=(*status.replaced_at, now), suggested_target=suggested)

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from rmctl.controllers.cloud.join_backoff import describe, find_backoff
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.placement import Provision
 from rmctl.resources.commands import quoted
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.pool import Tier
-from rmctl.resources.kinds.spare_pool import SparePool, SparePoolStatus
+from rmctl.resources.kinds.spare_pool import SparePool, SparePoolSpec, SparePoolStatus
 from rmctl.resources.reasons import Reason
 from rmctl.resources.records.machine import LaunchRequest
 
 MAX_CONCURRENT_LAUNCHES = 10
+RECHECK_SECONDS = 60.0
 
 
 @dataclass(frozen=True)
@@ -25,6 +28,8 @@ class LaunchObstacle:
     reason: Reason
     message: str
     until: float | None = None
+    hint: str = ""
+    """Names the other tiers that could launch spares. It also ends the message."""
 
     @property
     def stalled(self) -> bool:
@@ -48,16 +53,16 @@ def launch_spares(
     resource: SparePool,
     status: SparePoolStatus,
     provisioner: Provisioner | None,
-    nodes: int,
+    node_tiers: Sequence[str],
     count: int,
     now: float,
     *,
     zones: ZoneUse,
 ) -> tuple[tuple[LaunchRequest, ...], LaunchObstacle | None]:
-    """Launch up to `count` instances in the pool's first elastic tier. `nodes` is that tier's current size."""
+    """Launch up to `count` instances in the spare pool's tiers. `node_tiers` has the tier of each existing node."""
     if count <= 0:
         return (), None
-    if provisioner is None or (tier := provisioner.pool.spec.elastic_tier) is None:
+    if provisioner is None or provisioner.pool.spec.elastic_tier is None:
         message = f"pool {resource.spec.pool} cannot launch instances: add an elastic tier, or lower targetCount"
         return (), LaunchObstacle("NoElasticTier", message)
     if obstacle := _check_failures(resource, status, provisioner):
@@ -66,7 +71,7 @@ def launch_spares(
     fields = {"region": resource.spec.shape.region, "spare": tag}
     machines: list[LaunchRequest] = []
     for number in range(count):
-        result = next_spare(provisioner, tier, resource.spec.shape.instance_type, nodes + number, zones)
+        result = next_spare(provisioner, resource.spec, [*node_tiers, *(each.tier for each in machines)], zones, now)
         if isinstance(result, LaunchObstacle):
             return tuple(machines), result
         if status.next_attempt_at is not None and now < status.next_attempt_at:
@@ -93,7 +98,31 @@ def _check_failures(resource: SparePool, status: SparePoolStatus, provisioner: P
 
 
 def next_spare(
-    provisioner: Provisioner, tier: Tier, instance_type: str, nodes: int, zones: ZoneUse
+    provisioner: Provisioner, spec: SparePoolSpec, node_tiers: Sequence[str], zones: ZoneUse, now: float
+) -> Provision | LaunchObstacle:
+    """Return a launch in the first tier that allows one, or else the obstacles of them all."""
+
+    def try_tier(tier: Tier) -> Provision | LaunchObstacle:
+        return _spare_in_tier(provisioner, tier, spec.shape.instance_type, node_tiers.count(tier.name), zones, now)
+
+    tiers = spec.tiers_in(provisioner.pool.spec)
+    if not tiers:
+        return LaunchObstacle("InvalidShape", f"pool {spec.pool} no longer has any of the listed tiers: change `tiers`")
+    obstacles = []
+    for result in map(try_tier, tiers):
+        if isinstance(result, Provision):
+            return result
+        obstacles.append(result)
+    nearby = (tier for tier in provisioner.pool.spec.tiers if tier.region in (None, spec.shape.region))
+    others = [tier for tier in nearby if tier.scale_out == "elastic" and isinstance(try_tier(tier), Provision)]
+    names = ", ".join(tier.name for tier in (*tiers, *others))
+    hint = f"; to use other tiers too, set `tiers: [{names}]` in the spare-pool" if others else ""
+    first_to_clear = min(obstacles, key=lambda obstacle: obstacle.until or math.inf)
+    return replace(first_to_clear, message="; ".join(each.message for each in obstacles) + hint, hint=hint)
+
+
+def _spare_in_tier(
+    provisioner: Provisioner, tier: Tier, instance_type: str, nodes: int, zones: ZoneUse, now: float
 ) -> Provision | LaunchObstacle:
     """Apply the same policy that schedules jobs, and translate any rejection into spare pool terms."""
     pool, supply = provisioner.pool, provisioner.supply
@@ -101,6 +130,10 @@ def next_spare(
     shape = next((shape for shape in policy.shapes if shape.instance_type == instance_type), None)
     if tier.kind not in provisioner.scheduling.clouds:
         return LaunchObstacle("NoAccess", f"tier {tier.name}: the server settings have no [{tier.kind}] section")
+    is_full = policy.max_nodes is not None and nodes >= policy.max_nodes
+    if (joins := find_backoff(pool, tier.name)) and (policy.closed or (is_full and policy.max_nodes != tier.max_nodes)):
+        message = f"tier {tier.name}: {policy.closed or describe(pool, joins)}"
+        return LaunchObstacle("BackingOff", message, max(joins.next_launch_at or 0.0, now + RECHECK_SECONDS))
     if policy.closed:
         return LaunchObstacle(
             "NoElasticTier", f"tier {tier.name} in pool {pool.name} cannot launch instances: {policy.closed}"
@@ -108,9 +141,10 @@ def next_spare(
     if shape is None:
         message = f"tier {tier.name} no longer offers {instance_type}: change shape.instanceType"
         return LaunchObstacle("InvalidShape", message)
-    if policy.max_nodes is not None and nodes >= policy.max_nodes:
+    if is_full:
         message = f"tier {tier.name} is at its cap ({nodes} of {policy.max_nodes} nodes)"
-        return LaunchObstacle("AtMaxNodes", f"{message}: raise its maxNodes, or lower targetCount")
+        remedy = "enlarge its reservation and maxNodes" if tier.launch_mode == "reserved" else "raise its maxNodes"
+        return LaunchObstacle("AtMaxNodes", f"{message}: {remedy}, or lower targetCount")
     if shape.budget is not None:
         return LaunchObstacle("SpendCeiling", f"{shape.closed}: raise its spendPerHour, or lower targetCount")
     if shape.closed:

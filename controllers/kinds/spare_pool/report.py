@@ -56,7 +56,10 @@ def conditions(
         backs_off = obstacle is not None and not obstacle.stalled
         reason: SparePoolReason = "BackingOff" if backs_off else "Underflow" if obstacle is not None else "Provisioning"
         yield condition("Ready", False, reason, message)
-        yield condition("Underflow", True, reason if obstacle is None else obstacle.reason, counts)
+        if obstacle is None:
+            yield condition("Underflow", True, reason, counts)
+        else:
+            yield condition("Underflow", True, obstacle.reason, counts + obstacle.hint)
     if obstacle is not None and obstacle.stalled:
         yield condition("Stalled", True, obstacle.reason, obstacle.message)
     if uncovered:

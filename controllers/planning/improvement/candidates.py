@@ -9,8 +9,14 @@ from itertools import islice
 from typing import NamedTuple
 
 from rmctl.controllers.planning.explanation import request_of
-from rmctl.controllers.planning.improvement.relocation import Relocation, claims_of, refuse_empty, size_of
-from rmctl.controllers.planning.improvement.survey import NoAction, Survey, needs_gpus, price_of
+from rmctl.controllers.planning.improvement.relocation import (
+    LAUNCH_IN_EARLIER_TIER,
+    Relocation,
+    claims_of,
+    refuse_empty,
+    size_of,
+)
+from rmctl.controllers.planning.improvement.survey import NoAction, Survey, is_on_demand, needs_gpus, price_of
 from rmctl.controllers.workloads.disruption.policy import co_located, is_available
 from rmctl.placement import NodeView, Request
 from rmctl.placement.filters import may_host_with_devices
@@ -28,6 +34,11 @@ MAX_REPLACEMENT_PRICE = 0.8
 MAX_MOVES_FOR_ROOM = 4
 MAX_JOBS_TO_MAKE_ROOM_FOR = 5
 WAIT_FOR_ROOM_SECONDS = 300.0
+WRONG_TIER: Mapping[Reason, str] = {
+    "return": "it is a cloud instance",
+    "spot": "it is not in an earlier spot tier",
+    "earlierTier": "it is not in an earlier tier",
+}
 
 
 class Blocked(NamedTuple):
@@ -101,7 +112,7 @@ def _outdated(survey: Survey, only: str) -> Iterator[Source]:
 def _replace(survey: Survey, node: str, jobs: Sequence[Job], why: str) -> Iterator[Action | NoAction]:
     """Capacity that is paid for comes first. Launching for all jobs is the fallback if a rehearsal rejects that."""
     source, relocate = survey.nodes[node], partial(Relocation, survey, "outdated", node, jobs, f" ({why})")
-    may_shrink = "consolidate" in survey.pool.spec.disruption.improve and _is_on_demand(source)
+    may_shrink = "consolidate" in survey.pool.spec.disruption.improve and is_on_demand(source)
     max_price = MAX_REPLACEMENT_PRICE * price_of(source) if may_shrink else 0.0  # or the jobs would soon move again
     relocation = relocate()
     if isinstance(without_launch := relocation.onto_nodes(), Action):
@@ -167,8 +178,9 @@ def _clear(survey: Survey, node: str, jobs: Sequence[Job], waiting: Ref) -> Iter
 def _save(reason: Reason, survey: Survey, only: str) -> Iterator[Source]:
     """Try the instances with the most unused cost per job first. An empty one is left to its idle timeout."""
     views = {node.name: view for node in survey.instances if (view := survey.view.node(node.name)) and view.in_use}
-    if reason == "spot":
-        views = {name: view for name, view in views.items() if _has_fallen_back(survey, survey.nodes[name])}
+    if reason in LAUNCH_IN_EARLIER_TIER:
+        views = {name: view for name, view in views.items() if survey.cheaper_tiers(survey.nodes[name], reason)}
+    empty = _consolidate if reason == "consolidate" else partial(_move_back, reason)
 
     def waste_per_job(name: str) -> float:
         view = views[name]
@@ -177,36 +189,28 @@ def _save(reason: Reason, survey: Survey, only: str) -> Iterator[Source]:
 
     for name in sorted((name for name in views if only in ("", name)), key=waste_per_job, reverse=True):
         jobs = survey.check_jobs(name, survey.owners_on(name), quiet_seconds=survey.pool.spec.disruption.quiet_seconds)
-        yield name, jobs if isinstance(jobs, NoAction) else partial(_empty, reason, survey, survey.nodes[name], jobs)
+        yield name, jobs if isinstance(jobs, NoAction) else partial(empty, survey, survey.nodes[name], jobs)
 
 
-def _empty(reason: Reason, survey: Survey, node: Node, jobs: Sequence[Job]) -> Iterator[Action | NoAction]:
+def _consolidate(survey: Survey, node: Node, jobs: Sequence[Job]) -> Iterator[Action | NoAction]:
+    relocation = Relocation(survey, "consolidate", node.name, jobs)
+    yield (deletion := relocation.onto_nodes(relocation.refuse_idle_instance))
+    if is_on_demand(node) and isinstance(deletion, NoAction):
+        yield relocation.onto_cheaper_instance(MAX_REPLACEMENT_PRICE * price_of(node))
+
+
+def _move_back(reason: Reason, survey: Survey, node: Node, jobs: Sequence[Job]) -> Iterator[Action | NoAction]:
+    tiers = survey.cheaper_tiers(node, reason)
+
     def refuse(target: NodeView) -> str | None:
-        if reason == "spot":
-            return (
-                refuse_empty(target)
-                if target.tier in survey.spot_tiers_before(node)
-                else "it is not in an earlier spot tier"
-            )
-        if survey.nodes[target.name].spec.provider == "agent":
-            return None
-        return refuse_empty(target) if reason == "consolidate" else "it is a cloud instance"
+        if target.tier not in tiers:
+            return WRONG_TIER[reason]
+        return refuse_empty(target) if reason == "spot" else None
 
     relocation = Relocation(survey, reason, node.name, jobs)
     yield (deletion := relocation.onto_nodes(refuse))
-    if reason == "consolidate" and _is_on_demand(node) and isinstance(deletion, NoAction):
-        yield relocation.onto_cheaper_instance(MAX_REPLACEMENT_PRICE * price_of(node))
-    if reason == "spot" and isinstance(deletion, NoAction):
-        yield relocation.onto_spot_instance()
-
-
-def _has_fallen_back(survey: Survey, node: Node) -> bool:
-    return _is_on_demand(node) and bool(survey.spot_tiers_before(node))
-
-
-def _is_on_demand(node: Node) -> bool:
-    """A spot instance is never replaced for its price, since the cheapest types are reclaimed most often."""
-    return node.spec.instance is not None and node.spec.instance.launch_mode == "on-demand"
+    if reason != "return" and isinstance(deletion, NoAction):
+        yield relocation.onto_earlier_tier(tiers)
 
 
 SOURCES: Mapping[Reason, Callable[[Survey, str], Iterator[Source]]] = {
@@ -215,5 +219,6 @@ SOURCES: Mapping[Reason, Callable[[Survey, str], Iterator[Source]]] = {
     "makeRoom": _make_room,
     "return": partial(_save, "return"),
     "spot": partial(_save, "spot"),
+    "earlierTier": partial(_save, "earlierTier"),
     "consolidate": partial(_save, "consolidate"),
 }

@@ -41,13 +41,14 @@ MAX_FAILURES = 2
 MAX_REHEARSALS = 5
 MAX_AWAITED = 50
 MAX_WAITING_JOBS_CHECKED = 200
-SAVING: tuple[Reason, ...] = ("return", "spot", "consolidate")
+SAVING: tuple[Reason, ...] = ("return", "spot", "earlierTier", "consolidate")
 NOTHING_TO_DO: dict[Reason, str] = {
     "separate": "no bundle breaks a resilience rule",
     "outdated": "no instance is outdated",
     "makeRoom": "no job has waited five minutes for GPUs that moves could free",
     "return": "no instance is running jobs",
     "spot": "no on-demand instance after a spot tier is running jobs",
+    "earlierTier": "no instance after the first tier is running jobs",
     "consolidate": "no instance is running jobs",
 }
 
@@ -86,6 +87,9 @@ class Planner:
             yield finding
             if finding.is_ready:
                 return
+        is_enabled = "earlierTier" in self._pool.spec.disruption.improve
+        if not is_enabled and (unused := self._survey.describe_unused_reservation()):
+            yield Finding(reason="earlierTier", obstacle=f"is not enabled; {unused}")
 
     def find(self, reason: Reason, node: str = "") -> Finding:
         """Return the best action, or what prevents one. `node` limits the search, and is left out of the obstacle."""
@@ -112,6 +116,8 @@ class Planner:
         blocked = sorted(rejected) + [each for each in candidates if isinstance(each, Blocked)]
         if finding.action is None:
             obstacle = _describe_blocked(blocked, is_named=not node) or ("" if node else NOTHING_TO_DO[reason])
+            if reason == "earlierTier" and not node and (unused := survey.describe_unused_reservation()):
+                obstacle = f"{unused}; {obstacle}"
             finding = updated(finding, obstacle=obstacle)
         if reason != "outdated":
             return finding

@@ -27,6 +27,7 @@ from rmctl.resources.records.messages import abridged
 MAX_NAMED_TARGETS = 3
 LEAVING = "the job is leaving it"
 NO_TYPE = "no instance type suits its jobs"
+LAUNCH_IN_EARLIER_TIER: tuple[Reason, ...] = ("spot", "earlierTier")
 Filter = Callable[[NodeView], str | None]
 """Returns why a node is not a target, or None."""
 
@@ -52,6 +53,8 @@ class Relocation:
         self._jobs = sorted(jobs, key=size_of, reverse=True)
         self._bundles = {job.belongs_to for job in jobs}
         self._max_broken_rules = survey.count_broken_rules(self._bundles) - (reason == "separate")
+        self._durable_bundles = [bundle for bundle in sorted(self._bundles) if not survey.is_reclaimable(bundle)]
+        self._lost_durability: NoAction | None = None
         closed = {tier.name: "moves never launch instances" for tier in survey.pool.spec.tiers}
         self._provisioner = replace(survey.provisioner, closed=closed)
         self._unplaced = self._jobs
@@ -82,13 +85,13 @@ class Relocation:
         result = next((self._launch(tier, _cheaper_shapes(tier, max_price)) for tier in own), None)
         return result or NoAction("no much cheaper type suits its jobs")
 
-    def onto_spot_instance(self) -> Action | NoAction:
-        """Like `onto_new_instance`, in an earlier spot tier, with a type that costs less than the source.
+    def onto_earlier_tier(self, names: Sequence[str]) -> Action | NoAction:
+        """Like `onto_new_instance`, in one of these tiers, and without raising the bill.
 
         Only a launch shows whether a type is in stock, so a tier that has refused one is left alone for a while.
         """
         survey, problem = self._survey, None
-        for tier in (each for each in self._elastic_tiers() if each.name in survey.spot_tiers_before(self._source)):
+        for tier in (each for each in self._elastic_tiers() if each.name in names):
             last = next((past for past, launch in self._refusals() if launch.tier == tier.name), None)
             if last is not None and survey.now < (until := (last.since or 0.0) + REST_SECONDS):
                 problem = problem or NoAction(
@@ -98,11 +101,21 @@ class Relocation:
             if closed := self._find_closure(tier):
                 problem = problem or NoAction(f"tier {tier.name} cannot launch an instance: {closed}")
                 continue
-            cheaper = _cheaper_shapes(tier, price_of(self._source))
-            if isinstance(result := self._launch(tier, [each for each in tier.shapes if each in cheaper]), Action):
+            if isinstance(result := self._launch(tier, self._shapes_that_save(tier)), Action):
                 return result
             problem = problem or result
-        return problem or NoAction("no cheaper spot type suits all its jobs")
+        types = "spot type" if self._reason == "spot" else "type of an earlier tier"
+        return self._lost_durability or problem or NoAction(f"no cheaper {types} suits all its jobs")
+
+    def _shapes_that_save(self, tier: TierPolicy) -> Sequence[Shape]:
+        """`earlierTier` trusts the order, unless both prices are known and contradict it. A reservation is prepaid."""
+        price = price_of(self._source)
+        if self._reason == "spot":
+            return [shape for shape in tier.shapes if shape.price is not None and shape.price < price]
+        spec = self._survey.pool.spec.tier(tier.name)
+        if not price or (spec is not None and spec.launch_mode == "reserved"):
+            return tier.shapes
+        return [shape for shape in tier.shapes if (shape.price or 0.0) <= price]
 
     def _refusals(self) -> list[tuple[Action, PlannedLaunch]]:
         """Return the pool's refused launches, newest first."""
@@ -129,7 +142,7 @@ class Relocation:
         for tier in (each for each in self._elastic_tiers() if each.name != spec.tier):
             if problem is None and (for_some := self._launch_for_some(tier)):
                 return for_some
-        return problem or self._explain_lack_of_types()
+        return problem or self._lost_durability or self._explain_lack_of_types()
 
     def _launch_for_some(self, tier: TierPolicy) -> Action | NoAction | None:
         """Fill one instance, largest jobs first. Returns None unless the tier has a type for each of the others too."""
@@ -173,7 +186,7 @@ class Relocation:
             return True
         names = (each.name for each in self._survey.pool.spec.tiers)
         allowed = (*takewhile(lambda name: name != source.spec.tier, names), source.spec.tier)
-        return self._reason in ("outdated", "spot") and tier in allowed
+        return self._reason in ("outdated", *LAUNCH_IN_EARLIER_TIER) and tier in allowed
 
     def _shapes_elsewhere(self, tier: TierPolicy) -> Sequence[Shape]:
         """Return the types that another tier offers. While its first choice is unavailable, none may cost more."""
@@ -212,11 +225,12 @@ class Relocation:
                 PlannedLaunch(node=name, tier=tier.name, instance_type=shape.instance_type, zone=zone)
                 for zone in self._zones(tier, shape)
             ]
-        if self._reason == "spot":  # backoffs end between attempts, so the first choice would hide all the others
+        if self._reason in LAUNCH_IN_EARLIER_TIER:
+            # Backoffs end between attempts, so the first choice would hide all the others.
             refused_at = {_offer(launch): past.since or 0.0 for past, launch in reversed(self._refusals())}
             launches.sort(key=lambda launch: refused_at.get(_offer(launch), 0.0))
         for launch in launches:
-            if isinstance(action := self._try(self._refuse_idle_instance, launch, self._unplaced), Action):
+            if isinstance(action := self._try(self.refuse_idle_instance, launch, self._unplaced), Action):
                 return action
         if problem:
             survey.undrainable.add(self._source.name)
@@ -225,6 +239,8 @@ class Relocation:
     def _find_launch_obstacle(self, tier: TierPolicy, shape: Shape) -> str | None:
         size = sum(node.tier == tier.name for node in self._survey.view.pool(self._survey.pool.name))
         if tier.max_nodes is not None and size >= tier.max_nodes:
+            if self._reason == "earlierTier":  # a full tier is the aim
+                return "it has reached maxNodes"
             return f"it has reached maxNodes, and needs headroom (raise maxNodes to {size + 1})"
         if shape.budget is not None:
             return f"{shape.closed}, and needs headroom (raise spendPerHour to {shape.budget:g})"
@@ -240,7 +256,7 @@ class Relocation:
         is_spread = any(find_forbidden_zone(survey, job, {}) for job in self._jobs)
         return [own if is_same_region and is_spread else ""]
 
-    def _refuse_idle_instance(self, node: NodeView) -> str | None:
+    def refuse_idle_instance(self, node: NodeView) -> str | None:
         """It may be terminated while the new instance boots."""
         return None if self._survey.nodes[node.name].spec.provider == "agent" else refuse_empty(node)
 
@@ -263,12 +279,16 @@ class Relocation:
                     targets[job.ref] = result.placed.node
                     continue
                 problem = problem or NoAction(f"{job.ref} cannot move: {_describe_refusals(result.plan)}")
-                if launch or self._reason not in ("consolidate", "outdated", "spot"):  # which launch for the leftovers
-                    break
+                if launch or self._reason not in ("consolidate", "outdated", *LAUNCH_IN_EARLIER_TIER):
+                    break  # nothing will be launched for the leftovers
+            exposed = next(filter(survey.is_reclaimable, self._durable_bundles), None)
             broken_rules = survey.count_broken_rules(self._bundles)
         if problem:
             self._unplaced = self._unplaced if launch else [job for job in self._jobs if job.ref not in targets]
             return problem
+        if exposed is not None:
+            self._lost_durability = NoAction(f"{exposed} would have no durable replica")
+            return self._lost_durability
         if broken_rules > self._max_broken_rules:
             return NoAction(
                 "no other node is better" if self._reason == "separate" else "a bundle would lose resilience"

@@ -8,7 +8,7 @@ from rmctl.controllers.planning.improvement.survey import NoAction, Survey, pric
 from rmctl.controllers.scheduling.provisioner import node_name
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool_improvement import Action, PlannedLaunch
-from rmctl.resources.kinds.spare_pool import SparePool
+from rmctl.resources.kinds.spare_pool import SparePool, SparePoolSpec, SpareShape
 from rmctl.resources.quantities import format_price
 
 
@@ -17,20 +17,25 @@ def replace_spare(survey: Survey, node: Node) -> Action | NoAction:
     pool, why = survey.pool, survey.outdated[node.name]
     if problem := survey.check_source(node.name) or survey.check_edge(node.name, terminates=True):
         return NoAction(f"{why}, but {problem}")
-    if (tier := pool.spec.elastic_tier) is None:
-        return NoAction(f"{why}, but the pool has no elastic tier for its spares")
     spares = survey.reader.by_name(SparePool, pool.name)
-    instance_type = (node.spec.instance_type or "") if spares is None else spares.spec.shape.instance_type
-    size = sum(each.tier == tier.name for each in survey.view.pool(pool.name))
+    if pool.spec.elastic_tier is None:
+        return NoAction(f"{why}, but the pool has no elastic tier for its spares")
+    if spares is not None:
+        spec = spares.spec
+    else:  # an operator has made it a spare
+        shape = SpareShape.model_construct(instance_type=node.spec.instance_type or "", region="")
+        spec = SparePoolSpec(pool=pool.name, target_count=1, shape=shape)
+    instance_type = spec.shape.instance_type
+    node_tiers = [each.tier for each in survey.view.pool(pool.name)]
     others = [each for each in survey.view.pool(pool.name) if each.name != node.name]
     zones = ZoneUse(
         [each.zone for each in others if each.unconsumed_spare], [each.zone for each in others if each.in_use]
     )
-    if isinstance(spare := next_spare(survey.provisioner, tier, instance_type, size, zones), LaunchObstacle):
+    if isinstance(spare := next_spare(survey.provisioner, spec, node_tiers, zones, survey.now), LaunchObstacle):
         return NoAction(f"the spare's replacement cannot be launched: {spare.message}")
-    name = node_name(tier.name, f"{pool.uid} {survey.state.started}")
+    name = node_name(spare.tier, f"{pool.uid} {survey.state.started}")
     zone = next(iter(spare.zones), "")
-    launch = PlannedLaunch(node=name, tier=tier.name, instance_type=instance_type, zone=zone, is_spare=True)
+    launch = PlannedLaunch(node=name, tier=spare.tier, instance_type=instance_type, zone=zone, is_spare=True)
     machine = plan_launch(launch, survey.provisioner)
     assert machine is not None
     saving = round(price_of(node) - (machine.price or 0.0), 6)

@@ -15,6 +15,7 @@ from rmctl.controllers.fleet.traffic import find_edge
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.kinds.drain.obstacles import DrainContext, find_obstacles
 from rmctl.controllers.kinds.drain.view import observe_jobs
+from rmctl.controllers.messages import counted
 from rmctl.controllers.planning.explanation import request_of
 from rmctl.controllers.scheduling.backlog import is_unschedulable
 from rmctl.controllers.scheduling.placement_requests import asks_of, owner_of
@@ -29,11 +30,12 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain, DrainSpec
+from rmctl.resources.kinds.failover import lacks_durable_replica
 from rmctl.resources.kinds.interruption import INTERRUPTION_LABEL
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.kinds.pool import Pool
-from rmctl.resources.kinds.pool_improvement import ImprovementStatus, PlannedLaunch
+from rmctl.resources.kinds.pool import Pool, Tier
+from rmctl.resources.kinds.pool_improvement import ImprovementStatus, PlannedLaunch, Reason
 from rmctl.resources.kinds.tier_rollout import TierRollout
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
@@ -51,8 +53,10 @@ class Score(NamedTuple):
     broken_rules: int
     outdated_instances: int
     waiting_gpu_jobs: int
-    price_per_hour: float
     instances: int
+    tier_positions: int
+    """The sum over all instances. It outranks the price, which does not show that a reservation is already paid for."""
+    price_per_hour: float
 
 
 class NoAction(NamedTuple):
@@ -120,7 +124,10 @@ class Survey:
         """Rules are counted only in the given bundles, since a move affects no others."""
         price = round(sum(map(price_of, self.instances)), 6)
         waiting = sum(map(needs_gpus, self.waiting))
-        return Score(self.count_broken_rules(bundles), len(self.outdated), waiting, price, len(self.instances))
+        positions = sum(len(self._tiers_before(node)) for node in self.instances)
+        return Score(
+            self.count_broken_rules(bundles), len(self.outdated), waiting, len(self.instances), positions, price
+        )
 
     def count_broken_rules(self, bundles: Iterable[Ref]) -> int:
         """Count the `forbid` flags that backups violate, and the entries with `count` that are all on one node."""
@@ -135,6 +142,19 @@ class Survey:
                         members[job.spec.role, job.spec.entry].append(node.name)
             broken += sum(len(nodes) > 1 and len(set(nodes)) == 1 for nodes in members.values())
         return broken
+
+    def is_reclaimable(self, bundle: Ref) -> bool:
+        """Return True if the bundle has a backup, and its status would report `InterruptiblePrimary`."""
+        jobs = [job for job in self.jobs_of(bundle) if not job.spec.is_cron]
+        if all(job.spec.role == "primary" for job in jobs):
+            return False
+        durable: dict[str, list[bool]] = {"primary": [], "backup": []}
+        for job in jobs:
+            for node in filter(None, map(self.view.node, self.view.nodes_of(owner_of(job.ref)))):
+                pool = self.reader.by_name(Pool, node.pool)
+                tier = None if pool is None else pool.spec.tier(node.tier)
+                durable[job.spec.role].append(tier is None or tier.durable)
+        return lacks_durable_replica(durable["primary"], durable["backup"])
 
     def jobs_of(self, bundle: Ref) -> Sequence[Job]:
         if bundle not in self._bundles:
@@ -152,11 +172,31 @@ class Survey:
         is_spot = node.spec.instance is not None and node.spec.instance.launch_mode == "spot"
         return not is_spot if tier is None or tier.reliability is None else tier.durable
 
-    def spot_tiers_before(self, node: Node) -> list[str]:
-        """Return the spot tiers that the scheduler tries before the node's own."""
-        tiers, own = self.pool.spec.tiers, self.pool.spec.tier(node.spec.tier or "")
-        earlier = () if own is None else tiers[: tiers.index(own)]
-        return [tier.name for tier in earlier if tier.launch_mode == "spot"]
+    def cheaper_tiers(self, node: Node, reason: Reason) -> list[str]:
+        """Return the tiers onto which `earlierTier`, or its case `return` or `spot`, may empty an instance."""
+        if reason == "return":
+            return [tier.name for tier in self.pool.spec.tiers if tier.scale_out == "fixed"]
+        if reason == "spot":
+            return [tier.name for tier in self._tiers_before(node) if tier.launch_mode == "spot" and is_on_demand(node)]
+        return [tier.name for tier in self._tiers_before(node)]
+
+    def _tiers_before(self, node: Node) -> Sequence[Tier]:
+        tiers = self.pool.spec.tiers
+        own = self.pool.spec.tier(node.spec.tier or "")
+        return () if own is None else tiers[: tiers.index(own)]
+
+    def describe_unused_reservation(self) -> str | None:
+        """Name a reserved tier that has unused instances while a later tier is running jobs."""
+        tiers = self.pool.spec.tiers
+        nodes = self.view.pool(self.pool.name)
+        for index, tier in enumerate(tiers):
+            if tier.launch_mode != "reserved" or tier.max_nodes is None:
+                continue
+            later = {each.name for each in tiers[index + 1 :] if each.scale_out == "elastic"}
+            used = sum(node.tier == tier.name for node in nodes if node.in_use or node.unconsumed_spare)
+            if used < tier.max_nodes and any(node.in_use and node.tier in later for node in nodes):
+                return f"tier {tier.name} has {counted(tier.max_nodes - used, 'unused reserved instance')}"
+        return None
 
     def drain_terms(self, node: str, pool: Pool | None = None) -> DrainContext:
         return DrainContext(DrainSpec(node=node), False, 0.0, self.nodes.get(node), pool, self.now)
@@ -291,6 +331,11 @@ class Survey:
 
 def price_of(node: Node) -> float:
     return (node.spec.instance and node.spec.instance.shape.price_per_hour) or 0.0
+
+
+def is_on_demand(node: Node) -> bool:
+    """A spot instance is never replaced for its price, since the cheapest types are reclaimed most often."""
+    return node.spec.instance is not None and node.spec.instance.launch_mode == "on-demand"
 
 
 def needs_gpus(job: Job) -> bool:

@@ -189,8 +189,8 @@ def test_the_backoff_alone_bounds_the_launches_of_an_image_that_never_boots(stag
     stage.boots = lambda _machine: False
     stage.deploy(stage.tier("spot", zones=FIRST_TWO, types=3), limits={"machinesPerJobPerHour": 1000})
     stage.run(3300, step=300)
-    assert [zone for _, zone in stage.launched()] == [*stage.zones[FIRST_TWO] * 2, stage.zones[0]]
-    assert len(stage.cloud.live_instances) == 1
+    assert [zone for _, zone in stage.launched()] == [*stage.zones[FIRST_TWO], stage.zones[0]]
+    assert not stage.cloud.live_instances
 
 
 @both

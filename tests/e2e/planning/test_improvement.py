@@ -159,6 +159,7 @@ def test_nothing_moves_by_default_and_return_empties_the_instance(fleet: Elastic
         "makeRoom no no job has waited five minutes for GPUs that moves could free",
         f"return no {action}",
         "spot no no on-demand instance after a spot tier is running jobs",
+        f"earlierTier no {action}",
         f"consolidate no {action}",
     ]
     with fleet.store.read() as tx:

@@ -767,3 +767,68 @@ def test_a_closed_instance_does_not_lock_out_a_job_that_is_tied_to_it(stage: Sta
     fleet.write(lambda tx: drains.reopen(tx, node, "uncordoned"))
     stage.play(30)
     assert not fleet.manager.fleet.view.node(node).no_schedule
+
+
+def change_the_image_without_outdated(stage: Stage) -> None:
+    stage.apply(disruption={})
+    stage.run("web", migrationStrategy="stopThenStart", requirements={"onRuntimeFailure": "preferSpare"})
+    stage.set_tier(BAD)
+    shape = {"instanceType": "m5.large", "region": "eu-central-1"}
+    stage.fleet.apply("spare-pool/local", {"pool": "local", "targetCount": 1, "shape": shape})
+    stage.play(900, step=300)
+    assert (stage.images, stage.stall, stage.is_complete()) == ([GOOD, BAD], None, True)
+
+
+def evict_web(stage: Stage) -> None:
+    node = stage.fleet.get("job/web/primary/web").status.node
+    stage.fleet.apply(f"drain/{node}", {"node": node, "force": True, "reason": "fire", "timeoutMs": 1})
+
+
+@pytest.mark.parametrize("failure", ["crash", "no program", "no program after a crash"])
+def test_without_outdated_a_job_that_fails_on_a_new_image_recovers_on_the_old_one(stage: Stage, failure: str) -> None:
+    change_the_image_without_outdated(stage)
+    if failure != "crash":
+        missing = Rejected("ffmpeg: not found", NO_PROGRAM)
+        stage.fleet.refusal = lambda agent, _start: missing if agent.machine.request.image == BAD else None
+    if failure == "no program after a crash":
+        stage.lifetime = lambda _image, _job: 900
+        stage.play(15)
+    evict_web(stage)
+    stage.play(300)
+    node = stage.fleet.get("job/web/primary/web").status.node
+    assert stage.fleet.is_running()
+    assert stage.fleet.agents[node].machine.request.image == GOOD
+    assert "New instances use its last good settings" in stage.stall[1]
+    stage.undo()
+    stage.play(30)
+    assert (stage.stall, stage.is_complete()) == (None, True)
+
+
+def test_without_outdated_a_job_returns_to_the_old_image_if_the_new_one_never_joins(stage: Stage) -> None:
+    stage.apply(disruption={})
+    stage.run("web", migrationStrategy="stopThenStart")
+    stage.set_tier(BAD)
+    evict_web(stage)
+    for _ in range(30):
+        for instance in stage.fleet.cloud.live_instances:
+            instance.boots = instance.request.image != BAD
+        stage.play(150, step=150)
+    assert stage.fleet.is_running()
+    assert (stage.images, stage.stall[0]) == ([GOOD], "RolloutFailed")
+
+
+def test_without_outdated_neither_a_new_nor_a_proven_job_discredits_an_image(stage: Stage) -> None:
+    stage.lifetime = lambda _image, _job: None
+    change_the_image_without_outdated(stage)
+    stage.run("typo")
+    stage.fleet.exit("job/typo/primary/web", 1)
+    evict_web(stage)
+    stage.play(420, step=35)
+    stage.fleet.exit("job/web/primary/web", 1)
+    assert (stage.stall, stage.launches_of(GOOD)) == (None, 1)
+
+
+def test_enabling_outdated_after_the_change_still_begins_with_a_canary(stage: Stage) -> None:
+    change_the_image_without_outdated(stage)
+    stage.apply(disruption={"improve": ["outdated"]})
+    assert [(rollout.phase, rollout.completed_at) for rollout in stage.state.rollouts] == [("canary", None)]

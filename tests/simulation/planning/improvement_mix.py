@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from tests.simulation.model.server import SimServer
     from tests.simulation.world import World
 
-REASONS = tuple(reason for reason in get_args(Reason) if reason != "spot")
+REASONS = tuple(reason for reason in get_args(Reason) if reason not in ("spot", "earlierTier"))
 OPENING_SECONDS = 10
 WEIGHTS = {"count": 0.3, "backup": 0.12}
 """These traits multiply the instances, and so the cost of a run."""

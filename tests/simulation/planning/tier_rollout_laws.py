@@ -155,6 +155,20 @@ def spot_restocked(mix: ImprovementMix) -> None:
         mix.world.fail(f"spot is cheaper and in stock, but {bundle} is running on {modes}")
 
 
+@register(TRAITS, 0.25)
+def earlier_tier_freed(mix: ImprovementMix) -> None:
+    """The earlier tier has the same price, as a reservation does, and capacity for one of the two jobs."""
+    first = _own_tier("ordered", SMALL) | {"name": "ordered-first", "maxNodes": 0}
+    _put_tiers(mix, "earlierTier", first, _own_tier("ordered", SMALL))
+    bundles = [_run(mix, "ordered", 1.5) for _ in range(2)]
+    _put_tiers(mix, "earlierTier", first | {"maxNodes": 1})
+    _let_the_planner_finish(mix)
+    is_held = any(job.status.phase == "pending" for job in mix.world.watcher.jobs.values())
+    tiers = sorted(each.request.tier for each in _processes(mix, bundles))
+    if tiers != ["ordered", "ordered-first"] and not is_held:
+        mix.world.fail(f"the earlier tier has capacity for one job, but the jobs are running in {tiers}")
+
+
 def _own_tier(label: str, instance_type: InstanceType) -> Document:
     """Return a tier for the jobs that select its label, so that the rest of the workload cannot excuse a failure."""
     location = {"region": REGIONS[2], "zones": list(zones_of(REGIONS[2])[:1])}

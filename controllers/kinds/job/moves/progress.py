@@ -259,6 +259,8 @@ def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, observed: Mov
         reason = observed.abort
     elif observed.target == "over":
         reason += _describe_target_failure(target)
+    elif observed.late and not (observed.abort or observed.source_over):
+        reason += move_record.describe_short_timeout(builder)
     if isinstance(target, StartRefused) and refused:
         builder = builder.adding(events=(refusal_event(target.record),))
     image = builder.view.image_of_new_instance(move.target_node or "", builder.now)

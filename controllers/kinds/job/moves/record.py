@@ -156,6 +156,7 @@ def _timeout_seconds(builder: DecisionBuilder, phase: MovePhase) -> float | None
     """Return the phase's timeout in seconds, or None if it has none."""
     pool = builder.view.pool
     limits = MigrationDeadlines() if pool is None else pool.spec.migration
+    limits = limits.allowing(builder.job.spec.readiness)
     stopping = limits.stopping_source_ms
     match phase:
         case "placing":
@@ -173,6 +174,17 @@ def _timeout_seconds(builder: DecisionBuilder, phase: MovePhase) -> float | None
             return stop.seconds + STOP_MARGIN_SECONDS if stopping is None else stop.wait_seconds + stopping / 1000
         case _:
             return None
+
+
+def describe_short_timeout(builder: DecisionBuilder) -> str:
+    """Return a clause that names the pool's timeout if it has cut the new instance's grace period short, or ""."""
+    spec = builder.job.spec
+    phase = phase_of(builder)
+    if spec.readiness is None or phase not in ("startingTarget", "awaitingTarget"):
+        return ""
+    if (_timeout_seconds(builder, phase) or 0.0) >= spec.readiness.grace_seconds:
+        return ""
+    return f": migration.{phase}Ms in pool {spec.pool} is shorter than the job's readiness.graceSeconds"
 
 
 def placing_deadline(builder: DecisionBuilder) -> float:
