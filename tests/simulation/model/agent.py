@@ -483,6 +483,8 @@ class SimAgent:
             late = self.environment.random().choice(STEP_SECONDS)
             if late == STEP_SECONDS[-1] and self.world.rates.agent_kills and self.environment.random().random() < 0.8:
                 self.world.run_fault("restart", self._restart)
+            if late == STEP_SECONDS[-1] and step.message == "resume":  # the output stays paused for that long
+                self.world.disturb(late)
             self.world.scheduler.sleep(late)
         if fault == "torn before":
             session.reset()
