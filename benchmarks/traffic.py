@@ -2,33 +2,24 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 import statistics
-import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing, suppress
-from http.client import HTTPException
-from itertools import pairwise
-from pathlib import Path
 
 from benchmarks.results import BenchmarkResult
-from rmctl.controllers.kinds.bundle.failover import HOLD_SECONDS
 from rmctl.resources.kinds.failover import other_role
 from tests.support import traffic_scenarios as scenarios
 from tests.support.lan import Lan, a_lan
 from tests.support.traffic_clients import FLOATING, Stream, a_channel, in_background, srt_receiver
-from tests.support.traffic_scenarios import HOST, active_job
+from tests.support.traffic_scenarios import active_job
 from tests.support.waiting import until
-
-CHANNEL = Path(__file__).parent.parent / "examples/15-live-channel"
 
 
 def measure(rounds: int = 10) -> Iterator[BenchmarkResult]:
-    if not all(map(shutil.which, ("ffmpeg", "srt-live-transmit"))):
-        raise SystemExit("bench traffic: requires root, `./dev setup` and `apt install ffmpeg srt-tools`")
-    for scenario in (_failover, _srt, _routes, _stream):
+    if not shutil.which("srt-live-transmit"):
+        raise SystemExit("bench traffic: requires root and `./dev setup`")
+    for scenario in (_failover, _srt, _routes):
         with a_lan() as lan:
             yield from scenario(lan, rounds)
 
@@ -98,55 +89,3 @@ def _routes(lan: Lan, rounds: int) -> Iterator[BenchmarkResult]:
     failed = len(client.failures)
     text = f"{failed} of {failed + len(client.bodies):,} in {2 * rounds} renewals and changes, and a rollout"
     yield BenchmarkResult("failed requests", text, "0", not failed)
-
-
-def _stream(lan: Lan, _rounds: int) -> Iterator[BenchmarkResult]:
-    """Run the example, with a local address and certificate."""
-    edge = lan.join("e", "edge=yes", flags=("--containers-only", "--allow", "edge", "--engine", "unix:/run/none.sock"))
-    for name in "abc":
-        lan.join(name, addresses=(FLOATING,))
-    lan.apply("edge", "edge", {"nodes": "edge=yes"})
-    lan.set_certificate("lan", HOST)
-    manifest = Path(shutil.copytree(CHANNEL, lan.directory / "channel")) / "channel.yaml"
-    text = manifest.read_text().replace("192.0.2.10", FLOATING)
-    manifest.write_text(text.replace("host: tv.example.com", f"host: {HOST}, certificate: {{secret: lan}}"))
-    lan.ok("apply", "-f", str(manifest), "--wait")
-    lan.spawn(lan.hub, "srt-live-transmit", "udp://:5000", f"srt://{FLOATING}:9000")
-    source = "ffmpeg -re -f lavfi -i testsrc -c:v libx264 -preset ultrafast -tune zerolatency -g 25 -f mpegts"
-    lan.spawn(lan.hub, *source.split(), "udp://127.0.0.1:5000?pkt_size=1316")
-
-    def die(node: str) -> None:
-        lan.cut(node)
-        lan.machines[node].kill_all()
-
-    for name, fault in (("a drain", lambda node: lan.ok("drain", node, "--wait")), ("a node's death", die)):
-        scenarios.await_standby(lan)
-        time.sleep(HOLD_SECONDS if fault is die else 0)
-        viewer = Viewer(lan, edge.ip)
-        with in_background(viewer.run):
-            viewer.watch(8)
-            fault(active_job(lan, job="live")["node"])
-            viewer.watch(8)
-        yield BenchmarkResult(f"off air in {name}", f"{viewer.off_air_seconds():.1f} s", "", None)
-
-
-class Viewer:
-    """Polls the playlist, and records when each one-second segment first appears."""
-
-    def __init__(self, lan: Lan, ip: str) -> None:
-        self._lan, self._ip = lan, ip
-        self._seen: dict[str, float] = {}
-
-    def run(self, stop: threading.Event) -> None:
-        while not stop.wait(0.05):
-            with suppress(OSError, HTTPException), closing(self._lan.connect(self._ip, HOST, 0.5)) as connection:
-                connection.request("GET", "/live.m3u8")
-                for segment in re.findall(r"live\d+\.ts", connection.getresponse().read().decode())[-1:]:
-                    self._seen.setdefault(segment, time.monotonic())
-
-    def watch(self, segments: int) -> None:
-        total = len(self._seen) + segments
-        until(lambda: len(self._seen) >= total)
-
-    def off_air_seconds(self) -> float:
-        return max(later - earlier for earlier, later in pairwise(self._seen.values())) - 1

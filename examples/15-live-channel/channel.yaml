@@ -1,21 +1,12 @@
-# A live channel with a backup: an encoder sends SRT to a floating address, and viewers fetch HLS from a host name.
-# It requires an edge (see docs/traffic.md) and two nodes with ffmpeg. Replace the IP and the host name, and try:
+# A live channel with a backup: both replicas encode the source, and viewers fetch HLS from the active one.
+# It requires an edge (see docs/traffic.md) and three nodes with ffmpeg, so that a replica has somewhere to move.
+# Replace the source and the host name, and try:
 #
-#   sudo rmctl node address 192.0.2.10          # on each node
 #   rmctl apply -f channel.yaml --wait
-#   srt-live-transmit udp://:5000 srt://192.0.2.10:9000 &      # reconnects after a switch, as encoders do
-#   ffmpeg -re -f lavfi -i testsrc -c:v libx264 -g 25 -f mpegts 'udp://127.0.0.1:5000?pkt_size=1316' &
-#   ffplay https://tv.example.com/live.m3u8
-#   rmctl switch news --to backup
+#   ffplay http://tv.example.com/live.m3u8
+#   rmctl migrate news/encode
 #
-# cloud/ shows the fleet for such a channel: tiers, hot spares and a backup in another cloud.
-apiVersion: rmctl/v1
-kind: address
-metadata:
-  name: ingest
-  annotations: {rmctl/expect: Ready}
-spec: {ip: 192.0.2.10}
----
+# feed.yaml provides the source from a pushed SRT feed. docs/live-channel.md is the guide.
 apiVersion: rmctl/v1
 kind: bundle
 metadata:
@@ -24,11 +15,15 @@ metadata:
 spec:
   resiliencePolicy: {sameNode: forbid}
   jobs:
-    - jobName: live
-      command: [sh, channel.sh, "${address}", "${node.address}", "${port}"]
-      files: {channel.sh: {from: channel.sh}}
-      readiness: {http: /, periodSeconds: 0.5}
-      requirements: {requiredHostPorts: [8410/tcp, 9000/udp]}
-      address: ingest
-      onDemotion: restart
-      routes: [{host: tv.example.com}]
+    - jobName: encode
+      command: [/opt/rmctl/bin/python, encoder.py, "${param.source}", "${param.channel}", "${node.address}", "${port}"]
+      parameters: {source: "tcp://192.0.2.10:5000", channel: "http://tv.example.com"}
+      files: {encoder.py: {from: encoder.py}}
+      readiness: {http: /position, periodSeconds: 0.5, timeoutSeconds: 1}   # stale output causes a failover
+      liveness: {http: /alive, periodSeconds: 2}                            # a hung encoder is restarted
+      unhealthyAfterSeconds: 30                                             # a start without a source is no crash
+      restartOn: always
+      stopGraceSeconds: 2
+      migrationStrategy: handover
+      requirements: {requiredHostPorts: [8410/tcp], afterRestartLimit: retry}
+      routes: [{host: tv.example.com, tls: false, holdSeconds: 0}]          # a paused encoder still serves viewers

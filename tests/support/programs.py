@@ -31,6 +31,7 @@ PROGRAMS = {
     "curl": Program("curl"),
     "dbus-daemon": Program("dbus"),
     "docker-registry": Program("docker-registry"),
+    "ffmpeg": Program("ffmpeg"),
     "git": Program("git"),
     "haproxy": Program("haproxy", "sbin/haproxy"),
     "ip": Program("iproute2", "sbin/ip"),

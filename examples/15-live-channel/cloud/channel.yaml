@@ -10,7 +10,11 @@ spec:
   jobs:
     - jobName: encode
       template: encoder
-      requirements: {requiredCapacity: 2, onRuntimeFailure: preferSpare}
+      requirements:
+        requiredCapacity: 2
+        requiredHostPorts: [8410/tcp]
+        onRuntimeFailure: preferSpare
+        afterRestartLimit: retry
     - jobName: captions               # the reserved tier is full by now, so this job runs on a spot instance
       command: [sleep, infinity]
       after: {encode: ready}

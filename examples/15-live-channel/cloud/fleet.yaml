@@ -1,5 +1,5 @@
 # The fleet for channel.yaml: three tiers on AWS with two hot spares, and a pool on OCI for the backup replica.
-# `rmctl demo --channel` applies both files against local emulators; docs/live-channel.md is the guide.
+# `rmctl demo --channel` applies this directory against local emulators; docs/live-channel.md is the guide.
 apiVersion: rmctl/v1
 kind: pool
 metadata:
@@ -61,9 +61,16 @@ apiVersion: rmctl/v1
 kind: template
 metadata:
   name: encoder
-spec:
-  command: [python3, encoder.py]      # needs rmctl's Python, which is /opt/rmctl/bin/python on a real instance
-  files: {encoder.py: {from: encoder.py}}
+spec:                                 # as in ../channel.yaml, but with probes that tolerate a busy demo machine
+  command: [/opt/rmctl/bin/python, encoder.py, "${param.source}", "${param.channel}", "${node.address}", "${port}"]
+  parameters: {source: "tcp://192.0.2.10:5000", channel: "http://tv.example.com"}
+  files: {encoder.py: {from: ../encoder.py}}
+  readiness: {http: /position, periodSeconds: 1, timeoutSeconds: 2}
+  liveness: {http: /alive, periodSeconds: 2}
+  unhealthyAfterSeconds: 60
+  restartOn: always
+  stopGraceSeconds: 2
+  migrationStrategy: handover
 ---
 apiVersion: rmctl/v1
 kind: spare-pool
