@@ -15,11 +15,13 @@ GUIDE = "shared-machines.md"
 SMALL = "--cpu 0.1 --memory 200"
 PREPARE = f"""set -e
 groupadd --gid 3000 lab
-mkdir /home/lab
-mount --bind /srv/shared/homes /home/lab
-mount -o remount,bind,rw /home/lab
-useradd --uid 3001 --gid lab --create-home --base-dir /home/lab --shell /bin/bash ana
-useradd --uid 3002 --gid lab --create-home --base-dir /home/lab --shell /bin/bash ben
+uid=3000
+for user in ana ben; do
+    useradd --uid $((uid += 1)) --user-group --groups lab --create-home --shell /bin/bash $user
+    mount --bind /srv/shared/$user /home/$user
+    mount -o remount,bind,rw /home/$user
+    chown $user: /home/$user
+done
 printf '127.0.0.1 localhost\\n10.77.0.1 a\\n10.77.0.2 b\\n' >/etc/hosts
 for minor in 0 1 2 3; do mknod -m 666 /dev/nvidia$minor c {GPU_MAJOR} $minor; done
 mkdir /etc/systemd/system/rmctl-.service.d
@@ -81,7 +83,7 @@ def test_a_lab_shares_its_gpus() -> None:
 
 def set_up(journey: Journey) -> Lab:
     lab = Lab(journey)
-    for name in ("homes", "nvml"):
+    for name in ("ana", "ben", "nvml"):
         (journey.site.shared / name).mkdir()
     build(journey.site.shared / "nvml")
     for node in ("a", "b"):
