@@ -145,7 +145,7 @@ def fits(request: Request, node: NodeView, context: PlanContext) -> str | None:
     if shortage or not request.takes_gpu_share or devices_on(request, node, binpack=True).filter:
         return shortage
     shortage = wording.shortage(node.free, amounts_on(request, node))
-    return shortage and f"{shortage} as the GPUs' share (--cpu and --memory reserve less)"
+    return None if shortage is None else f"{shortage} as the GPUs' share (--cpu and --memory reserve less)"
 
 
 def ports(request: Request, node: NodeView, context: PlanContext) -> str | None:

@@ -116,7 +116,7 @@ def reserve(
     _check_flags(gpus=count, gpu_units=gpu_units, selector=selector, nvlink=nvlink, gang=gang, domain=domain)
     project = personal_project(user) if user else session.explicit_project
     is_personal = (project or session.project).startswith(PERSONAL_PREFIX)
-    conditions = ", ".join(filter(None, (model and model_selector(model), selector)))
+    conditions = ", ".join(filter(None, (model_selector(model), selector))) if model else selector
     devices = [_device_request({"count": count}, conditions, nvlink=nvlink)] if count is not None else []
     if gpu_units is not None:
         devices.append(_device_request({"units": gpu_units}, selector, nvlink=False))
@@ -186,12 +186,13 @@ def _manifest(target: Target, spec: Document) -> Document:
 def _window(start: str, end: str) -> dict[str, str]:
     """A time of day as the end is the first one after the start."""
     now = time.time()
-    start = start and parse_time(start, "--start", now)
-    is_relative_to_start = start and end[:1].isdigit()
-    return {
-        "start": start,
-        "end": end and parse_time(end, "--until", timestamp(start) if is_relative_to_start else now),
-    }
+    window = {}
+    if start:
+        window["start"] = parse_time(start, "--start", now)
+    if end:
+        after = timestamp(window["start"]) if start and end[0].isdigit() else now
+        window["end"] = parse_time(end, "--until", after)
+    return window
 
 
 def _may_replace(session: Session, target: Target) -> bool:

@@ -167,7 +167,7 @@ def _borrow_idle(
         booked = [booking for node in nodes for booking in bookings_on(node) if booking.reservation == lender]
         if not booked or (booked[0].start or 0.0) >= soonest:
             continue
-        end = booked[0].end and max(booked[0].end, soonest)
+        end = None if booked[0].end is None else max(booked[0].end, soonest)
         elsewhere = {node.name: "it has nothing to lend" for node in nodes if not find_booking(node, lender)}
         confined = []
         for ask in asks:

@@ -121,7 +121,7 @@ def the_earliest_start(lab: Lab) -> None:
 
 def a_no_show(lab: Lab) -> None:
     lab.start("ben", "spot", "--gpus 4 --preemptible")
-    assert "borrowing" in lab.run("ben", "rmctl get job/spot/run")
+    assert "borrowing" in lab.run("ben", "rmctl why spot/run")
 
 
 def using(lab: Lab) -> None:
@@ -194,6 +194,7 @@ def maintenance(lab: Lab) -> None:
     assert "(maintenance)" in lab.run("ben", "rmctl get reservations -A")
     lab.run("ben", f"rmctl run {SMALL} --node b --time 1h -- true")
     assert "scheduled for maintenance" in lab.run("ben", f"rmctl run {SMALL} --node b --timeout 3s -- true", code=7)
+    assert "this replaces the drain" in lab.run("ops", "rmctl drain b --dry-run")
     lab.run("ops", "rmctl drain b --at now+10; rmctl wait drain/b; rmctl uncordon b")
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 from starlette.requests import Request
@@ -49,7 +50,9 @@ class DrainRoutes(RouteGroup):
             check_nodes(tx, nodes)
             _check_start(tx, nodes, spec)
             warnings_only = queries.flag(request.query_params, "warningsOnly")
+            replaced = list(_warn_of_replaced(tx, nodes))
             outcome = preview_drain(tx, fleet, nodes, spec, warnings_only=warnings_only)
+            outcome["warnings"] += replaced
             return {"kind": "DrainPreview", "apiVersion": "rmctl/v1", **outcome}
 
         def drain(tx: Tx) -> tuple[Document, tuple[str, ...]]:
@@ -116,6 +119,12 @@ def _check_start(tx: Tx, nodes: list[str], spec: DrainSpec) -> None:
     for node in nodes:
         if (drain := resources.by_name(tx, Drain, node)) is not None and drain.is_active:
             raise conflict(drain.ref, "is in progress, so it cannot be scheduled", hint=command("uncordon", node))
+
+
+def _warn_of_replaced(tx: Tx, nodes: list[str]) -> Iterator[str]:
+    for node in nodes:
+        if (drain := resources.by_name(tx, Drain, node)) is not None and drain.scheduled_at is not None:
+            yield f"this replaces the drain of {node} at {rfc3339(drain.scheduled_at)}, which will not take place"
 
 
 def _drain(tx: Tx, node: str, document: Document, by: str) -> Document:

@@ -20,7 +20,9 @@ class ReservationPresenter(Presenter[Reservation]):
 
     def detail(self) -> str:
         gpus = self.resource.spec.gpus
-        summary = joined(counted(gpus, "GPU") if gpus else "", self._holder and f"for {self._holder}", separator=" ")
+        summary = joined(
+            counted(gpus, "GPU") if gpus else "", f"for {self._holder}" if self._holder else "", separator=" "
+        )
         return joined(self.ready.message, summary, separator="; ")
 
     def facts(self) -> Iterable[Fact]:

@@ -97,10 +97,7 @@ def _check_member_limits(tx: Tx, caller: Caller, reservation: Reservation, other
         )
     if fields := spec.model_dump(by_alias=True, exclude_defaults=True).keys() - MEMBER_FIELDS:
         raise denied(caller, f"set spec.{min(fields)} in a reservation: ask an operator")
-    if not spec.gpus or spec.amounts.cores or any(ask.units for ask in spec.devices):
-        raise denied(
-            caller, "make this reservation: members reserve whole GPUs, and may set only CPU and memory besides"
-        )
+    _check_member_size(tx, caller, spec)
     start, end = reservation.window(tx.now)
     if end is None or end - start > limits.max_duration_seconds:
         length = "without an end" if end is None else f"for {format_duration(end - start)}"
@@ -117,6 +114,20 @@ def _check_member_limits(tx: Tx, caller: Caller, reservation: Reservation, other
         raise denied(caller, f"have {hours:g} GPU-hours reserved in all: {maximum}")
 
 
+def _check_member_size(tx: Tx, caller: Caller, spec: ReservationSpec) -> None:
+    """More than the GPUs' share of a node would block its other GPUs, without costing any GPU-hours."""
+    if not spec.gpus or spec.amounts.cores or any(ask.units or ask.device_class != "gpu" for ask in spec.devices):
+        raise denied(caller, "make this reservation: members reserve whole GPUs, with only CPU and memory besides")
+    nodes = [node.status for node in resources.list_all(tx, "node") if node.spec.pool == spec.pool and node.status.gpus]
+    for resource, asked in (("vcpu", spec.amounts.vcpu_milli / 1000), ("memory", spec.amounts.memory_mib)):
+        per_gpu = min((node.capacity[resource].cap / len(node.gpus) for node in nodes), default=0.0)
+        share = per_gpu * spec.gpus / spec.size
+        if asked > share:
+            raise denied(
+                caller, f"reserve {asked:g} of {resource}: the GPUs' share, which is the default, is {share:g}"
+            )
+
+
 def _remaining_gpu_hours(tx: Tx, reservation: Reservation) -> float:
     """A reservation whose new spec does not fit keeps its earlier booking, which may be larger."""
     members = ledger.list_allocations(tx, uid=reservation.uid)
@@ -129,7 +140,9 @@ def _requested_gpu_hours(reservation: Reservation, now: float) -> float:
 
 
 def _gpu_hours(gpus: int, start: float, end: float | None, now: float) -> float:
-    return gpus and gpus * max((end or math.inf) - max(start, now), 0.0) / HOUR
+    if not gpus:
+        return 0.0
+    return gpus * max((end or math.inf) - max(start, now), 0.0) / HOUR
 
 
 def _warn_of_second(reservation: Reservation, others: Sequence[Reservation], now: float) -> Iterator[str]:

@@ -70,6 +70,7 @@ CHANGED_VALUES: dict[str, Any] = {
     "issued": 7,
     "pid": 7,
     "cpus": "7",
+    "gpu_problem": "7",
     "unpinned_reason": "7",
     "started_at": 7.0,
     "startup": Startup(instance_id="u.1.1", since=1.0, state="overdue"),

@@ -111,6 +111,8 @@ def test_a_reservation_includes_its_gpus_share_of_the_node(stage: QueueStage) ->
         ({"start": "2100-01-01T00:00:00Z"}, "horizonSeconds"),
         ({"durationSeconds": 5 * HOUR}, "24 GPU-hours"),
         ({"gang": {"size": 5}}, "24 GPU-hours"),
+        ({"gpus": 1, "amounts": {"vcpuMilli": 9000}}, "share, which is the default, is 8"),
+        ({"gpus": 2, "amounts": {"memoryMiB": 65_536}}, "share, which is the default, is 32768"),
         ({"wholeNode": True}, "spec.wholeNode"),
         ({"preempts": True}, "preempts"),
         ({"sharedWith": ["default"]}, "no member's"),
