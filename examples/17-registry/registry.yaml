@@ -5,7 +5,9 @@
 #   rmctl apply -f registry.yaml --wait
 apiVersion: rmctl/v1
 kind: bundle
-metadata: {name: registry}
+metadata:
+  name: registry
+  annotations: {rmctl/expect: Ready}
 spec:
   persistentVolumes: true
   volumes: [images]

@@ -31,6 +31,7 @@ ALLOWED = {
     "controllers/kinds/job/core/causes.py": {"WaitingForJob DependencyFailed"},
     "controllers/workloads/one_offs.py": {"DependencyFailed InvalidSpec"},
     "resources/kinds/job.py": {"Capacity Edge NoFit NoImage NoProgram"},
+    "resources/kinds/route.py": {"Pending Unreachable"},
     # Steps of one controller.
     "controllers/kinds/address/view.py": {"Pulling Busy Replacing Moving"},
     "controllers/kinds/route/controller.py": {"NoEdge Unreachable"},

@@ -198,3 +198,10 @@ def test_only_a_terminal_folds_routine_events(api: FakeApi, rmctl: Rmctl, monkey
     result = rmctl("events")
     assert [line.split()[2] for line in result.out.splitlines()] == types[1:]
     assert result.err == "left out 1 of 3 events as routine; add `| cat` to see them\n"
+
+
+def test_a_guarded_deploy_says_if_its_probe_was_not_tried(api: FakeApi, apply: Apply) -> None:
+    api.on("GET undo/guards/g", Response({"state": "ready"}))
+    job = a_running_job("shop/primary/web", "a", 7, probeTrial={"state": "unknown", "message": "the agent is too old"})
+    result = apply(an_object("bundle", "shop", READY), job, undoGuards=["g"])
+    assert "warning: job/shop/primary/web has not tried its new probe: the agent is too old" in result.err

@@ -5,9 +5,11 @@ from __future__ import annotations
 import pytest
 
 from rmctl.api.http.operations.undo import UndoRequest, history_document, undo_all
+from rmctl.api.http.presenters.versions import list_failed_deploys
 from rmctl.api.http.queries import WriteOptions
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.model import updated
+from rmctl.resources.values import changed
 from rmctl.store import resources
 from tests.fixtures.controller_fleets import four_cpu_fleet  # noqa: F401
 from tests.support.api_user import CALLER, ApiUser
@@ -181,3 +183,11 @@ def test_a_release_keeps_its_mark_while_scaling_follows_it(fleet):
     deploy(fleet, service(3))
     scale_often(fleet)
     assert undo(fleet, to=2) == (2, [f"generation 2 is marked as failed: {FAILURE}"])
+
+
+def test_a_failed_deploy_names_the_secrets_that_may_be_the_cause(fleet):
+    deploy_late_crash(fleet)
+    bundle = changed(fleet.get(SHOP), document=a_bundle(service(2, secretEnvFrom="db")))
+    with fleet.store.read() as tx:
+        (failed,) = list_failed_deploys(tx, bundle)
+    assert failed.problem == f"{FAILURE}. Jobs start with the current value of secret db, which an undo does not revert"
