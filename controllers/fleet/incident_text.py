@@ -23,6 +23,7 @@ PREDICATES = {
     "NodeSilent": ("is on a node that is not responding", "are on nodes that are not responding"),
     "Silent": ("is not responding", "are not responding"),
     "Lost": ("is lost", "are lost"),
+    "GpuFailed": ("has a failed GPU", "have failed GPUs"),
     "BackupFailed": ("has a failed backup", "have failed backups"),
     "DrillFailed": ("has failed its restore drill", "have failed their restore drills"),
     "DrillOverdue": ("has an overdue restore drill", "have overdue restore drills"),

@@ -149,7 +149,7 @@ def an_idle_job(lab: Lab) -> None:
 
 
 def ending_early(lab: Lab) -> None:
-    lab.run("ops", "rmctl reserve class --gpus 4 --start now+3hours --for 1h --for-project")
+    lab.run("ops", "rmctl reserve class --gpus 4 --start now+150minutes --for 1h --for-project")
     lab.run("ben", f"rmctl delete reservation/wed; rmctl run --detach --name next {SMALL} --gpus 1 --node b -- true")
     assert "its time limit was" in lab.run("ben", "rmctl why next/run")
     lab.run("ops", "rmctl delete reservation/class")

@@ -122,7 +122,7 @@ def _describe_neighbor(resource: Reservation, neighbor: Neighbor) -> str:
     other, members = neighbor
     name = f"reservation {other.name}" if other.project == resource.project else "a reservation in another project"
     nodes = ", ".join(sorted({member.node for member in members}))
-    return f"{name} has {nodes} from {rfc3339(members[0].starts_at or 0.0)}"
+    return f"{name} is booked on {nodes} from {rfc3339(members[0].starts_at or 0.0)}"
 
 
 def _describe_rejection(resource: Reservation, extension: Extension, context: PlacerContext) -> str:

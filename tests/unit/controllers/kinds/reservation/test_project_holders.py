@@ -265,7 +265,7 @@ def test_an_extension_moves_a_later_booking_but_never_leaves_its_job(stage: Queu
     if fits_elsewhere:
         assert stage.job("user--ana/a").cut_short_at is None
     else:
-        assert f"a reservation in another project has n1 from {rfc3339(before.start)}" in message(stage)
+        assert f"a reservation in another project is booked on n1 from {rfc3339(before.start)}" in message(stage)
 
 
 def test_an_extension_keeps_the_gpus_that_its_job_is_using(stage: QueueStage) -> None:
