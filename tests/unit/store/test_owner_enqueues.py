@@ -110,6 +110,7 @@ CHANGED_VALUES: dict[str, Any] = {
     "excluded_cause": "failed",
     "excluded_reason": "failed",
     "refusals": (Refusal(node="n", reason="no program", at=NOW),),
+    "crashed_on_spare": "n",
     "machines_at": (7.0,),
     "launches": (Launch(node="n"),),
     "planned_at": 7.0,
