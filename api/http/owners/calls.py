@@ -39,6 +39,7 @@ class Own(_Arguments):
     spec: dict[str, Any]
     labels: dict[str, str]
     force: bool
+    essential: bool = True
 
 
 class Prune(_Arguments):

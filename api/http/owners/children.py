@@ -30,6 +30,7 @@ class Child:
 
     manifest: Submission
     force: bool
+    essential: bool
 
     @cached_property
     def fields(self) -> Document:
@@ -133,7 +134,8 @@ def _contains(live: Any, wanted: Any) -> bool:
 def write(tx: Tx, authority: Authority, children: Iterable[Child], with_data: Collection[str]) -> list[State]:
     """Apply the manifests that are due as one batch, and return each child's new state. Raises Problem.
 
-    `with_data` lists the kinds whose children may lose volumes.
+    `with_data` lists the kinds whose children may lose volumes. A child stays Outdated if it is not essential, and
+    has changed too often.
     """
     owner = authority.owner
     observed = [(child, observe(tx, authority, child)) for child in children]
@@ -149,7 +151,8 @@ def write(tx: Tx, authority: Authority, children: Iterable[Child], with_data: Co
                 due.append((child, live, []))
             case Outdated(live, declared):
                 earlier = declared.written_at if declared.owner_generation == owner.generation else []
-                due.append((child, live, safeguards.check_rate(tx, live.ref, earlier)))
+                if child.essential or not safeguards.is_at_rate_limit(tx, earlier):
+                    due.append((child, live, safeguards.check_rate(tx, live.ref, earlier)))
             case Undone(live, declared) if declared.undone_under is None:
                 declarations.put(tx, live.uid, declared._replace(undone_under=owner.generation))
     results = authority.apply(tx, [child.manifest for child, _, _ in due]) if due else []

@@ -8,13 +8,13 @@ from contextlib import suppress
 from rmctl.api.http.problems import conflict
 from rmctl.api.http.resources.writes import WriteResult
 from rmctl.api.http.write_rules.references import References
-from rmctl.api.http.write_rules.volumes import MAX_NAMED, RUNNING_PHASES, list_jobs
+from rmctl.api.http.write_rules.volumes import MAX_NAMED, list_jobs
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
+from rmctl.controllers.fleet.protected_jobs import find_protection
 from rmctl.resources.commands import quoted
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
-from rmctl.resources.kinds.job_fields.protection import protection_of
 from rmctl.resources.names import Ref, job_ref, to_display_name
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.validation import Invalid
@@ -28,11 +28,19 @@ UNSTABLE_HINT = "check that reconcile does not write a time or a random value"
 
 def check_rate(tx: Tx, ref: Ref, written_at: Iterable[float], *, hint: str = UNSTABLE_HINT) -> list[float]:
     """Return the times of the last minute's writes. Raises a conflict if there may not be another one yet."""
-    recent = [at for at in written_at if tx.now - 60 < at <= tx.now]
-    if len(recent) >= MAX_CHANGES_PER_MINUTE:
+    recent = _in_last_minute(tx, written_at)
+    if is_at_rate_limit(tx, recent):
         message = f"keeps changing: the limit is {MAX_CHANGES_PER_MINUTE} changes per minute"
         raise conflict(ref, message, hint=hint)
     return recent
+
+
+def is_at_rate_limit(tx: Tx, written_at: Iterable[float]) -> bool:
+    return len(_in_last_minute(tx, written_at)) >= MAX_CHANGES_PER_MINUTE
+
+
+def _in_last_minute(tx: Tx, times: Iterable[float]) -> list[float]:
+    return [at for at in times if tx.now - 60 < at <= tx.now]
 
 
 def check_update(tx: Tx, before: AnyResource, result: WriteResult, *, with_data: bool) -> None:
@@ -69,10 +77,7 @@ def check_deletion(tx: Tx, child: AnyResource, *, with_data: bool) -> None:
 
 
 def _check_unprotected(tx: Tx, written: Ref, job: Job) -> None:
-    if job.status.phase not in RUNNING_PHASES:
-        return
-    annotated = map(protection_of, (job, *resources.ancestors(tx, job)[:1]))  # the status may not show them yet
-    protection = job.status.protection or next((each for each in annotated if each and each.until > tx.now), None)
+    protection = find_protection(tx, job)
     if protection is not None:
         message = f"the change would stop {job.ref}, which is protected until {rfc3339(protection.until)}"
         clear = quoted("protect", protection.by, "--clear", project=job.project)

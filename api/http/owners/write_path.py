@@ -10,7 +10,7 @@ from typing import Any
 from rmctl.api.http.operations.secrets import read_values
 from rmctl.api.http.owners import calls, children, commands, owned_secrets, readiness
 from rmctl.api.http.owners.authority import Authority, get_ownable_kind
-from rmctl.api.http.owners.children import Child, Current, Foreign, Missing
+from rmctl.api.http.owners.children import Child, Current, Foreign, Missing, Outdated
 from rmctl.api.http.owners.owned_secrets import OwnedSecret
 from rmctl.api.http.owners.readiness import Obstacle
 from rmctl.api.http.owners.reads import SECRET, Reads
@@ -140,7 +140,9 @@ class ReconcileRelations:
     def _own(self, call: calls.Own, mask: SecretMask) -> Document:
         if contains_credential([call.name, call.spec, call.labels], {*self._secret_values, *mask.inherited}):
             raise bad_request("the manifest contains a secret's value", hint="refer to the secret, as in secretEnv")
-        child = Child(self._authority.manifest(call.kind, call.name, call.spec, call.labels), call.force)
+        child = Child(
+            self._authority.manifest(call.kind, call.name, call.spec, call.labels), call.force, call.essential
+        )
         ref = child.manifest.ref
         if ref.kind == "bundle" and call.spec.get("deleteAfterSeconds") is not None:
             hint = "remove it with ctx.prune instead"
@@ -232,12 +234,15 @@ class ReconcileRelations:
             ]
         if RESOURCES.count_writes(tx) > writes_before:
             _check_child_count(tx, self._owner)
-        if obstacles := [*obstacles, *filter(None, map(readiness.find_obstacle, states)), *waits]:
+        if any(isinstance(state, Outdated) for state in states):
+            decision = _requeued_within(decision, WAIT_SECONDS)
+        essential = [state for child, state in zip(self._children.values(), states, strict=True) if child.essential]
+        if obstacles := [*obstacles, *filter(None, map(readiness.find_obstacle, essential)), *waits]:
             return readiness.with_obstacles(decision, obstacles)
         if not is_complete:
             return decision
-        count = len(self._children) + len(self._secrets)
-        return readiness.without_obstacles(decision, count if count or self._pruned else None)
+        count = len(essential) + len(self._secrets)
+        return readiness.without_obstacles(decision, count if count or states or self._pruned else None)
 
     def _scale(self, tx: Tx) -> list[Obstacle]:
         """Set the counts that can be set now, and return what the others and the restarts are waiting for."""
@@ -291,8 +296,12 @@ def _with_kept(decision: Decision, kept: Mapping[Ref, Sequence[Ref]]) -> Decisio
         Event("ChildKept", f"{ref} is not pruned while it is used by {abridged(list(map(str, users)), MAX_NAMED)}")
         for ref, users in kept.items()
     )
-    after = RETRY_SECONDS if decision.requeue_after is None else min(decision.requeue_after, RETRY_SECONDS)
-    return replace(decision, events=(*decision.events, *events), requeue_after=after)
+    return _requeued_within(replace(decision, events=(*decision.events, *events)), RETRY_SECONDS)
+
+
+def _requeued_within(decision: Decision, seconds: float) -> Decision:
+    after = seconds if decision.requeue_after is None else min(decision.requeue_after, seconds)
+    return replace(decision, requeue_after=after)
 
 
 def _describe(error: Exception) -> str:

@@ -59,12 +59,15 @@ class RelatedResources:
         *,
         labels: Mapping[str, str] | None = None,
         force: bool = False,
+        essential: bool = True,
     ) -> Object:
         """Create or update a child, and return it. For the kind `secret`, `spec` maps keys to values.
 
         `force` adopts an existing resource that has no owner, and reverts other people's edits, but never an undo.
+        A child that is not `essential` need not be ready for its owner to be.
         """
-        return Object(**self._call("own", kind=kind, name=name, spec=spec, labels=labels or {}, force=force))
+        options = {"labels": labels or {}, "force": force, "essential": essential}
+        return Object(**self._call("own", kind=kind, name=name, spec=spec, **options))
 
     def prune(self, kind: str, *, with_data: bool = False) -> None:
         """Delete the children of this kind that this reconcile does not `own`.

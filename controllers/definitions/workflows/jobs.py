@@ -11,6 +11,7 @@ from typing import NamedTuple
 from rmctl.controllers.definitions.refusal import Refusal
 from rmctl.controllers.definitions.sdk import outcomes
 from rmctl.controllers.definitions.sdk.jobs import JobResult
+from rmctl.controllers.fleet.protected_jobs import find_protection
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.controllers.workloads.expansion.bundle_jobs import RUN_KEEP_MIB
 from rmctl.resources.canonical_json import Document, fingerprint
@@ -128,8 +129,7 @@ def find_verdict(tx: Tx, step: JobStep) -> JobVerdict | None:
     run = workflow_runs.by_id(tx, step.run_id)
     jobs = _list_jobs(tx, step)
     if run is None or run.state in ("succeeded", "failed"):  # the next attempt continues an interrupted run
-        is_protected = any(job.status.protection and job.status.phase == "running" for job in jobs)
-        return None if is_protected else JobUnwanted()
+        return None if _is_protected(tx, jobs) else JobUnwanted()
     bundle = resources.by_uid(tx, step.job.uid)
     if bundle is None:
         return JobFailed(f"bundle/{step.job.bundle} was deleted")
@@ -149,12 +149,20 @@ def _list_jobs(tx: Tx, step: JobStep) -> list[Job]:
     return sorted(jobs, key=lambda job: job.spec.member)
 
 
+def _is_protected(tx: Tx, jobs: list[Job]) -> bool:
+    return any(find_protection(tx, job) for job in jobs)
+
+
 def _have_ended(jobs: list[Job]) -> bool:
     return bool(jobs) and all(map(has_ended_for_good, jobs))
 
 
 def finish(tx: Tx, step: JobStep, outcome: bytes | JobFailed | JobUnwanted) -> None:
     """Record a job's output or failure. A bundle that has ended is left to expire, with its logs."""
+    jobs = _list_jobs(tx, step)
+    stops_jobs = not isinstance(outcome, bytes) and not _have_ended(jobs)
+    if stops_jobs and _is_protected(tx, jobs):  # the verdict was read in an earlier transaction
+        return
     match outcome:
         case JobUnwanted():
             is_new = job_steps.record_outcome(tx, step, {CUT_OFF: 0}, "the run ended before its job")
@@ -166,5 +174,5 @@ def finish(tx: Tx, step: JobStep, outcome: bytes | JobFailed | JobUnwanted) -> N
     bundle = resources.by_uid(tx, step.job.uid)
     if not is_new or bundle is None or bundle.deleting:
         return
-    if not isinstance(outcome, bytes) and not _have_ended(_list_jobs(tx, step)):
+    if stops_jobs:
         resources.request_deletion(tx, bundle)

@@ -255,3 +255,16 @@ def test_a_cancelled_run_leaves_its_job_while_it_is_protected(fleet):
     assert verdict(fleet, step) is None
     fleet.advance(30)
     assert verdict(fleet, step) == jobs.JobUnwanted()
+
+
+@pytest.mark.parametrize("holder", ["bundle/b", "job/b/primary/run"])
+def test_a_protection_holds_before_the_status_shows_it_and_even_after_the_verdict(fleet, holder):
+    step = submit(fleet)
+    fleet.write(lambda tx: workflow_runs.cancel(tx, workflow_runs.by_id(tx, step.run_id), "enough"))
+    unwanted = verdict(fleet, step)
+    protected = fleet.get(holder)
+    fleet.store.write(lambda tx: resources.replace(tx, protected, annotations={PROTECTED_UNTIL: rfc3339(tx.now + 30)}))
+    assert fleet.store.write(lambda tx: jobs.find_verdict(tx, step)) is None
+    fleet.store.write(lambda tx: jobs.finish(tx, step, unwanted))
+    assert not fleet.get("bundle/b").deleting
+    assert list(fleet.store.write(job_steps.list_running)) == [step]

@@ -455,3 +455,18 @@ def test_a_trial_hides_the_ambient_server(monkeypatch, tmp_path):
     with Trial(an_app()), pytest.raises(Error, match=r"name a test server with Trial\(\.\.\., server="):
         Client().job("x")
     assert os.environ["RMCTL_SERVER"] == f"unix:{tmp_path}/s"
+
+
+def test_a_child_that_is_not_essential_stalls_its_owner_neither_by_failing_nor_by_changing_too_often(start):
+    def body(ctx, _):
+        ctx.own("bundle", "b", web(ctx.secret("release", "number") or "0"), essential=False)
+        return saying(ctx, "all is well")
+
+    trial = start(body)
+    for number in "12345":
+        trial.set_secret("release", "number", number)
+        trial.set_ready("bundle/b", False, stalled=True)
+        trial.run()
+    assert (ready(trial), trial.find("bundle/b").spec) == ("Saw: all is well", web("4"))
+    trial.run_for(60)
+    assert trial.find("bundle/b").spec == web("5")
