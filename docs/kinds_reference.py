@@ -35,7 +35,12 @@ PART = re.compile(
     r"(?P<comment><!-- (?P<part>fields|reasons): (?P<subject>\S+)(?: like (?P<like>\S+))? -->\n).*?<!-- end -->\n",
     re.DOTALL,
 )
-NOT_EXPANDED = ("node.spec.instance", "bundle.metadata.ownerReferences", "bundle.spec.jobs[].liveness")
+NOT_EXPANDED = (
+    "node.spec.instance",
+    "bundle.metadata.ownerReferences",
+    "bundle.spec.jobs[].liveness",
+    "pull-request.spec.policy",
+)
 """The objects whose fields are not listed, because the server writes them, or because they repeat another table."""
 WITH_USES: Mapping[str, type[Declared]] = {
     "bundle.spec": BundleSpec,

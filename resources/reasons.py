@@ -249,6 +249,12 @@ CustomReason = (
     Annotated[Literal["Starting", "Stopping", "Scheduled", "RollingOut", "Booting"], CHANGING]
     | Annotated[Literal["Busy", "Active", "Reloading", "Replacing"], CHANGING]
 )
+# The reasons of the shipped `pull-request` kind that are no problem.
+PullRequestReason = (
+    Annotated[Literal["Rerunning", "Repairing", "Updating", "Merging"], CHANGING]
+    | Annotated[Literal["AwaitingChecks", "AwaitingApproval", "ChangesRequested", "Queued"], WAITING]
+    | Annotated[Literal["Cancelled"], ENDED]
+)
 # What the server reports for a custom resource that owns others.
 OwnerReason = (
     Annotated[Literal["ChildrenReady"], HEALTHY]
@@ -360,13 +366,14 @@ _JOB = _index(JobReason) | _COMMON
 _MEANINGS = {kind: _COMMON | _index(declaration) for kind, declaration in DECLARATIONS.items()}
 _MEANINGS |= {owner: _JOB | _MEANINGS[owner] for owner in ("bundle", "node-service")}
 _CUSTOM = _COMMON | _index(CustomReason) | _index(OwnerReason)
+_WITH_SHIPPED = _MEANINGS | {"pull-request": _CUSTOM | _index(PullRequestReason)}
 _POSITIONS = {name: position for position, name in enumerate(_JOB)}
 _MOST_SEVERE_FIRST: tuple[Nature, ...] = ("needsOperator", "blocked", "waiting", "changing", "ended", "healthy")
 
 
 def meaning_of(kind: str, reason: str) -> Meaning:
     """Return the meaning of a Ready reason. An unknown one, from a custom kind or a newer server, counts as blocked."""
-    return _MEANINGS.get(kind, _CUSTOM).get(reason, BLOCKED)
+    return _WITH_SHIPPED.get(kind, _CUSTOM).get(reason, BLOCKED)
 
 
 def is_user_defined(kind: str, reason: str) -> bool:

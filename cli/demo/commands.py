@@ -43,11 +43,14 @@ def forge(
     if not re.fullmatch("[0-9a-f]{40}", head):
         raise UsageError(f'--head "{head}": expected 40 hex digits')
     github = FakeGitHub()
-    github.pulls[REPOSITORY, NUMBER] = Pull(NUMBER, head, {"build": "success", "test": "failure"}, ("test",), ("ada",))
+    github.pulls[REPOSITORY, NUMBER] = Pull(
+        NUMBER, head, {"build": "success", "test": "failure"}, ("test",), ("ada",), labels=("merge",)
+    )
     with socket.socket() as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             listener.bind((host, int(port)))
+            listener.listen()
         except OSError as error:
             raise UsageError(f'--listen "{listen}": {error.strerror}') from None
         out(f"rmctl forge ready  http://{host}:{listener.getsockname()[1]}  {REPOSITORY}#{NUMBER} at {head}")

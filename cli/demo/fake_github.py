@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any
@@ -15,11 +15,16 @@ from starlette.middleware import Middleware
 from starlette.middleware.base import BaseHTTPMiddleware, RequestResponseEndpoint
 from starlette.requests import Request
 from starlette.responses import JSONResponse, RedirectResponse, Response
-from starlette.routing import Route
+from starlette.routing import Mount, Route
+
+from rmctl.resources.instants import rfc3339
 
 Document = dict[str, Any]
 RATE_LIMIT = 5000
 HOUR = 3600
+DEFAULT_PAGE_SIZE = 30
+MAX_PAGE_SIZE = 100
+MAX_DESCRIPTION_LENGTH = 140
 
 
 @dataclass
@@ -35,10 +40,11 @@ class Pull:
     checks: dict[str, str | list[str]] = field(default_factory=dict)
     mends: tuple[str, ...] = ()
     approvals: tuple[str, ...] = ()
+    """The accounts that approved `first_head`."""
     reviews: list[Document] = field(default_factory=list)
     """Reviews submitted after the approvals.
 
-    Each has a `login` (None for a deleted account), a `state`, and optionally a `commit`.
+    Each has a `login` (None for a deleted account), a `state`, and optionally a `commit` and a time, `at`.
     """
     readers: tuple[str, ...] = ()
     """Reviewers without write access to the repository."""
@@ -65,17 +71,75 @@ class Pull:
     """The latest state of each commit status, or None if the token may not read them."""
     merges: list[Document] = field(default_factory=list)
     """Every merge request received, with its response status code."""
+    first_head: str = ""
+    author: str = "author"
+    base: str = "main"
+    labels: tuple[str, ...] = ()
+    draft: bool = False
+    fork: str = ""
+    updated_at: float = 0.0
+    unlisted: tuple[str, ...] = ()
+    """Jobs that are queued and have no check run, as at the start of a workflow run or of a rerun."""
+    descriptions: dict[str, str] = field(default_factory=dict)
+    """The description of each commit status."""
+    events: list[Document] = field(default_factory=list)
+    activity: list[Document] = field(default_factory=list)
+    """The pushes to its branch, oldest first."""
+    stack: Document | None = None
+
+    def __post_init__(self) -> None:
+        self.first_head = self.first_head or self.head
 
     @property
     def completed(self) -> bool:
         """True if the workflow run has finished."""
-        return not self.rerunning and all(conclusion or name in self.external for name, conclusion in self.runs)
+        if self.rerunning or self.unlisted:
+            return False
+        return all(conclusion or name in self.external for name, conclusion in self.runs)
+
+    @property
+    def workflow_run(self) -> Document:
+        """Its ID, and that of its check suite, is the number of the pull request."""
+        has_failed = any(conclusion == "failure" and name not in self.external for name, conclusion in self.runs)
+        conclusion = "failure" if has_failed else "success"
+        return {
+            "id": self.number,
+            "name": "CI",
+            "check_suite_id": self.number,
+            "workflow_id": 1,
+            "event": "pull_request",
+            "run_attempt": self.reruns + 1,
+            "status": "completed" if self.completed else "in_progress",
+            "conclusion": conclusion if self.completed else None,
+        }
+
+    def summary(self, repository: str) -> Document:
+        """Return the fields that a listing has."""
+        branch = {"ref": f"topic-{self.number}", "repo": {"full_name": self.fork or repository}}
+        return {
+            "number": self.number,
+            "title": "Fix a typo",
+            "user": {"login": self.author},
+            "state": "closed" if self.merged or self.closed else "open",
+            "draft": self.draft,
+            "labels": [{"name": name} for name in self.labels],
+            "updated_at": rfc3339(self.updated_at),
+            "merge_commit_sha": self.merged or None,
+            "head": {"sha": self.head, **branch},
+            "base": {"ref": self.base, "repo": {"full_name": repository}},
+            "stack": self.stack,
+        }
 
     @property
     def mergeable_state(self) -> str:
         if not self.mergeable:
             return "unknown" if self.mergeable is None else "dirty"
-        return "behind" if self.behind else "blocked" if self.protection else "clean"
+        if self.behind:
+            return "behind"
+        if self.protection:
+            return "blocked"
+        outcomes = {*(conclusion for _, conclusion in self.runs), *(self.statuses or {}).values()}
+        return "clean" if outcomes <= {"success", "neutral", "skipped"} else "unstable"
 
     @property
     def runs(self) -> list[tuple[str, str]]:
@@ -94,7 +158,14 @@ class FakeGitHub:
     the secondary rate limit, or `lost` for a merge whose response is lost.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, now: Callable[[], float] = time.time) -> None:
+        self.now = now
+        self.forbidden: set[str] = set()
+        """The last segments of the paths that the token may not use."""
+        self.rules: list[Document] = []
+        """The rules that rulesets apply to every branch."""
+        self.expiries: dict[str, float] = {}
+        """When each installation token expires. Any other token is valid."""
         self.pulls: dict[tuple[str, int], Pull] = {}
         self.renamed: dict[str, str] = {}
         """Maps old repository names to new ones. Requests for an old name are redirected."""
@@ -104,8 +175,19 @@ class FakeGitHub:
 
     def app(self) -> Starlette:
         repo = "/repos/{owner}/{repo}"
-        return Starlette(
+        api = Starlette(
             routes=[
+                Route("/user", self.user, methods=["GET"]),
+                Route("/app", self.own_app, methods=["GET"]),
+                Route("/app/installations/1/access_tokens", self.mint_token, methods=["POST"]),
+                Route(f"{repo}/installation", self.own_app, methods=["GET"]),
+                Route(f"{repo}/activity", self.activity, methods=["GET"]),
+                Route(f"{repo}/branches/{{name:path}}", self.branch, methods=["GET"]),
+                Route(f"{repo}/rules/branches/{{name:path}}", self.branch_rules, methods=["GET"]),
+                Route(f"{repo}/compare/{{base}}...{{sha}}", self.compare, methods=["GET"]),
+                Route(f"{repo}/issues/{{number:int}}/events", self.events, methods=["GET"]),
+                Route(f"{repo}/statuses/{{sha}}", self.set_status, methods=["POST"]),
+                Route(f"{repo}/pulls", self.open_pulls, methods=["GET"]),
                 Route(f"{repo}/pulls/{{number:int}}", self.pull, methods=["GET"]),
                 Route(f"{repo}/pulls/{{number:int}}/reviews", self.reviews, methods=["GET"]),
                 Route(f"{repo}/pulls/{{number:int}}/merge", self.merge, methods=["PUT"]),
@@ -113,7 +195,7 @@ class FakeGitHub:
                 Route(f"{repo}/commits/{{sha}}/check-runs", self.check_runs, methods=["GET"]),
                 Route(f"{repo}/commits/{{sha}}/status", self.combined_status, methods=["GET"]),
                 Route("/graphql", self.graphql, methods=["POST"]),
-                Route(f"{repo}/check-runs/{{id:int}}/rerequest", self.rerequest, methods=["POST"]),
+                Route(f"{repo}/actions/jobs/{{id:int}}/logs", self.job_log, methods=["GET"]),
                 Route(f"{repo}/actions/jobs/{{id:int}}", self.job, methods=["GET"]),
                 Route(f"{repo}/actions/runs", self.workflow_runs, methods=["GET"]),
                 Route(f"{repo}/actions/runs/{{number:int}}", self.workflow_run, methods=["GET"]),
@@ -121,11 +203,18 @@ class FakeGitHub:
                 Route("/_forge/{owner}/{repo}/{number:int}", self.arrange, methods=["GET", "PUT"]),
                 Route("/_forge/faults", self.fail_next, methods=["PUT"]),
             ],
-            middleware=[Middleware(BaseHTTPMiddleware, dispatch=self.redirect)],
+            middleware=[Middleware(BaseHTTPMiddleware, dispatch=self.admit)],
         )
+        enterprise = [Mount("/api/v3", api), Route("/api/graphql", self.graphql, methods=["POST"])]
+        return Starlette(routes=[*enterprise, Mount("", api)])
 
-    async def redirect(self, request: Request, respond: RequestResponseEndpoint) -> Response:
-        """Redirect requests for a renamed repository."""
+    async def admit(self, request: Request, respond: RequestResponseEndpoint) -> Response:
+        """Check the token, and redirect requests for a renamed repository."""
+        token = request.headers.get("authorization", "").rpartition(" ")[2]
+        if token in self.expiries and self.expiries[token] <= self.now():
+            return self._error_response(401, "Bad credentials")
+        if request.url.path.rpartition("/")[2] in self.forbidden:
+            return self._error_response(403, "Resource not accessible by integration")
         _, first, owner, name, *rest = [*request.url.path.split("/"), "", ""]
         renamed = self.renamed.get(f"{owner}/{name}") if first == "repos" else None
         if renamed is None:
@@ -133,19 +222,64 @@ class FakeGitHub:
         target = request.url.replace(path="/".join(["/repos", renamed, *rest]).rstrip("/"))
         return RedirectResponse(target, 301 if request.method == "GET" else 307)
 
+    async def user(self, request: Request) -> Response:
+        return self._respond(request, {"login": "merger"})
+
+    async def own_app(self, request: Request) -> Response:
+        """Describe the app, or its only installation."""
+        return self._respond_to_app(request, {"id": 1, "slug": "merger"})
+
+    async def mint_token(self, request: Request) -> Response:
+        token = f"ghs_{len(self.expiries)}"
+        self.expiries[token] = self.now() + HOUR
+        return self._respond_to_app(request, {"token": token, "expires_at": rfc3339(self.expiries[token])}, 201)
+
+    async def activity(self, request: Request) -> Response:
+        number = int(request.query_params["ref"].removeprefix("refs/heads/topic-"))
+        return self._respond_with_page(request, self.pulls[self._repository(request), number].activity[::-1])
+
+    async def branch(self, request: Request) -> Response:
+        if request.path_params["name"] != "main":
+            return self._error_response(404, "Branch not found")
+        return self._respond(request, {"commit": {"sha": "ba5e" * 10}, "protection": {"enabled": False}})
+
+    async def branch_rules(self, request: Request) -> Response:
+        return self._respond_with_page(request, self.rules)
+
+    async def compare(self, request: Request) -> Response:
+        pull = self._find_by_head(request.path_params["sha"])
+        if pull is None:
+            return self._error_response(404, "Not Found")
+        return self._respond(request, {"behind_by": int(pull.behind)})
+
+    async def events(self, request: Request) -> Response:
+        pull = self._find(request)
+        if pull is None:
+            return self._error_response(404, "Not Found")
+        return self._respond_with_page(request, pull.events)
+
+    async def set_status(self, request: Request) -> Response:
+        pull = self._find_by_head(request.path_params["sha"])
+        status = await request.json()
+        if pull is None or len(status["description"]) > MAX_DESCRIPTION_LENGTH:
+            return self._error_response(422, "Validation Failed")
+        pull.statuses = {**(pull.statuses or {}), status["context"]: status["state"]}
+        pull.descriptions[status["context"]] = status["description"]
+        return self._respond(request, status, 201)
+
+    async def open_pulls(self, request: Request) -> Response:
+        pulls = [pull.summary(name) for (name, _), pull in self.pulls.items() if name == self._repository(request)]
+        return self._respond_with_page(request, [pull for pull in pulls if pull["state"] == "open"])
+
     async def pull(self, request: Request) -> Response:
         pull = self._find(request)
         if pull is None:
             return self._error_response(404, "Not Found")
         document = {
-            "number": pull.number,
-            "state": "closed" if pull.merged or pull.closed else "open",
+            **pull.summary(self._repository(request)),
             "merged": bool(pull.merged),
             "mergeable": pull.mergeable,
             "mergeable_state": pull.mergeable_state,
-            "merge_commit_sha": pull.merged or None,
-            "head": {"sha": pull.head, "ref": "topic"},
-            "base": {"ref": "main"},
         }
         return self._respond(request, document)
 
@@ -158,11 +292,13 @@ class FakeGitHub:
             {
                 "user": None if review["login"] is None else {"login": review["login"]},
                 "state": review["state"],
-                "commit_id": review.get("commit", pull.head),
+                "commit_id": review.get("commit", pull.first_head),
+                "submitted_at": rfc3339(review.get("at", 0)),
+                "id": number,
             }
-            for review in submitted
+            for number, review in enumerate(submitted, 1)
         ]
-        return self._respond(request, reviews)
+        return self._respond_with_page(request, reviews)
 
     async def permission(self, request: Request) -> Response:
         login, repository = request.path_params["login"], self._repository(request)
@@ -173,6 +309,8 @@ class FakeGitHub:
 
     async def graphql(self, request: Request) -> Response:
         """Answer rmctl's only query: whether the base branch has a merge queue."""
+        if fault := self._next_fault("graphql"):
+            return self._respond(request, {"data": None, "errors": [{"message": fault}]})
         variables = (await request.json())["variables"]
         repository = "{owner}/{name}".format(**variables)
         pull = self.pulls.get((self.renamed.get(repository, repository), variables["number"]))
@@ -183,8 +321,11 @@ class FakeGitHub:
         pull = self._find_by_head(request.path_params["sha"])
         if pull is None or pull.statuses is None:
             return self._error_response(403, "Resource not accessible by integration")
-        statuses = [{"context": context, "state": state} for context, state in pull.statuses.items()]
-        return self._respond(request, {"statuses": statuses})
+        statuses = [
+            {"context": context, "state": state, "description": pull.descriptions.get(context)}
+            for context, state in pull.statuses.items()
+        ]
+        return self._respond_with_page(request, statuses, "statuses")
 
     async def check_runs(self, request: Request) -> Response:
         pull = self._find_by_head(request.path_params["sha"])
@@ -204,13 +345,10 @@ class FakeGitHub:
         if pull.rerunning:
             pull.rerunning = False
             pull.checks |= dict.fromkeys(pull.mends, "success")
-        return self._respond(request, {"total_count": len(runs), "check_runs": runs})
+        return self._respond_with_page(request, [run for run in runs if run["name"] not in pull.unlisted], "check_runs")
 
-    async def rerequest(self, request: Request) -> Response:
-        """Requires a GitHub App token (`ghs_…`). As on GitHub, rerunning the check is up to the app that owns it."""
-        if "ghs_" not in request.headers.get("authorization", ""):
-            return self._error_response(403, "Resource not accessible by personal access token")
-        return self._respond(request, {}, 201)
+    async def job_log(self, request: Request) -> Response:
+        return Response(f"job {request.path_params['id']} failed\n", media_type="text/plain")
 
     async def job(self, request: Request) -> Response:
         number, index = divmod(request.path_params["id"], 1000)
@@ -224,21 +362,23 @@ class FakeGitHub:
         pull = self._find_by_head(request.query_params["head_sha"])
         if pull is None:
             return self._error_response(404, "Not Found")
-        current = {"id": pull.number, "check_suite_id": pull.number, "workflow_id": 1, "event": "pull_request"}
-        earlier = current | {"id": 0, "check_suite_id": 0} | pull.earlier_run
-        return self._respond(request, {"workflow_runs": [current, earlier] if pull.earlier_checks else [current]})
+        runs = [pull.workflow_run] if pull.checks else []
+        if pull.earlier_checks:
+            runs.append(pull.workflow_run | {"id": 0, "check_suite_id": 0} | pull.earlier_run)
+        return self._respond_with_page(request, runs, "workflow_runs")
 
     async def workflow_run(self, request: Request) -> Response:
-        """Return a workflow run. Its ID is the number of its pull request."""
         pull = self._find(request)
         if pull is None:
             return self._error_response(404, "Not Found")
-        return self._respond(request, {"id": pull.number, "status": "completed" if pull.completed else "in_progress"})
+        return self._respond(request, pull.workflow_run)
 
     async def rerun_failed(self, request: Request) -> Response:
         pull = self._find(request)
         if pull is None:
             return self._error_response(404, "Not Found")
+        if self._next_fault("rerun-failed-jobs"):
+            return self._error_response(403, "You have exceeded a secondary rate limit.", {"retry-after": "120"})
         if not pull.completed:
             return self._error_response(403, "This workflow is already running")
         pull.reruns, pull.rerunning = pull.reruns + 1, True
@@ -262,6 +402,8 @@ class FakeGitHub:
             return self._error_response(int(fault), "Server Error")
         if pull.merged or pull.closed or pull.mergeable is False:
             code, message = 405, "Pull Request is not mergeable"
+        elif pull.draft:
+            code, message = 405, "Pull Request is still a draft"
         elif pull.protection and not pull.is_admin:
             code, message = 405, pull.protection
         elif pull.merge_queue and not pull.is_admin:
@@ -312,10 +454,25 @@ class FakeGitHub:
         queued = self.faults.get(name, [])
         return queued.pop(0) if queued else ""
 
+    def _respond_to_app(self, request: Request, document: Document, code: int = 200) -> Response:
+        if request.headers.get("authorization", "").count(".") != 2:
+            return self._error_response(401, "A JSON web token could not be decoded")
+        return self._respond(request, document, code)
+
+    def _respond_with_page(self, request: Request, items: list[Any], key: str = "") -> Response:
+        size = min(int(request.query_params.get("per_page", DEFAULT_PAGE_SIZE)), MAX_PAGE_SIZE)
+        number = int(request.query_params.get("page", 1))
+        page = items[(number - 1) * size : number * size]
+        response = self._respond(request, {"total_count": len(items), key: page} if key else page)
+        if number * size < len(items):
+            response.headers["link"] = f'<{request.url.include_query_params(page=number + 1)}>; rel="next"'
+        return response
+
     def _respond(self, request: Request, document: Any, code: int = 200) -> Response:
-        """Respond with an ETag. A 304 response does not count towards the rate limit."""
+        """Respond with an ETag, which depends on the token. A 304 response does not count towards the rate limit."""
         text = json.dumps(document)
-        tag = f'"{hashlib.sha256(text.encode()).hexdigest()[:32]}"'
+        tagged = text + request.headers.get("authorization", "")
+        tag = f'"{hashlib.sha256(tagged.encode()).hexdigest()[:32]}"'
         if request.method == "GET" and request.headers.get("if-none-match") == tag:
             self.calls.append(f"304 {request.url.path}")
             return Response(status_code=304, headers={"etag": tag, **self._limits()})

@@ -20,7 +20,6 @@ SETTINGS = "server.toml"
 DEFINITION_SETTINGS = """\
 [definitions]
 loadSeconds = 60
-passEnvironment = ["GITHUB_API_URL"]
 projects = {{default = {project}}}
 """
 STOP_TIMEOUT_SECONDS = 15.0
@@ -59,7 +58,7 @@ class Processes:
         self._listen = listen
         self._report = report
         self._server: subprocess.Popen[str] | None = None
-        self._server_environment: dict[str, str] = {}
+        self.forge_url = ""
         self._forge: subprocess.Popen[str] | None = None
         self._agents: dict[str, subprocess.Popen[str]] = {}
         self._logs: list[IO[bytes]] = []
@@ -67,9 +66,9 @@ class Processes:
         self._restarter = threading.Thread(target=self._restart_server, daemon=True)
 
     def start_forge(self) -> None:
-        """Start the fake GitHub API. Call this before `start_server`, which passes its URL to the definitions."""
+        """Start the fake GitHub API."""
         self._forge, line = self._start(["dev", "forge", "--listen", "127.0.0.1:0"], "forge", {})
-        self._server_environment = {"GITHUB_API_URL": line.split()[3]}
+        self.forge_url = line.split()[3]
         self._report("forge ready   fake GitHub API")
 
     def install_kinds(self, definitions: Iterable[Path]) -> None:
@@ -137,7 +136,7 @@ class Processes:
         args = ["server", "--data", str(self.directory), "--http", self._listen]
         if (self.directory / SETTINGS).exists():
             args += ["--config", str(self.directory / SETTINGS)]
-        server, line = self._start(args, "server", self._server_environment)
+        server, line = self._start(args, "server", {})
         self._report(line.removeprefix("rmctl "))
         return server
 

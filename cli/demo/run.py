@@ -6,6 +6,7 @@ import os
 import signal
 import sys
 import time
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from shlex import quote
@@ -40,6 +41,11 @@ POOL_EXAMPLE = EXAMPLES / "01-pool.yaml"
 PULL_REQUEST_EXAMPLE = EXAMPLES / "09-pull-request"
 CUSTOM_KIND_EXAMPLE = EXAMPLES / "10-custom-kind"
 EXPECT_ANNOTATION = "rmctl/expect"
+MERGED_PULL_REQUEST = {
+    "kind": "pull-request",
+    "metadata": {"name": "acme/site#12", "annotations": {EXPECT_ANNOTATION: "Ready=True/Merged"}},
+}
+"""The child that the example repository creates."""
 POLL_SECONDS = 0.1
 UI_TOKEN_TTL_SECONDS = 86400
 SETTLE_SECONDS = 20.0
@@ -50,9 +56,10 @@ WIDTHS = (12, 7)
 EVENT_WIDTHS = (27, 17)
 """Column widths for an event's resource and type."""
 GREEN, YELLOW, DIM = "32", "33", "2"
-COLOURS = {"running": GREEN, "merged": GREEN, "written": GREEN, "waiting": YELLOW}
+COLOURS = {"running": GREEN, "ready": GREEN, "merged": GREEN, "written": GREEN, "waiting": YELLOW}
 OUTCOMES = {
     "NotYet": ("booked", "on {booked[message]} from {status[start]} until {status[end]}"),
+    "Watching": ("ready", "to merge its pull requests"),
     "Merged": ("merged", "as {status[mergeSha]:.12}"),
     "Written": ("written", "to {spec[path]}"),
 }
@@ -129,12 +136,23 @@ def _apply_examples(session: Session, processes: Processes, subnet: int, *, forg
     failed = []
     for path in [*sorted(EXAMPLES.glob("*.yaml")), *([PULL_REQUEST_EXAMPLE] if forge else []), CUSTOM_KIND_EXAMPLE]:
         manifests = load([str(path)])
+        if path == PULL_REQUEST_EXAMPLE:
+            _use_fake_github(session, manifests[0], processes.forge_url)
         send(session, manifests, dry_run=False)
+        if path == PULL_REQUEST_EXAMPLE:
+            manifests = [*manifests, replace(manifests[0], document=MERGED_PULL_REQUEST)]
         if path == POOL_EXAMPLE:
             start_nodes(session, processes, subnet)
             out()
         failed += [manifest.name for manifest in manifests if not _reaches_state(session, manifest)]
     return failed
+
+
+def _use_fake_github(session: Session, repository: Manifest, url: str) -> None:
+    spec = repository.document["spec"]
+    spec |= {"url": spec["url"].replace("https://github.com", url), "forge": "github"}
+    secret = f"{paths.ROOT}/namespaces/{session.project}/secrets/{spec['credential']['secret']}"
+    session.client.send("PUT", f"{secret}/token", {"value": "any-token-will-do"})
 
 
 def start_nodes(session: Session, processes: Processes, subnet: int) -> None:

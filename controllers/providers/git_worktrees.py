@@ -65,7 +65,7 @@ def clone_problem(clone: str) -> str | None:
     """Return the reason why the path is not a clone, or None. A subdirectory of a clone does not count."""
     if not _is_directory(clone):
         return "no such directory"
-    result = _git(clone, "rev-parse", "--git-dir")
+    result = run_git(clone, "rev-parse", "--git-dir")
     return result.error if result.code else None
 
 
@@ -74,9 +74,9 @@ def observe(clone: str, path: str, sha: str) -> Applied | Absent:
     if not _is_directory(path):
         return Absent()
     common_dir_args = ("rev-parse", "--path-format=absolute", "--git-common-dir")
-    clone_dir, worktree_dir = _git(clone, *common_dir_args), _git(path, *common_dir_args)
-    head = _git(path, "rev-parse", "--verify", "HEAD")
-    changed = _git(path, "status", "--porcelain")
+    clone_dir, worktree_dir = run_git(clone, *common_dir_args), run_git(path, *common_dir_args)
+    head = run_git(path, "rev-parse", "--verify", "HEAD")
+    changed = run_git(path, "status", "--porcelain")
     matches = (worktree_dir.out, head.out) == (clone_dir.out, sha) and not any(
         result.code for result in (clone_dir, worktree_dir, head, changed)
     )
@@ -86,8 +86,8 @@ def observe(clone: str, path: str, sha: str) -> Applied | Absent:
 def make(clone: str, path: str, sha: str, *, ref: str, login: Login | None = None) -> Applied | Rejected:
     """Create a worktree at this commit, replacing anything at the path. Fetches `ref` if the commit is missing."""
     exists_args = ("cat-file", "-e", f"{sha}^{{commit}}")
-    if _git(clone, *exists_args, login=login).code:
-        remotes = _git(clone, "remote").out.split()
+    if run_git(clone, *exists_args, login=login).code:
+        remotes = run_git(clone, "remote").out.split()
         remote = remotes[0] if len(remotes) == 1 else REMOTE
         if remote not in remotes:
             available = ", ".join(remotes) or "none"
@@ -95,15 +95,15 @@ def make(clone: str, path: str, sha: str, *, ref: str, login: Login | None = Non
                 f"{clone} has no remote {REMOTE} to fetch {ref} from; available remotes: {available}", "CannotFetch"
             )
         options = ("--quiet", "--no-tags", "--no-write-fetch-head", "--no-recurse-submodules")
-        fetched = _git(clone, "fetch", *options, remote, ref, login=login)
+        fetched = run_git(clone, "fetch", *options, remote, ref, login=login)
         if fetched.code:
             return Rejected(f"git fetch {remote} {ref}: {fetched.error}", "CannotFetch")
-        if _git(clone, *exists_args).code:
+        if run_git(clone, *exists_args).code:
             return Rejected(f"commit {sha} is not reachable from {ref} on {remote}", "NoCommit")
     error = _clear(clone, path)
     if error:
         return Rejected(error, "InTheWay")
-    added = _git(clone, "worktree", "add", "--force", "--detach", path, sha, login=login)
+    added = run_git(clone, "worktree", "add", "--force", "--detach", path, sha, login=login)
     return Rejected(f"git worktree add: {added.error}", "CannotAdd") if added.code else Applied(path)
 
 
@@ -127,7 +127,7 @@ def _clear(clone: str, path: str) -> str:
     """Remove the directory and its entry in the clone, and return any error. Other worktrees are not pruned."""
     removal = ("worktree", "remove", "--force", "--force", path)
     if _is_registered(clone, path):
-        _git(clone, *removal)
+        run_git(clone, *removal)
     if os.path.lexists(path):
         try:
             _delete(Path(path))
@@ -135,7 +135,7 @@ def _clear(clone: str, path: str) -> str:
             return f"{error.filename or path}: {error.strerror or error}"
     if not _is_registered(clone, path):
         return ""
-    result = _git(clone, *removal)
+    result = run_git(clone, *removal)
     return f"git worktree remove: {result.error}" if result.code else ""
 
 
@@ -144,7 +144,7 @@ def _is_registered(clone: str, path: str) -> bool:
     if not _is_directory(clone):
         return False
     real = os.path.realpath(path)
-    listed = _git(clone, "worktree", "list", "--porcelain").out.split("\n")
+    listed = run_git(clone, "worktree", "list", "--porcelain").out.split("\n")
     return any(line == f"worktree {candidate}" for candidate in (path, real) for line in listed)
 
 
@@ -164,7 +164,13 @@ def _delete(path: Path) -> None:
         shutil.rmtree(path)
 
 
-def _git(directory: str, *args: str, login: Login | None = None, seconds: float = GIT_SECONDS) -> GitResult:
+def run_git(
+    directory: str,
+    *args: str,
+    login: Login | None = None,
+    seconds: float = GIT_SECONDS,
+    variables: Mapping[str, str] | None = None,
+) -> GitResult:
     """Run git with a timeout, and without a shell, prompts or hooks."""
     try:
         git = subprocess.Popen(
@@ -172,7 +178,7 @@ def _git(directory: str, *args: str, login: Login | None = None, seconds: float 
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            env=_environment(os.environ, directory, login),
+            env={**_environment(os.environ, directory, login), **(variables or {})},
         )
     except OSError as error:
         return GitResult(-1, "", f"cannot run git: {error.strerror}")

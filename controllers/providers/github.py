@@ -3,22 +3,37 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+import ssl
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import cache
 from typing import Any
-from urllib.parse import quote, urljoin, urlsplit
+from urllib.parse import quote, urlencode, urljoin, urlsplit
 
 import anyio
 import gidgethub
 import httpx
 from gidgethub.httpx import GitHubAPI
 
+from rmctl.controllers.providers.forge import (
+    Check,
+    CheckResults,
+    CheckState,
+    NotAuthorised,
+    RateLimited,
+    Retargeting,
+    Review,
+    WorkflowRun,
+    account_of,
+)
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.durations import format_duration
+from rmctl.resources.instants import timestamp
 from rmctl.resources.records.effect import Absent, Applied, Deferred, Rejected, Unknown
 
 API = "https://api.github.com"
+API_VERSION = "2022-11-28"
 CONNECT_SECONDS, READ_SECONDS = 5.0, 20.0
 DEADLINE_SECONDS = 60.0
 """The timeout for a whole request. httpx timeouts apply per read, so a slowly trickling response never hits them."""
@@ -26,11 +41,10 @@ MIN_WAIT_SECONDS, DEFAULT_WAIT_SECONDS, MAX_WAIT_SECONDS = 1.0, 60.0, 3600.0
 REDIRECTS = (301, 302, 307, 308)
 RATE_LIMIT_PHRASES = (b"rate limit", b"abuse detection")
 PASSING_CONCLUSIONS = frozenset({"success", "neutral", "skipped"})
-STATUS_OUTCOMES = {"success": "passed", "pending": "pending"}
+STATUS_OUTCOMES: Mapping[str, CheckState] = {"success": "passed", "pending": "pending"}
 FORBIDDEN_STATES = {
     "blocked": "the base branch's protection rules are not met",
     "behind": "the base branch's protection rules require an up-to-date branch",
-    "draft": "the pull request is a draft",
 }
 """The values of `mergeable_state` in which GitHub forbids a merge, but may accept one from an administrator."""
 MERGE_QUEUE_QUERY = """query($owner: String!, $name: String!, $number: Int!) {
@@ -38,20 +52,10 @@ MERGE_QUEUE_QUERY = """query($owner: String!, $name: String!, $number: Int!) {
 }"""
 DECISIVE_REVIEW_STATES = ("APPROVED", "CHANGES_REQUESTED", "DISMISSED")
 """Review states that supersede the reviewer's previous review. A comment does not."""
+AUTOMATIC_RETARGETING = "automatic_base_change_succeeded"
+MAX_CACHED_RESPONSES = 4000
 _response_cache: dict[str, Any] = {}
 """Caches responses and their ETags by URL, so that unchanged resources do not count against the rate limit."""
-
-
-class RateLimited(Exception):
-    """The rate limit was exceeded. Retry in `after` seconds."""
-
-    def __init__(self, after: float) -> None:
-        super().__init__(f"GitHub rate limit exceeded; retrying in {after:.0f} s")
-        self.after = after
-
-
-class NotAuthorised(Exception):
-    """The credentials do not allow this request."""
 
 
 @dataclass(frozen=True)
@@ -65,6 +69,11 @@ class PullRequest:
     mergeable: bool | None
     behind: bool = False
     """True if the base branch's rules require the branch to be updated."""
+    base: str = field(default="", compare=False)
+    draft: bool = field(default=False, compare=False)
+    may_be_unstable: bool = field(default=False, compare=False)
+    """True unless GitHub has ruled out that an optional check is failing or pending."""
+    updated_at: float = field(default=0.0, compare=False)
 
 
 @dataclass(frozen=True)
@@ -74,6 +83,12 @@ class Checks:
     passed: tuple[str, ...] = ()
     failed: tuple[str, ...] = ()
     pending: tuple[str, ...] = ()
+    missing: tuple[str, ...] = field(default=(), compare=False)
+    """The pending checks that do not exist yet."""
+    unfinished_runs: tuple[str, ...] = field(default=(), compare=False)
+    """The workflows that must finish before their failed checks can be rerun."""
+    is_partial: bool = field(default=False, compare=False)
+    """True if the token may not read commit statuses or workflow runs."""
 
 
 class GitHubClient(GitHubAPI):
@@ -84,6 +99,7 @@ class GitHubClient(GitHubAPI):
     async def _request(
         self, method: str, url: str, headers: Mapping[str, str], body: bytes = b""
     ) -> tuple[int, Mapping[str, str], bytes]:
+        headers = {**headers, "x-github-api-version": API_VERSION}
         try:
             with anyio.fail_after(self.deadline_seconds):
                 status, response_headers, content = await super()._request(method, url, headers, body)
@@ -112,10 +128,40 @@ def _seconds_to_wait(headers: Mapping[str, str]) -> float:
     return min(max(seconds, MIN_WAIT_SECONDS), MAX_WAIT_SECONDS)
 
 
-def _outcome(check_run: Mapping[str, Any]) -> str:
+def _outcome(check_run: Mapping[str, Any]) -> CheckState:
     if check_run["status"] != "completed":
         return "pending"
     return "passed" if check_run["conclusion"] in PASSING_CONCLUSIONS else "failed"
+
+
+class RestApi:
+    """Sends requests, and raises NotAuthorised if GitHub refuses one."""
+
+    def __init__(self, client: GitHubAPI) -> None:
+        self._client = client
+
+    async def get(self, path: str) -> Any:
+        with translate_errors():
+            return await self._client.getitem(path)
+
+    async def find(self, path: str) -> Any:
+        """Return the response, or None if GitHub responds with 404."""
+        with translate_errors():
+            try:
+                return await self._client.getitem(path)
+            except gidgethub.BadRequest as error:
+                if error.status_code != 404:
+                    raise
+                return None
+
+    async def get_all(self, path: str, key: str = "items", **query: str) -> list[Any]:
+        url = f"{path}?{urlencode({'per_page': 100, **query})}"
+        with translate_errors():
+            return [item async for item in self._client.getiter(url, iterable_key=key)]
+
+    async def post(self, path: str, document: Mapping[str, Any]) -> Any:
+        with translate_errors():
+            return await self._client.post(path, data=document)
 
 
 class GitHub:
@@ -123,9 +169,10 @@ class GitHub:
 
     def __init__(self, api: GitHubAPI) -> None:
         self._api = api
+        self._rest = RestApi(api)
 
     async def pull_request(self, repository: str, number: int) -> PullRequest:
-        document = await self._get(f"/repos/{repository}/pulls/{number}")
+        document = await self._rest.get(f"/repos/{repository}/pulls/{number}")
         return PullRequest(
             head_sha=str(document["head"]["sha"]),
             merged=bool(document["merged"]),
@@ -133,87 +180,114 @@ class GitHub:
             closed=document["state"] == "closed",
             mergeable=document.get("mergeable"),
             behind=document.get("mergeable_state") == "behind",
+            base=document["base"]["ref"],
+            draft=bool(document.get("draft")),
+            may_be_unstable=document.get("mergeable_state") in ("unstable", "unknown"),
+            updated_at=timestamp(document["updated_at"]),
         )
 
     async def checks(self, repository: str, sha: str, required: Sequence[str] | None = None) -> Checks:
         """Return a commit's check runs and statuses, or only those in `required`. A missing one counts as pending.
 
-        Different apps and workflows can report checks with the same name, in which case the worst state wins.
+        Different apps and workflows can report checks with the same name, in which case the worst state wins. A
+        workflow run that has not listed all of its jobs is pending too, with `required` only if it is a rerun.
         """
-        reported = [(str(run["name"]), _outcome(run)) for run in await self._check_runs(repository, sha)]
-        with suppress(NotAuthorised):  # an app needs a separate permission for a private repository's statuses
-            statuses = self._paginate(f"/repos/{repository}/commits/{sha}/status", "statuses")
-            reported += [
-                (status["context"], STATUS_OUTCOMES.get(status["state"], "failed")) async for status in statuses
-            ]
+        results = await self.check_results(repository, sha)
+        relevant = [check for check in results.checks if required is None or check.name in required]
         states: dict[str, set[str]] = {name: set() for name in required or ()}
-        for name, state in reported:
-            if required is None or name in required:
-                states.setdefault(name, set()).add(state)
+        for check in relevant:
+            states.setdefault(check.name, set()).add(check.state)
+        accounted_for = {check.run for check in relevant if check.state != "passed"}
+        for run in set(results.runs) - accounted_for:
+            if required is None or (required and run.is_rerunning):
+                states[run.description] = {"pending"}
+        failed_runs = {check.run for check in relevant if check.run and check.state == "failed"}
         failed = {name for name, outcomes in states.items() if "failed" in outcomes}
         passed = {name for name, outcomes in states.items() if outcomes == {"passed"}}
         return Checks(
             passed=tuple(sorted(passed)),
             failed=tuple(sorted(failed)),
             pending=tuple(sorted(set(states) - failed - passed)),
+            missing=tuple(sorted(name for name, outcomes in states.items() if not outcomes)),
+            unfinished_runs=tuple(sorted(run.description for run in failed_runs if not run.is_finished)),
+            is_partial=results.is_partial,
         )
 
     async def failed_runs(self, repository: str, sha: str) -> list[int]:
         """Return the ids of the commit's failed check runs."""
-        return [int(run["id"]) for run in await self._check_runs(repository, sha) if _outcome(run) == "failed"]
+        results = await self.check_results(repository, sha)
+        return [check.job for check in results.checks if check.state == "failed" and check.job is not None]
 
-    async def _check_runs(self, repository: str, sha: str) -> list[Any]:
-        """Return the commit's check runs, except those that a later run of the same workflow and event has repeated."""
-        checks = [run async for run in self._paginate(f"/repos/{repository}/commits/{sha}/check-runs", "check_runs")]
-        if len({check["name"] for check in checks}) == len(checks):
-            return checks
-        runs: dict[int | None, Any] = {}
-        with suppress(NotAuthorised):  # without access to Actions, every check counts
-            listed = self._paginate(f"/repos/{repository}/actions/runs", "workflow_runs", f"&head_sha={sha}")
-            runs = {run["check_suite_id"]: run async for run in listed}
-        attempts: dict[object, dict[int, list[Any]]] = {}
-        for check in checks:
-            run = runs.get((check.get("check_suite") or {}).get("id"))
-            key = run and (check["name"], run["workflow_id"], run["event"])
-            attempts.setdefault(key, {}).setdefault(run["id"] if run else 0, []).append(check)
-        return [check for by_run in attempts.values() for check in by_run[max(by_run)]]
+    async def check_results(self, repository: str, sha: str) -> CheckResults:
+        commit = f"/repos/{repository}/commits/{sha}"
+        runs = statuses = None  # an app needs a separate permission for each
+        with suppress(NotAuthorised):
+            runs = await self._rest.get_all(f"/repos/{repository}/actions/runs", "workflow_runs", head_sha=sha)
+        with suppress(NotAuthorised):
+            statuses = await self._rest.get_all(f"{commit}/status", "statuses")
+        check_runs = await self._rest.get_all(f"{commit}/check-runs", "check_runs")
+        latest = {(run["workflow_id"], run["event"]): run for run in sorted(runs or (), key=lambda run: run["id"])}
+        return CheckResults(
+            checks=[*_current_checks(check_runs, runs or ()), *map(_parse_status, statuses or ())],
+            runs=[_parse_run(run) for run in latest.values() if _outcome(run) != "passed"],
+            is_partial=runs is None or statuses is None,
+        )
 
     async def rerun(self, repository: str, check_run: int) -> None:
-        """Rerun a failed check. For a GitHub Actions job, this reruns all failed jobs in its workflow run.
+        """Rerun all failed jobs in a check's workflow run, if that has finished. A job has the same id as its check.
 
-        A job has the same id as its check. Rerunning another app's check requires a GitHub App token.
+        Does nothing for another app's check, which only that app may rerun.
         """
-        job = await self._find(f"/repos/{repository}/actions/jobs/{check_run}")
+        job = await self._rest.find(f"/repos/{repository}/actions/jobs/{check_run}")
         if job is None:
-            await self._post(f"/repos/{repository}/check-runs/{check_run}/rerequest")
             return
         workflow_run = f"/repos/{repository}/actions/runs/{job['run_id']}"
-        if (await self._get(workflow_run))["status"] == "completed":
-            await self._post(f"{workflow_run}/rerun-failed-jobs")
+        if (await self._rest.get(workflow_run))["status"] == "completed":
+            await self._rest.post(f"{workflow_run}/rerun-failed-jobs", {})
 
     async def approvals(self, repository: str, number: int, sha: str) -> int:
-        """Return the number of approvals for this exact commit, or 0 if any reviewer is requesting changes.
+        """Return the number of approvals that GitHub lists for this commit, or 0 if a reviewer requests changes."""
+        reviews = await self.reviews(repository, number)
+        if not all(review.approves for review in reviews):
+            return 0
+        return sum(review.commit == sha for review in reviews)
 
-        Only each reviewer's latest review counts, and only if the reviewer has write access to the repository.
-        """
-        latest: dict[str, Any] = {}
-        async for review in self._paginate(f"/repos/{repository}/pulls/{number}/reviews", None):
-            if review["state"] in DECISIVE_REVIEW_STATES and review["user"] is not None:
-                latest[str(review["user"]["login"])] = review
-        approved = 0
-        for login, review in latest.items():
-            blocks = review["state"] == "CHANGES_REQUESTED"
-            approves = review["state"] == "APPROVED" and review["commit_id"] == sha
-            if (blocks or approves) and await self._may_write(repository, login):
-                if blocks:
-                    return 0
-                approved += 1
-        return approved
+    async def reviews(self, repository: str, number: int) -> list[Review]:
+        """Return the latest review of each reviewer with write access, unless it was dismissed."""
+        latest = {
+            account_of(review["user"]): review
+            for review in await self._rest.get_all(f"/repos/{repository}/pulls/{number}/reviews")
+            if review["state"] in DECISIVE_REVIEW_STATES and review["user"] is not None
+        }
+        return [
+            Review(
+                each["id"],
+                author,
+                each["state"] == "APPROVED",
+                each["commit_id"] or "",
+                timestamp(each["submitted_at"]),
+            )
+            for author, each in latest.items()
+            if each["state"] != "DISMISSED" and await self._may_write(repository, author)
+        ]
 
     async def _may_write(self, repository: str, login: str) -> bool:
         """Return True if the account has write access. Non-user accounts, such as apps, never do."""
-        document = await self._find(f"/repos/{repository}/collaborators/{quote(login)}/permission")
+        document = await self._rest.find(f"/repos/{repository}/collaborators/{quote(login)}/permission")
         return document is not None and document["permission"] in ("admin", "write")
+
+    async def retargetings(self, repository: str, number: int) -> list[Retargeting]:
+        return [
+            Retargeting(timestamp(event["created_at"]), is_automatic=event["event"] == AUTOMATIC_RETARGETING)
+            for event in await self._rest.get_all(f"/repos/{repository}/issues/{number}/events")
+            if event["event"] in ("base_ref_changed", AUTOMATIC_RETARGETING)
+        ]
+
+    async def branch_rules(self, repository: str, branch: str) -> list[Any]:
+        """Return the rules of a branch's rulesets. GitHub refuses the request on a plan that has none."""
+        with suppress(NotAuthorised):
+            return await self._rest.get_all(f"/repos/{repository}/rules/branches/{quote(branch)}")
+        return []
 
     async def observe_merge(self, repository: str, number: int) -> Applied | Absent | Unknown:
         try:
@@ -224,30 +298,38 @@ class GitHub:
 
     async def find_merge_blocker(self, repository: str, number: int) -> Rejected | Deferred | None:
         """Return why the base branch's rules forbid a direct merge. GitHub does not enforce them on administrators."""
-        document = await self._get(f"/repos/{repository}/pulls/{number}")
+        document = await self._rest.get(f"/repos/{repository}/pulls/{number}")
         state = document.get("mergeable_state")
         if document["state"] == "closed":
             return None
         if state == "unknown":
             return Deferred("GitHub is still checking whether the pull request can be merged", MIN_WAIT_SECONDS * 5)
+        if document.get("draft"):
+            return Rejected("the pull request is a draft", "BranchProtected")
+        if document.get("stack"):
+            return Rejected("the pull request is part of a stack: merge the stack on GitHub", "Stacked")
         if state in FORBIDDEN_STATES:
-            return Rejected(FORBIDDEN_STATES[state], "BranchProtected")
-        if await self._has_merge_queue(repository, number):
-            return Rejected(
-                "the base branch has a merge queue: enqueue the pull request on GitHub", "MergeQueueRequired"
-            )
-        return None
+            rules = sorted({rule["type"] for rule in await self.branch_rules(repository, document["base"]["ref"])})
+            listed = f"; its rules include {', '.join(rules)}" if rules else ""
+            return Rejected(FORBIDDEN_STATES[state] + listed, "BranchProtected")
+        return await self._find_merge_queue(repository, number)
 
-    async def _has_merge_queue(self, repository: str, number: int) -> bool:
+    async def _find_merge_queue(self, repository: str, number: int) -> Rejected | Deferred | None:
         """Ask the GraphQL API, because the REST API reports only the queues that rulesets define."""
         owner, _, name = repository.partition("/")
         query = {"query": MERGE_QUEUE_QUERY, "variables": {"owner": owner, "name": name, "number": number}}
         url = f"{self._api.base_url.rstrip('/').removesuffix('/v3')}/graphql"
-        with suppress(NotAuthorised), _translate_errors():
-            match await self._api.post(url, data=query):
+        with suppress(NotAuthorised):
+            match await self._rest.post(url, query):
                 case {"data": {"repository": {"pullRequest": {"isMergeQueueEnabled": True}}}}:
-                    return True
-        return False
+                    advice = "the base branch has a merge queue: enqueue the pull request on GitHub"
+                    return Rejected(advice, "MergeQueueRequired")
+                case {"errors": [{"extensions": {"code": "undefinedField"}}]}:  # this server predates merge queues
+                    return None
+                case {"errors": [error, *_]}:
+                    problem = f"cannot tell whether the base branch has a merge queue: {error['message']}"
+                    return Deferred(problem, DEFAULT_WAIT_SECONDS)
+        return None
 
     async def merge(
         self, repository: str, number: int, sha: str, method: str, *, bypass_protection: bool = False
@@ -256,7 +338,7 @@ class GitHub:
         try:
             if not bypass_protection and (blocker := await self.find_merge_blocker(repository, number)):
                 return blocker
-            with _translate_errors():
+            with translate_errors():
                 response = await self._api.put(
                     f"/repos/{repository}/pulls/{number}/merge", data={"sha": sha, "merge_method": method}
                 )
@@ -275,42 +357,41 @@ class GitHub:
             return Unknown(f"{type(error).__name__}: {error}")
         return Applied(str(response["sha"]))
 
-    async def _get(self, path: str) -> Any:
-        with _translate_errors():
-            return await self._api.getitem(path)
 
-    async def _post(self, path: str) -> None:
-        with _translate_errors():
-            await self._api.post(path, data={})
-
-    async def _find(self, path: str) -> Any:
-        """Return the response, or None if GitHub responds with 404."""
-        with _translate_errors():
-            try:
-                return await self._api.getitem(path)
-            except gidgethub.BadRequest as error:
-                if error.status_code != 404:
-                    raise
-                return None
-
-    async def _paginate(self, path: str, key: str | None, query: str = "") -> AsyncIterator[Any]:
-        with _translate_errors():
-            async for item in self._api.getiter(f"{path}?per_page=100{query}", iterable_key=key or "items"):
-                yield item
+def _current_checks(check_runs: Sequence[Any], runs: Sequence[Any]) -> list[Check]:
+    """Leave out the check runs that a later run of the same workflow and event has repeated."""
+    by_suite = {run["check_suite_id"]: run for run in runs}
+    attempts: dict[object, dict[int, list[Check]]] = {}
+    for each in check_runs:
+        run = by_suite.get((each.get("check_suite") or {}).get("id"))
+        summary = (each.get("output") or {}).get("summary") or ""
+        check = Check(
+            each["name"], _outcome(each), summary, each.get("html_url") or "", each["id"], run and _parse_run(run)
+        )
+        key = run and (check.name, run["workflow_id"], run["event"])
+        attempts.setdefault(key, {}).setdefault(run["id"] if run else 0, []).append(check)
+    return [check for by_run in attempts.values() for check in by_run[max(by_run)]]
 
 
-class _translate_errors:  # noqa: N801  used like a function
-    """Translates authorization failures from the client into NotAuthorised."""
+def _parse_run(run: Mapping[str, Any]) -> WorkflowRun:
+    state = run["conclusion"] or run["status"]
+    return WorkflowRun(run["id"], run.get("name") or "", run.get("run_attempt", 1), run["status"] == "completed", state)
 
-    def __enter__(self) -> None:
-        return None
 
-    def __exit__(self, _kind: Any, error: BaseException | None, _trace: Any) -> None:
-        match error:
-            case gidgethub.BadRequest(status_code=401 | 403 | 404):
-                raise NotAuthorised(f"{int(error.status_code)}: {error}") from error
-            case _:
-                return
+def _parse_status(status: Mapping[str, Any]) -> Check:
+    state = STATUS_OUTCOMES.get(status["state"], "failed")
+    return Check(status["context"], state, status.get("description") or "", status.get("target_url") or "")
+
+
+@contextmanager
+def translate_errors() -> Iterator[None]:
+    """Translate the client's authorization failures into NotAuthorised."""
+    try:
+        yield
+    except gidgethub.BadRequest as error:
+        if error.status_code in (401, 403, 404):
+            raise NotAuthorised(f"{int(error.status_code)}: {error}") from error
+        raise
 
 
 def site(api: str) -> str:
@@ -324,15 +405,32 @@ async def connected(
     token: str | None, api: str = API, deadline_seconds: float = DEADLINE_SECONDS
 ) -> AsyncIterator[GitHub]:
     """Open a client for the duration of one reconcile, with the environment's proxy and CA certificates."""
+    async with http_client() as http:
+        client = api_client(http, api, token)
+        client.deadline_seconds = deadline_seconds
+        yield GitHub(client)
+
+
+def api_client(http: httpx.AsyncClient, api: str, token: str | None) -> GitHubClient:
+    while len(_response_cache) > MAX_CACHED_RESPONSES:
+        del _response_cache[next(iter(_response_cache))]
+    return GitHubClient(http, "rmctl", oauth_token=token, cache=_response_cache, base_url=api)
+
+
+def http_client() -> httpx.AsyncClient:
+    """Raises ValueError if the environment's proxy or CA certificates are invalid."""
     timeout = httpx.Timeout(READ_SECONDS, connect=CONNECT_SECONDS)
     try:
-        client = httpx.AsyncClient(timeout=timeout, follow_redirects=False)
+        tls = _tls_context(os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR"))
+        return httpx.AsyncClient(timeout=timeout, follow_redirects=False, verify=tls)
     except OSError as error:
         path = os.environ.get("SSL_CERT_FILE")
         raise ValueError(f'SSL_CERT_FILE: cannot load "{path}" ({error.strerror}): expected a PEM file') from None
     except (ValueError, ImportError, httpx.InvalidURL):  # their messages may quote the proxy's password
         raise ValueError("HTTPS_PROXY, HTTP_PROXY or ALL_PROXY is invalid: expected http[s]://HOST:PORT") from None
-    async with client:
-        github = GitHubClient(client, "rmctl", oauth_token=token, cache=_response_cache, base_url=api)
-        github.deadline_seconds = deadline_seconds
-        yield GitHub(github)
+
+
+@cache
+def _tls_context(*_locations: str | None) -> ssl.SSLContext:
+    """Loading the certificates costs more than the rest of a reconcile."""
+    return httpx.create_ssl_context()

@@ -119,7 +119,10 @@ def test_manifests_in_the_pages_are_valid(document: dict[str, Any], tmp_path: Pa
             if isinstance(file, dict) and "from" in file:
                 (Path.mkdir if path == "." else Path.touch)(tmp_path / file["from"])
     inline_files(document, str(tmp_path / "page.yaml"))
-    example = next(ROOT.glob(f"examples/*/{document['kind']}.resource_manager.py"), None)
+    directories = (ROOT / "examples", ROOT / "controllers" / "definitions" / "shipped")
+    example = next(
+        (file for each in directories for file in each.glob(f"*/{document['kind']}.resource_manager.py")), None
+    )
     parse(load(example).spec if example else BY_NAME[document["kind"]].spec, document["spec"])
 
 

@@ -7,9 +7,11 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from rmctl.controllers.definitions import shipped
-from rmctl.controllers.definitions.files.loading import load
+from rmctl.controllers.definitions.shipped.pulls import connection, pinned
+from rmctl.controllers.providers.forge import Review
 from rmctl.controllers.providers.github import Checks, PullRequest, RateLimited
 from rmctl.resources.records.effect import Absent, Applied, Rejected, Unknown
 from rmctl.testing import Trial
@@ -46,13 +48,15 @@ class InMemoryForge:
             *self.check_results.failed,
             *self.check_results.pending,
         }
-        return replace(self.check_results, pending=(*self.check_results.pending, *sorted(missing)))
+        return replace(
+            self.check_results, pending=(*self.check_results.pending, *sorted(missing)), missing=tuple(sorted(missing))
+        )
 
     async def failed_runs(self, _repository: str, _sha: str) -> list[int]:
         return self.failed_check_runs
 
-    async def approvals(self, _repository: str, _number: int, _sha: str) -> int:
-        return self.approval_count
+    async def reviews(self, _repository: str, _number: int) -> list[Review]:
+        return [Review(1, "reviewer", True, self.pull.head_sha, 0)] * self.approval_count
 
     async def observe_merge(self, _repository: str, _number: int) -> Applied | Absent:
         return Applied(self.pull.merge_sha) if self.pull.merged else Absent()
@@ -74,12 +78,9 @@ class InMemoryForge:
 
 @contextmanager
 def a_trial(forge: InMemoryForge) -> Iterator[Trial]:
-    definition = load(FILE)
-
     @asynccontextmanager
     async def connected(*_: Any) -> AsyncIterator[InMemoryForge]:
         yield forge
 
-    definition.reconcile.__globals__["connected"] = connected
-    with Trial(definition) as trial:
+    with patch.object(pinned, "connected", connected), patch.dict(connection._paused_until), Trial(FILE) as trial:
         yield trial

@@ -33,6 +33,7 @@ PROGRAMS = {
     "docker-registry": Program("docker-registry"),
     "ffmpeg": Program("ffmpeg"),
     "git": Program("git"),
+    "gitea": Program("", "local/lib/rmctl-gitea/bin/gitea"),  # Debian has none, so `./dev setup` uses conda-forge
     "haproxy": Program("haproxy", "sbin/haproxy"),
     "ip": Program("iproute2", "sbin/ip"),
     "iptables": Program("iptables", "sbin/iptables"),
@@ -73,4 +74,4 @@ def is_available(name: str) -> bool:
 
 
 if __name__ == "__main__":
-    print(*(program.packages for name, program in PROGRAMS.items() if not is_available(name)))
+    print(*(program.packages for name, program in PROGRAMS.items() if program.packages and not is_available(name)))

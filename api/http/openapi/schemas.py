@@ -146,7 +146,8 @@ def _sanitize(schema: Any, names: Mapping[str, str], depth: int = 0) -> Document
         return {}
     model = str(schema.get("$ref", "")).removeprefix(LOCAL_REF_PREFIX)
     if model in names:
-        return {"$ref": REFERENCE.format(model=names[model].removeprefix(PREFIX))}
+        described = _sanitize({"description": schema.get("description")}, names)
+        return {**described, "$ref": REFERENCE.format(model=names[model].removeprefix(PREFIX))}
     result: Document = {}
     for key, value in schema.items():
         cleaned = _sanitize_value(key, value, names, depth)

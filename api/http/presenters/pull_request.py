@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from rmctl.api.http.presenters.base import Presenter, joined
-from rmctl.api.http.presenters.report import Fact
+from rmctl.api.http.presenters.report import Fact, Row, Section
+from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.custom import Defined
+from rmctl.store.db.transaction import Tx
 
 SHORT_SHA_LENGTH = 12
 PUSH_A_FIX = "push a fix, then apply its commit as expectedHeadSha"
@@ -15,6 +17,9 @@ NEXT_STEPS = {
     "Repairing": "wait for the repair to finish",
     "Reviewing": "wait for the review to finish",
     "ApprovalPending": "ask a reviewer with write access to approve the final commit",
+    "ChangesRequested": "ask those reviewers to approve it, or dismiss their reviews",
+    "Draft": "mark it as ready for review",
+    "BaseChanged": "restore its base or, to merge into the new one, delete this resource and apply it again",
     "BranchProtected": "meet the base branch's rules on GitHub; if that adds a commit, apply it as expectedHeadSha",
     "MergeQueueRequired": "add it to the merge queue on GitHub",
     "Merging": "wait for the merge to finish",
@@ -31,7 +36,21 @@ NEXT_STEPS = {
     "Closed": "reopen it on GitHub, or delete this resource",
     "Merged": "none",
 }
-"""What the user should do, by Ready reason."""
+"""What the user should do, by Ready reason. With a policy, the message says it."""
+PREDICATE_REASONS = frozenset(
+    {
+        "Merged",
+        "Merging",
+        "Closed",
+        "ApprovalPending",
+        "AwaitingApproval",
+        "Conflict",
+        "Draft",
+        "Queued",
+        "Updating",
+        "Cancelled",
+    }
+)
 
 
 class PullRequestPresenter(Presenter[Defined]):
@@ -40,18 +59,44 @@ class PullRequestPresenter(Presenter[Defined]):
     kind = "pull-request"
 
     def has_subject(self) -> bool:
-        return self.ready.reason not in ("Merged", "Merging", "Closed", "ApprovalPending", "Conflict")
+        return self.ready.reason not in PREDICATE_REASONS
 
     def facts(self) -> Iterable[Fact]:
         spec, status = self.resource.document, self.resource.status.own
+        has_policy = "policy" in spec
         facts = (
+            Fact("Title", str(status.get("title") or ""), wide=True),
             Fact("Repository", str(spec.get("repository") or "")),
-            Fact("Head", _head(status.get("headSha"), spec.get("expectedHeadSha"))),
+            Fact("Head", _head(status.get("headSha"), None if has_policy else spec.get("expectedHeadSha"))),
             Fact("Checks", _checks(status.get("checks"), is_merged=self.ready.reason == "Merged"), wide=True),
-            Fact("Next step", NEXT_STEPS.get(self.ready.reason, ""), wide=True),
+            Fact("Last repair", str(status.get("repairError") or ""), wide=True),
+            Fact("Next step", "" if has_policy else NEXT_STEPS.get(self.ready.reason, ""), wide=True),
         )
         yield from (fact for fact in facts if fact.text)
         yield from super().facts()
+
+    def details(self, _tx: Tx, /) -> Iterable[Section]:
+        status = self.resource.status.own
+        if "policy" in self.resource.document and {"headSha", "commits", "reviewed"} <= status.keys():
+            yield Section("commits", "Commits", tuple(_chain(status)))
+
+
+def _chain(status: Document) -> Iterator[Row]:
+    """Yield the last commit that someone pushed, and then those that rmctl derived from it."""
+    derived = {commit["sha"]: commit for commit in status["commits"]}
+    chain = [status["headSha"]]
+    while chain[0] in derived:
+        chain.insert(0, derived[chain[0]]["parent"])
+    authorization = status.get("authorization", {})
+    authority = "" if authorization else "not authorized"
+    for sha in chain:
+        origin = f"rmctl: {derived[sha]['subject']}" if sha in derived else "pushed to the branch"
+        if sha == authorization.get("commit"):
+            how = "approved by" if authorization["how"] == "approved" else "pushed by the trusted account"
+            yield sha[:SHORT_SHA_LENGTH], origin, f"{how} {', '.join(authorization['by'])}"
+            authority = "inherits that authority"
+        else:
+            yield sha[:SHORT_SHA_LENGTH], origin, authority
 
 
 def _head(reported: object, expected: object) -> str:

@@ -6,7 +6,6 @@ import json
 import re
 import socket
 import tempfile
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,56 +14,20 @@ from typing import Any
 import anyio
 import httpx
 import pytest
-import uvicorn
 
-from rmctl.cli.demo.fake_github import FakeGitHub, Pull
 from rmctl.controllers.providers.git_worktrees import make, worktree_path
 from rmctl.controllers.providers.github import Checks, GitHub, NotAuthorised, RateLimited, connected
 from rmctl.resources.records.effect import Absent, Applied, Deferred, Rejected, Unknown
 from rmctl.testing import Trial
+from tests.fixtures.forges import fake_github  # noqa: F401
 from tests.support.cli_runs import CliResult
 from tests.support.fake_forge import FILE, KEY
 from tests.support.fleet import Fleet
 from tests.support.git_site import Site, git
+from tests.support.github_server import HEAD, SITE, ForgeServer
 from tests.support.mail_server import self_signed
 
-HEAD, OTHER = "a" * 40, "b" * 40
-SITE = "acme/site"
-
-
-class ForgeServer:
-    """A fake GitHub server on loopback."""
-
-    def __init__(self, certificate: Path | None = None) -> None:
-        self.forge = FakeGitHub()
-        self.forge.pulls[SITE, 12] = Pull(12, HEAD, {"test": "success"}, approvals=("ada",))
-        self._listener = socket.socket()
-        self._listener.bind(("127.0.0.1", 0))
-        self._listener.listen()
-        self.url = f"{'https' if certificate else 'http'}://127.0.0.1:{self._listener.getsockname()[1]}"
-        config = uvicorn.Config(
-            self.forge.app(), log_config=None, access_log=False, lifespan="off", ssl_certfile=certificate
-        )
-        self._server = uvicorn.Server(config)
-        self._server.install_signal_handlers = lambda: None  # type: ignore[attr-defined]
-        self._thread = threading.Thread(target=self._server.run, args=([self._listener],), daemon=True)
-        self._thread.start()
-
-    @property
-    def pull(self) -> Pull:
-        return self.forge.pulls[SITE, 12]
-
-    def end(self) -> None:
-        self._server.should_exit = True
-        self._thread.join()
-        self._listener.close()
-
-
-@pytest.fixture
-def serving() -> Iterator[ForgeServer]:
-    server = ForgeServer()
-    yield server
-    server.end()
+OTHER = "b" * 40
 
 
 def call_client(serving: ForgeServer, call: Any) -> Any:
@@ -109,7 +72,7 @@ def a_trial(serving: ForgeServer, monkeypatch: pytest.MonkeyPatch, **spec: Any) 
     """The shipped kind with the real client, after its first reconciles."""
     monkeypatch.setenv("GITHUB_API_URL", serving.url)
     monkeypatch.delenv("GITHUB_TOKEN", raising=False)
-    with Trial(FILE) as trial:
+    with Trial(FILE, workflows=[FILE.parents[1] / "workflows" / "repair-pull-request.workflow.py"]) as trial:
         trial.apply(KEY, {"repository": SITE, "number": 12, "expectedHeadSha": HEAD, **spec})
         trial.run()
         yield trial
@@ -152,7 +115,6 @@ def test_the_spec_can_let_an_administrators_token_bypass_the_rules(
     ("state", "bypass", "advice"),
     [
         ({"behind": True}, False, "; update its branch first, because a new commit needs new approvals"),
-        ({"mergeable": False}, False, "; resolve its conflicts first, because a new commit needs new approvals"),
         ({"behind": True}, True, ""),
         ({}, False, ""),
     ],
@@ -343,17 +305,101 @@ def test_the_failed_jobs_of_a_workflow_run_are_run_again_together(serving: Forge
     assert call_client(serving, lambda github: github.checks(SITE, HEAD)).passed == ("build", "lint", "slow", "test")
 
 
-def test_rerunning_a_third_party_check_requires_an_app_token(serving: ForgeServer) -> None:
-    serving.pull.checks, serving.pull.external = {"scan": "failure"}, ("scan",)
+def message(trial: Trial) -> str:
+    return next(condition.message for condition in trial.get(KEY).conditions if condition.type == "Ready")
 
-    async def rerun(token: str) -> None:
-        async with connected(token, serving.url) as github:
-            (run,) = await github.failed_runs(SITE, HEAD)
-            await github.rerun(SITE, run)
 
-    with pytest.raises(NotAuthorised, match="403: Resource not accessible by personal access token"):
-        anyio.run(rerun, "ghp_ordinary")
-    anyio.run(rerun, "ghs_of-an-app")
+@pytest.mark.parametrize("forbidden", [set(), {"runs"}])
+def test_a_failed_check_that_is_unlisted_during_its_rerun_has_not_passed(serving, monkeypatch, forbidden):
+    serving.forge.forbidden = forbidden
+    serving.pull.checks = {"lint": "success", "test": "failure"}
+    with a_trial(serving, monkeypatch, maxRepairs=0) as trial:
+        vars(serving.pull).update(unlisted=("test",), checks={"lint": "success", "test": "success"})
+        trial.run_for(300)
+        assert ready(trial) == "False/ChecksPending"
+        serving.pull.unlisted = ()
+        trial.run_for(30)
+        assert ready(trial) == "True/Merged"
+
+
+@pytest.mark.parametrize(
+    ("state", "forge", "spec", "expected"),
+    [
+        ({"unlisted": ("test",), "statuses": {"cla": "success"}}, {}, {}, "waiting for workflow CI (in_progress)"),
+        ({"unlisted": ("test",), "statuses": {"test": "success"}, "reruns": 1}, {}, {"requireChecks": ["test"]}, "CI"),
+        ({"statuses": {"ci": "failure"}}, {"forbidden": {"status"}}, {}, "that the token may not read"),
+        ({}, {"faults": {"graphql": ["timeout"]}}, {}, "whether the base branch has a merge queue: timeout"),
+        ({"reviews": [{"login": "bob", "state": "CHANGES_REQUESTED"}]}, {}, {"requireApprovals": 0}, "bob"),
+        ({"draft": True}, {}, {"bypassProtection": True}, "is a draft"),
+        ({"stack": {"number": 1}}, {}, {}, "is part of a stack"),
+        ({"mergeable": False, "checks": {}}, {}, {"requireChecks": ["test"]}, "has merge conflicts"),
+        ({"protection": "no"}, {"rules": [{"type": "required_signatures"}]}, {}, "required_signatures"),
+        ({}, {"forbidden": {"12"}}, {"credential": "NOPE"}, "NOPE is not set"),
+    ],
+)
+def test_a_merge_is_withheld_with_its_cause(serving, monkeypatch, state, forge, spec, expected):
+    vars(serving.pull).update(state)
+    vars(serving.forge).update(forge)
+    with a_trial(serving, monkeypatch, **spec) as trial:
+        assert serving.pull.merges == []
+        assert expected in message(trial)
+
+
+@pytest.mark.parametrize(("checks", "forbidden"), [({}, set()), ({"test": "success"}, {"runs", "status", "events"})])
+def test_a_merge_needs_neither_ci_nor_access_to_workflow_runs(serving, monkeypatch, checks, forbidden):
+    serving.pull.checks = checks
+    serving.forge.forbidden = forbidden
+    with a_trial(serving, monkeypatch) as trial:
+        assert ready(trial) == "True/Merged"
+
+
+@pytest.mark.parametrize(
+    ("events", "outcome"),
+    [
+        ([], "False/BaseChanged"),
+        (["base_ref_changed", "automatic_base_change_succeeded"], "False/BaseChanged"),
+        (["automatic_base_change_succeeded"], "True/Merged"),
+    ],
+)
+def test_only_github_itself_may_change_the_base(serving, monkeypatch, events, outcome):
+    vars(serving.pull).update(base="sandbox", checks={"test": ""})
+    with a_trial(serving, monkeypatch) as trial:
+        vars(serving.pull).update(base="main", checks={"test": "success"})
+        serving.pull.events = [{"event": event, "created_at": "2027-01-01T00:00:00Z"} for event in events]
+        trial.run_for(30)
+        assert ready(trial) == outcome
+
+
+def test_neither_optional_checks_nor_a_rate_limit_use_up_the_repairs(serving, monkeypatch):
+    vars(serving.pull).update(checks={"coverage": "failure", "test": "failure"}, statuses={"visual": "pending"})
+    vars(serving.pull).update(external=("coverage",), mends=("test",))
+    serving.forge.faults["rerun-failed-jobs"] = ["limited"]
+    with a_trial(serving, monkeypatch, requireChecks=["test"], maxRepairs=1) as trial:
+        trial.run_for(119)
+        assert (ready(trial), serving.pull.reruns) == ("False/RateLimited", 0)
+        trial.run_for(90)
+        assert (ready(trial), serving.pull.reruns) == ("True/Merged", 1)
+        assert [event for event in trial.events(KEY) if "ReplayDiffers" in event] == []
+
+
+def test_a_merge_by_hand_is_noticed_and_outlasts_the_token(serving, monkeypatch):
+    serving.pull.head = OTHER
+    with a_trial(serving, monkeypatch) as trial:
+        serving.pull.merged = "c" * 40
+        trial.run_for(300)
+        assert ready(trial) == "True/Merged"
+        serving.forge.forbidden = {"12"}
+        trial.wake(KEY)
+        trial.run()
+        assert ready(trial) == "True/Merged"
+
+
+def test_a_rate_limit_pauses_every_resource_with_that_token(serving, monkeypatch):
+    serving.forge.remaining = 0
+    with a_trial(serving, monkeypatch) as trial:
+        trial.apply("other", {"repository": SITE, "number": 12, "expectedHeadSha": HEAD})
+        trial.run()
+        assert (trial.get("other").condition("Ready"), len(serving.forge.calls)) == ("False/RateLimited", 1)
 
 
 YES, NO, DISMISSED, COMMENT = "APPROVED", "CHANGES_REQUESTED", "DISMISSED", "COMMENTED"
@@ -452,7 +498,7 @@ def test_a_review_runs_in_a_worktree_and_only_an_approved_head_is_merged(serving
     fleet.server("--config", str(fleet.directory / "server.toml"))
 
     def applied(text: str) -> CliResult:
-        serving.pull.head = site.push(12, text)
+        serving.pull.head = serving.pull.first_head = site.push(12, text)
         spec = {"repository": SITE, "number": 12, "expectedHeadSha": serving.pull.head, "pollSeconds": 1}
         spec |= {"review": "read-it", "checkout": str(site.clone)}
         document = {"apiVersion": "rmctl/v1", "kind": "pull-request", "metadata": {"key": "acme/site#12"}, "spec": spec}

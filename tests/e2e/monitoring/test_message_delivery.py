@@ -270,6 +270,6 @@ def test_git_leaves_no_helper_connected_after_its_deadline(tmp_path: Path) -> No
         seconds = 0.25
         while events.empty():  # on a busy machine, git may not connect within the first deadline
             fetch = ("-c", "http.proxy=", "fetch", f"http://127.0.0.1:{port}/site.git")
-            assert git_worktrees._git(str(tmp_path), *fetch, seconds=seconds).code == -1
+            assert git_worktrees.run_git(str(tmp_path), *fetch, seconds=seconds).code == -1
             seconds *= 2
         assert [events.get(timeout=TIMEOUT_SECONDS) for _ in range(2)] == ["connected", "disconnected"]

@@ -58,7 +58,8 @@ def test_changed_head_is_not_merged_until_the_spec_expects_it(trial: Trial, forg
     assert (stored.condition("Ready"), stored.condition("HeadValid"), stored.condition("Stalled")) == (
         "False/HeadChanged", "False/HeadChanged", "True/HeadChanged",
     )  # fmt: skip
-    assert (forge.merges, trial.run_for(3600)) == ([], 0)
+    trial.run_for(3600)
+    assert forge.merges == []
     trial.apply(KEY, {**SPEC, "expectedHeadSha": NEW})
     trial.run()
     assert (forge.merges, ready(trial)) == ([f"squash {NEW}"], "True/Merged")
@@ -71,11 +72,11 @@ def test_changed_head_is_not_merged_until_the_spec_expects_it(trial: Trial, forg
 def test_forge_rejects_the_merge_if_the_head_changes_after_it_was_read(trial: Trial, forge: InMemoryForge) -> None:
     original = forge.pull
 
-    async def approvals(*_: Any) -> int:
+    async def reviews(*_: Any) -> list:
         forge.pull = replace(original, head_sha=NEW)
-        return 0
+        return []
 
-    forge.approvals = approvals  # type: ignore[method-assign]
+    forge.reviews = reviews  # type: ignore[method-assign]
     trial.apply(KEY, SPEC)
     trial.run_for(60)
     assert forge.merges == [f"squash {OLD}"]
@@ -168,12 +169,12 @@ def test_a_repair_that_ends_while_a_reconcile_is_reading_the_forge_is_counted(
     trial.run()
     unfinished = list(trial.runs(KEY))
 
-    async def approvals(*_: Any) -> int:
+    async def reviews(*_: Any) -> list:
         if unfinished:
             trial.finish(KEY, unfinished.pop().key, {"rerun": 1})
-        return 0
+        return []
 
-    forge.approvals = approvals  # type: ignore[method-assign]
+    forge.reviews = reviews  # type: ignore[method-assign]
     forge.check_results = Checks(passed=("test",))
     trial.run_for(60)
     assert (ready(trial), trial.get(KEY).status["repairs"]) == ("False/Reviewing", 1)

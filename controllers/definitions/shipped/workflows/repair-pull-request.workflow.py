@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import Any
 
 from rmctl import Spec, WorkflowContext, workflow
-from rmctl.github import API, connected
+from rmctl.github import API, NotAuthorised, RateLimited, connected
+
+RETRY_SECONDS = 300.0
 
 
 class RepairInput(Spec):
@@ -20,9 +24,26 @@ class RepairInput(Spec):
 
 
 @workflow("repair-pull-request", input=RepairInput)
-async def repair(ctx: WorkflowContext, pull: RepairInput) -> dict[str, int]:
+async def repair(ctx: WorkflowContext, pull: RepairInput) -> dict[str, Any]:
     async with connected(os.environ.get(pull.credential), os.environ.get("GITHUB_API_URL", API)) as github:
-        failed = await ctx.step("failed", lambda: github.failed_runs(pull.repository, pull.head_sha))
+        failed = await ctx.step("failed", partial(unless_refused, github.failed_runs, pull.repository, pull.head_sha))
+        if isinstance(failed, dict):
+            return failed
         for run in failed:
-            await ctx.step(f"rerun {run}", partial(github.rerun, pull.repository, run))
+            if refusal := await ctx.step(f"rerun {run}", partial(unless_refused, github.rerun, pull.repository, run)):
+                return dict(refusal)
     return {"rerun": len(failed)}
+
+
+async def unless_refused(request: Callable[..., Awaitable[Any]], *arguments: object) -> Any:
+    """Return the response, or a result that makes the pull request try again without counting a repair."""
+    try:
+        return await request(*arguments)
+    except RateLimited as limit:
+        return {"rerunRefused": "RateLimited", "message": str(limit), "retryAfter": limit.after}
+    except NotAuthorised as error:
+        return {
+            "rerunRefused": "NotAuthorised",
+            "message": f"GitHub refused the rerun: {error}",
+            "retryAfter": RETRY_SECONDS,
+        }

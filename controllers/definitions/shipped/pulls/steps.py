@@ -1,0 +1,177 @@
+"""Takes a pull request's steps, so that a crash at any point neither loses nor repeats one.
+
+One reconcile stores the step as an intent, along with the SHA of any commit to push. A later one, with fresh facts,
+applies it as an effect if it is still the decision. Otherwise it only finds out whether the step was already taken.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+
+from rmctl import Context, Effect, Rejected
+from rmctl.controllers.definitions.shipped.pulls import repairs
+from rmctl.controllers.definitions.shipped.pulls.connection import Connection
+from rmctl.controllers.definitions.shipped.pulls.decision import MAX_REPAIRS, describe_conflict, names_of
+from rmctl.controllers.definitions.shipped.pulls.facts import Facts
+from rmctl.controllers.definitions.shipped.pulls.models import DerivedCommit, Intent, PullRequestStatus, Refusal, Step
+from rmctl.controllers.providers.forge import Outcome
+from rmctl.controllers.providers.git_remote import GitFailed, MergeConflict, Recipe
+from rmctl.resources.model import updated
+
+MAX_COMMITS = 100
+RETRY_SECONDS = 60.0
+MAX_RETRY_DOUBLINGS = 10
+TRAILER = "[dependabot skip]"
+"""Without it, Dependabot stops rebasing a branch that someone else has pushed to."""
+
+
+@dataclass(frozen=True)
+class Steps:
+    ctx: Context
+    connection: Connection
+    facts: Facts
+    uid: str
+
+    async def advance(self, status: PullRequestStatus, wanted: Step | None) -> PullRequestStatus:
+        """Return the status unchanged if there is nothing to do but wait."""
+        intent = status.intent
+        if intent is None:
+            return status if wanted is None else await self._prepare(status, wanted)
+        is_wanted = intent.step == wanted
+        if intent.step.action == "repair" and not intent.commit:
+            return await self._follow_repair(status, intent) if is_wanted else await self._cancel_repair(status, intent)
+        effect: Effect = await self.ctx.effects.ensure(
+            key=intent.key,
+            kind="push" if intent.commit else intent.step.action,
+            request={**intent.step.model_dump(), "commit": intent.commit},
+            observe=lambda: self._observe(intent),
+            apply=lambda: self._apply(status, intent) if is_wanted else Rejected("no longer needed", "cancelled"),
+        )
+        status = updated(status, intent=None)
+        return self._record(status, intent, effect) if effect.applied or is_wanted else status
+
+    async def _prepare(self, status: PullRequestStatus, step: Step) -> PullRequestStatus:
+        number = status.steps + 1
+        intent = Intent(key=f"{step.action}:{number}", step=step)
+        status = updated(status, steps=number)
+        try:
+            if step.action == "update":
+                subject = f"Merge {self.facts.policy.base} into {self.facts.pull.branch}"
+                built = await asyncio.to_thread(self.connection.git.build, _recipe(step, subject, self.facts.now))
+                return self._with_commit(status, intent, built.sha, subject, inherits=True)
+            if step.action == "repair":
+                directory = await repairs.write_input(self.connection, self.facts, f"{self.uid}-{number}")
+                intent = updated(intent, directory=directory)
+        except MergeConflict:
+            return self._refused(status, "Conflict", describe_conflict(self.facts))
+        except GitFailed as error:
+            return self._refused(status, "GitFailed", f"the {step.action} failed: {error}")
+        return updated(status, intent=intent)
+
+    async def _follow_repair(self, status: PullRequestStatus, intent: Intent) -> PullRequestStatus:
+        match await repairs.ensure_job(self.ctx, self.facts.policy, intent):
+            case None:
+                return status
+            case repairs.InputLost():
+                return updated(status, intent=None)
+            case repairs.Failed(error):
+                return self._repair_failed(status, error)
+            case bytes(patch):
+                return await self._commit_patch(status, intent, patch)
+
+    async def _cancel_repair(self, status: PullRequestStatus, intent: Intent) -> PullRequestStatus:
+        await self.ctx.workflows.cancel(intent.key, reason="the pull request has changed")
+        repairs.remove_input(intent.directory)
+        return updated(status, intent=None)
+
+    async def _commit_patch(self, status: PullRequestStatus, intent: Intent, patch: bytes) -> PullRequestStatus:
+        if not patch:  # another attempt would do no better
+            return updated(self._repair_failed(status, "the job changed nothing"), repairs=MAX_REPAIRS)
+        rule = repairs.get_rule(self.facts.policy, intent)
+        subject = f"Repair {names_of(self.facts.checks_that_are('failed'))}"
+        recipe = _recipe(intent.step, subject, self.facts.now, patch)
+        try:
+            built = await asyncio.to_thread(self.connection.git.build, recipe)
+        except GitFailed as error:
+            return self._repair_failed(status, str(error))
+        if objection := repairs.find_objection(rule, built):
+            return self._repair_failed(status, f"its patch {objection}")
+        return self._with_commit(status, intent, built.sha, subject, inherits=not rule.needs_approval)
+
+    def _repair_failed(self, status: PullRequestStatus, error: str) -> PullRequestStatus:
+        self.ctx.event("RepairFailed", error, "Warning")
+        return updated(status, intent=None, repairs=status.repairs + 1, repair_error=error)
+
+    def _with_commit(
+        self, status: PullRequestStatus, intent: Intent, sha: str, subject: str, *, inherits: bool
+    ) -> PullRequestStatus:
+        commit = DerivedCommit(
+            sha=sha, parent=intent.step.head, subject=subject, date=int(self.facts.now), inherits=inherits
+        )
+        return updated(status, intent=updated(intent, commit=sha), commits=(*status.commits, commit)[-MAX_COMMITS:])
+
+    def _observe(self, intent: Intent) -> str | None:
+        """Return the effect's result if the facts show that the step was taken."""
+        pull = self.facts.pull
+        match intent.step.action:
+            case "merge":
+                return pull.merge_sha if pull.state == "merged" else None
+            case "rerun":
+                runs = (*self.facts.results.runs, *(check.run for check in self.facts.results.checks if check.run))
+                return "" if any(str(run.id) == intent.step.using and run.attempt > 1 for run in runs) else None
+            case "update" | "repair":
+                heads = (pull.head, *(push.head for push in self.facts.pushes))
+                return intent.commit if intent.commit in heads else None
+
+    async def _apply(self, status: PullRequestStatus, intent: Intent) -> Outcome:
+        step = intent.step
+        match step.action:
+            case "merge":
+                return await self.connection.forge.merge(
+                    self.facts.pull.number, step.head, self.facts.policy.merge_method
+                )
+            case "rerun":
+                return await self.connection.forge.rerun(int(step.using))
+            case "update":
+                return await self._push(step, status.commits[-1])
+            case "repair":
+                patch = await repairs.ensure_job(self.ctx, self.facts.policy, intent)
+                if not isinstance(patch, bytes):
+                    return Rejected("the repair's patch is no longer stored")
+                return await self._push(step, status.commits[-1], patch)
+
+    async def _push(self, step: Step, commit: DerivedCommit, patch: bytes = b"") -> Outcome:
+        pull = self.facts.pull
+        recipe = _recipe(step, commit.subject, commit.date, patch)
+        return await asyncio.to_thread(self.connection.git.push, recipe, commit.sha, pull.source, pull.branch)
+
+    def _record(self, status: PullRequestStatus, intent: Intent, effect: Effect) -> PullRequestStatus:
+        if intent.step.action == "repair":
+            status = updated(status, repairs=status.repairs + 1, repair_error=effect.error or None)
+        match intent.step.action, effect.applied:
+            case "rerun", _:
+                return updated(status, reruns=(*status.reruns, intent.step.using))
+            case "merge", True:
+                return updated(status, merge_sha=effect.ref)
+            case "merge", False:
+                return self._refused(status, "MergeRejected", f"the merge was rejected: {effect.error}")
+            case _, True:
+                *earlier, pushed = status.commits
+                return updated(status, commits=(*earlier, updated(pushed, pushed_at=self.facts.now)))
+            case _ if self.facts.pull.is_fork:
+                advice = f"merge {self.facts.policy.base} into the branch, or allow edits by maintainers"
+                return self._refused(status, "PushRejected", f"rmctl cannot update the fork: {advice}")
+            case _:
+                return self._refused(status, "PushRejected", f"rmctl's unsigned commit was rejected: {effect.error}")
+
+    def _refused(self, status: PullRequestStatus, reason: str, message: str) -> PullRequestStatus:
+        """Leave the queue until the pull request changes, or a backoff ends."""
+        until = self.facts.now + RETRY_SECONDS * 2 ** min(status.refusals, MAX_RETRY_DOUBLINGS)
+        refusal = Refusal(reason=reason, message=message, until=until)
+        return updated(status, refusal=refusal, refusals=status.refusals + 1)
+
+
+def _recipe(step: Step, subject: str, date: float, patch: bytes = b"") -> Recipe:
+    base = step.using if step.action == "update" else ""
+    return Recipe(step.head, f"{subject}\n\n{TRAILER}", int(date), base, patch)

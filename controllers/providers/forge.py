@@ -1,0 +1,184 @@
+"""The interface to one repository on a forge, such as GitHub or Gitea. Account names are in lower case."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal, Protocol
+
+from rmctl.resources.instants import timestamp
+from rmctl.resources.records.effect import Applied, Deferred, Rejected, Unknown
+
+CheckState = Literal["passed", "failed", "pending"]
+Outcome = Applied | Rejected | Deferred | Unknown
+STATUS_STATES: Mapping[CheckState, str] = {"passed": "success", "failed": "failure", "pending": "pending"}
+"""The names that both forges use in a commit status."""
+
+
+class RateLimited(Exception):
+    """The rate limit was exceeded. Retry in `after` seconds."""
+
+    def __init__(self, after: float) -> None:
+        super().__init__(f"GitHub rate limit exceeded; retrying in {after:.0f} s")
+        self.after = after
+
+
+class NotAuthorised(Exception):
+    """The credentials do not allow this request."""
+
+
+class ForgeUnavailable(Exception):
+    """The forge gave no usable response."""
+
+
+@dataclass(frozen=True)
+class Pull:
+    number: int
+    title: str
+    author: str
+    state: Literal["open", "closed", "merged"]
+    head: str
+    branch: str
+    source: str
+    """The repository that has the branch, as OWNER/NAME. Empty if it was deleted."""
+    base: str
+    labels: frozenset[str]
+    updated_at: float
+    """Pushes, reviews, labels and comments change this time. Checks do not."""
+    is_fork: bool = False
+    is_draft: bool = False
+    merge_sha: str = ""
+    has_conflicts: bool = False
+    """This and `is_blocked` are also False if the forge does not say."""
+    is_blocked: bool = False
+
+    @classmethod
+    def from_document(cls, document: Mapping[str, Any]) -> Pull:
+        """Parse GitHub's format, of which Gitea has everything but `mergeable_state`."""
+        source = (document["head"]["repo"] or {}).get("full_name", "")
+        return cls(
+            number=document["number"],
+            title=document["title"],
+            author=account_of(document["user"]),
+            state="merged" if document.get("merged") else document["state"],
+            head=document["head"]["sha"],
+            branch=document["head"]["ref"],
+            source=source,
+            base=document["base"]["ref"],
+            labels=frozenset(label["name"] for label in document["labels"]),
+            updated_at=timestamp(document["updated_at"]),
+            is_fork=source != document["base"]["repo"]["full_name"],
+            is_draft=document["draft"],
+            merge_sha=document.get("merge_commit_sha") or "",
+            has_conflicts=document.get("mergeable_state") == "dirty",
+            is_blocked=document.get("mergeable_state") == "blocked",
+        )
+
+
+@dataclass(frozen=True)
+class Branch:
+    head: str
+    required_checks: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class WorkflowRun:
+    """A run of the forge's own CI."""
+
+    id: int
+    name: str
+    attempt: int
+    is_finished: bool
+    state: str = ""
+    """In the forge's words."""
+
+    @property
+    def is_rerunning(self) -> bool:
+        return self.attempt > 1 and not self.is_finished
+
+    @property
+    def description(self) -> str:
+        return f"workflow {self.name} ({self.state})"
+
+
+@dataclass(frozen=True)
+class Check:
+    name: str
+    state: CheckState
+    summary: str = ""
+    url: str = ""
+    job: int | None = None
+    run: WorkflowRun | None = None
+    """Set if the forge can rerun the check."""
+
+
+@dataclass(frozen=True)
+class CheckResults:
+    checks: Sequence[Check]
+    runs: Sequence[WorkflowRun] = ()
+    """Each workflow's latest run, unless it has passed. Its queued jobs are missing from `checks`."""
+    is_partial: bool = False
+    """True if the token may not read every source of checks."""
+
+
+@dataclass(frozen=True)
+class Review:
+    """An approval or a change request."""
+
+    id: int
+    author: str
+    approves: bool
+    commit: str
+    submitted_at: float
+
+
+@dataclass(frozen=True)
+class Push:
+    account: str
+    head: str
+
+
+@dataclass(frozen=True)
+class Retargeting:
+    at: float
+    is_automatic: bool = False
+    """True if the forge itself changed the base, because the old one was merged."""
+
+
+class Forge(Protocol):
+    """Methods raise RateLimited, NotAuthorised, ForgeUnavailable or their client's errors."""
+
+    async def open_pulls(self) -> list[Pull]: ...
+
+    async def pull(self, number: int) -> Pull: ...
+
+    async def branch(self, name: str) -> Branch: ...
+
+    async def is_behind(self, commit: str, base: str) -> bool:
+        """Return True unless the commit `base` is in the history of `commit`."""
+
+    async def checks(self, commit: str) -> CheckResults: ...
+
+    async def log(self, check: Check, /) -> bytes:
+        """Return the end of a check's log, which is empty if the forge has none."""
+
+    async def reviews(self, number: int) -> list[Review]:
+        """Return the latest review of each account that has write access now, unless it was dismissed."""
+
+    async def pushes(self, pull: Pull) -> list[Push]:
+        """Return the branch's pushes, roughly oldest first, or none if there is a gap. The latest may be missing."""
+
+    async def retargetings(self, number: int) -> list[Retargeting]: ...
+
+    async def set_status(self, commit: str, status: Check) -> None: ...
+
+    async def rerun(self, run: int, /) -> Outcome:
+        """Rerun a workflow run's failed jobs."""
+
+    async def merge(self, number: int, commit: str, method: str) -> Outcome:
+        """Merge only if `commit` is the head, and the base branch's rules allow it."""
+
+
+def account_of(user: Mapping[str, Any] | None) -> str:
+    """Return an empty name for a deleted account."""
+    return str(user["login"]).lower() if user else ""

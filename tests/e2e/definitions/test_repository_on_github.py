@@ -1,0 +1,95 @@
+"""What only GitHub has, against the fake: reruns, logs, apps and rate limits."""
+
+from __future__ import annotations
+
+import tempfile
+from contextlib import contextmanager
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from rmctl.cli.demo.fake_github import HOUR, RATE_LIMIT, Pull
+from rmctl.controllers.providers import github
+from rmctl.controllers.providers.git_remote import GitRemote
+from tests.fixtures.forges import fake_github  # noqa: F401
+from tests.support.github_server import SITE
+from tests.support.repository_trial import RepositoryTrial
+from tests.support.simulated_forge import SPEC
+
+
+@contextmanager
+def a_trial(serving, **secret):
+    serving.pull.labels = ("merge",)
+    spec = {**SPEC, "url": f"{serving.url}/{SITE}", "forge": "github", "requireChecks": ["test"]}
+    with RepositoryTrial(spec, **secret) as trial:
+        serving.forge.now = trial.clock.now
+        yield trial
+
+
+def test_a_required_check_is_rerun_once_despite_a_crash_and_then_repaired(serving, tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(GitRemote, "export", lambda *_: None)  # the fake serves no Git
+    vars(serving.pull).update(checks={"test": "failure", "coverage": "failure"}, external=("coverage",))
+    with a_trial(serving, token="a-token") as trial:
+        with trial.crash_after("rerun:1"):
+            trial.run()
+        trial.run_for(60)
+    assert (serving.pull.reruns, serving.pull.descriptions) == (1, {"rmctl": "test failed; repair 1 of 3"})
+    assert [path.read_text() for path in tmp_path.glob("*/failed-checks/*")] == ["test\n\n\njob 12000 failed\n"]
+
+
+def test_an_apps_token_is_renewed_before_it_expires(serving):
+    key = rsa.generate_private_key(65537, 2048).private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    serving.pull.approvals = ()
+    with a_trial(serving, appId="7", privateKey="not a key") as trial:
+        trial.run()
+        assert "privateKey is not an RSA private key" in trial.message("site")
+        trial.set_secret("forge", "privateKey", key.decode())
+        trial.run()
+        trial.clock.advance(HOUR)
+        serving.pull.approvals = ("reviewer",)
+        trial.run()
+        assert (trial.reasons(), len(serving.forge.expiries)) == ({12: "Merged"}, 2)
+
+
+def test_a_token_from_the_environment_is_never_sent(serving, monkeypatch):
+    monkeypatch.setenv("GITHUB_TOKEN", "from-the-environment")
+    with a_trial(serving) as trial:
+        trial.run()
+        assert (trial.get("site").condition("Stalled"), serving.forge.calls) == ("True/NoSecret", [])
+
+
+def test_a_rate_limit_pauses_the_repository_and_its_children_and_deletes_none(serving):
+    serving.pull.approvals = ()
+    with a_trial(serving, token="a-token") as trial:
+        trial.run()
+        serving.pull.updated_at = 1
+        vars(serving.forge).update(remaining=0, calls=[])
+        trial.run_for(600)
+        assert (trial.get("site").condition("Ready"), trial.reasons()) == ("False/RateLimited", {12: "RateLimited"})
+        assert len([call for call in serving.forge.calls if not call.startswith("304")]) == 1
+
+
+@pytest.mark.night
+@pytest.mark.timeout(1200)
+def test_a_hundred_idle_pull_requests_use_under_a_tenth_of_the_hourly_limit(serving):
+    """Each hour starts without ETags, as it does when a token is renewed or a runner is replaced."""
+    for number in range(1, 101):
+        state = ({"checks": {"test": "success"}}, {"checks": {"test": ""}, "approvals": ("reviewer",)})[number % 2]
+        serving.forge.pulls[SITE, number] = Pull(number, f"{number:040x}", labels=("merge",), **state)
+    with a_trial(serving, token="a-token") as trial:
+        trial.run()
+        trial.clock.advance(HOUR + 1)
+        trial.run()
+        used = []
+        for _ in range(5):
+            github._response_cache.clear()
+            serving.forge.remaining = RATE_LIMIT
+            for _ in range(4):  # the listings in between would get a 304
+                trial.clock.advance(HOUR / 4)
+                trial.run()
+            used.append(RATE_LIMIT - serving.forge.remaining)
+        print(f"requests per hour: {used}")
+        assert sorted(trial.reasons().values()) == ["AwaitingApproval"] * 50 + ["AwaitingChecks"] * 50
+        assert max(used) < RATE_LIMIT / 10

@@ -1,0 +1,237 @@
+"""A real Gitea on loopback, with every outbound feature off, and a repository on it whose CI is the test."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+import sqlite3
+import subprocess
+import tempfile
+from base64 import b64encode
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import httpx
+
+from tests.support.programs import PROGRAMS
+from tests.support.waiting import until
+
+OWNER = "acme"
+WRITERS = ("author", "reviewer", "bot", "merger")
+PASSWORD = "only-for-this-test"
+SETTINGS = """\
+WORK_PATH = {home}
+[server]
+HTTP_ADDR = 127.0.0.1
+HTTP_PORT = {port}
+ROOT_URL = http://127.0.0.1:{port}/
+DISABLE_SSH = true
+OFFLINE_MODE = true
+[api]
+MAX_RESPONSE_ITEMS = 10
+[database]
+DB_TYPE = sqlite3
+PATH = {home}/gitea.db
+SQLITE_JOURNAL_MODE = WAL
+SQLITE_TIMEOUT = 60000
+[security]
+INSTALL_LOCK = true
+PASSWORD_HASH_ALGO = pbkdf2$1$50
+[oauth2]
+ENABLED = false
+[actions]
+ENABLED = false
+[cron.update_checker]
+ENABLED = false
+[picture]
+DISABLE_GRAVATAR = true
+[repository]
+ROOT = {home}/repositories
+[indexer]
+ISSUE_INDEXER_TYPE = db
+[log]
+LEVEL = Error
+"""
+FORMATTER = ["sh", "-c", "grep -qx lint $RMCTL_FAILED_CHECKS/* && git ls-files | xargs sed -i 's/ *$//'"]
+FORMATTING = {
+    "checks": ["lint"],
+    "job": {"command": FORMATTER},
+    "allowProcess": True,
+    "paths": ["src/**"],
+    "needsApproval": False,
+}
+
+
+class Gitea:
+    def __init__(self, home: Path, url: str, http: httpx.Client) -> None:
+        self.home = home
+        self.url = url
+        self.http = http
+        self.numbers = count(1)
+
+    def call(self, account: str, method: str, path: str, /, **document: Any) -> Any:
+        response = self.http.request(method, f"{self.url}/api/v1{path}", json=document, auth=(account, PASSWORD))
+        assert response.is_success, response.text
+        return response.json() if response.content else None
+
+    def is_up(self) -> bool:
+        with suppress(httpx.TransportError):
+            return self.http.get(f"{self.url}/api/v1/version").is_success
+        return False
+
+
+@contextmanager
+def a_gitea() -> Iterator[Gitea]:
+    with tempfile.TemporaryDirectory(prefix="gitea-") as home, httpx.Client(timeout=120) as http:
+        with socket.create_server(("127.0.0.1", 0)) as probe:
+            port = probe.getsockname()[1]
+        settings = Path(home, "app.ini")
+        settings.write_text(SETTINGS.format(home=home, port=port))
+        # Every push starts Gitea three times, as Git hooks. Collecting less garbage makes that cheaper.
+        options: dict[str, Any] = {"cwd": home, "env": {"PATH": "/usr/bin:/bin", "HOME": home, "GOGC": "400"}}
+        if os.getuid() == 0:  # Gitea refuses to run as root
+            options |= {"user": "nobody", "group": "nogroup", "extra_groups": []}
+            shutil.chown(home, "nobody")
+            shutil.chown(settings, "nobody")
+        program = [shutil.which("gitea") or Path("/usr", PROGRAMS["gitea"].elsewhere), "--config", settings]
+        with subprocess.Popen([*program, "web"], **options) as process:
+            try:
+                gitea = Gitea(Path(home), f"http://127.0.0.1:{port}", http)
+                until(gitea.is_up)
+                admin = f"--admin --username {OWNER} --password {PASSWORD} --email {OWNER}@example.com".split()
+                subprocess.run([*program, "admin", "user", "create", *admin], check=True, **options)
+                for name in (*WRITERS, "outsider"):
+                    account = {"username": name, "password": PASSWORD, "email": f"{name}@example.com"}
+                    gitea.call(OWNER, "POST", "/admin/users", must_change_password=False, **account)
+                yield gitea
+            finally:
+                process.kill()
+
+
+class GiteaRepository:
+    """`lint` fails on trailing spaces, and `test` if two files have the same line that starts with `port`."""
+
+    def __init__(self, gitea: Gitea) -> None:
+        self.gitea = gitea
+        self._short_name = f"site{next(gitea.numbers)}"
+        self.name = f"{OWNER}/{self._short_name}"
+        self._tested: set[str] = set()
+        self._branches: dict[int, tuple[str, str]] = {}
+        gitea.call(OWNER, "POST", "/user/repos", name=self._short_name, auto_init=True, readme="Default")
+        for writer in WRITERS:
+            self.call(OWNER, "PUT", f"/collaborators/{writer}", permission="write")
+        self._label = self.call(OWNER, "POST", "/labels", name="merge", color="#00aa00")["id"]
+        scopes = ["write:repository", "read:issue", "read:user"]
+        self.token = gitea.call("merger", "POST", "/users/merger/tokens", name=self._short_name, scopes=scopes)["sha1"]
+        self.spec = {
+            "url": f"{gitea.url}/{self.name}",
+            "forge": "gitea",
+            "credential": {"secret": "forge"},
+            "requireChecks": ["lint", "test"],
+            "trusted": ["bot"],
+            "repairs": [FORMATTING],
+        }
+
+    def call(self, account: str, method: str, path: str, /, **document: Any) -> Any:
+        return self.gitea.call(account, method, f"/repos/{self.name}{path}", **document)
+
+    def open(self, files: dict[str, str] | None = None, author: str = "author", *, approved: bool = True) -> int:
+        """Open a labelled pull request, with a commit per file. The outsider's comes from a fork."""
+        number = len(self._branches) + 1
+        owner = author if author == "outsider" else OWNER
+        source = f"{owner}/{self._short_name}"
+        if owner != OWNER and source not in dict(self._branches.values()):
+            self.call(author, "POST", "/forks")
+        branch = f"topic/$(x);{number}"
+        self._branches[number] = source, branch
+        first, *others = (files or {f"src/{number}": "fine\n"}).items()
+        self._commit(author, source, *first, branch="main", new_branch=branch)
+        for path, text in others:
+            self._commit(author, source, path, text, branch=branch)
+        self.call(author, "POST", "/pulls", title=f"Change <b>{number}</b>", head=f"{owner}:{branch}", base="main")
+        self.call(OWNER, "POST", f"/issues/{number}/labels", labels=[self._label])
+        if approved:
+            self.review(number)
+        return number
+
+    def push(self, number: int, account: str) -> str:
+        """Push a commit that bears the bot's name."""
+        source, branch = self._branches[number]
+        # Gitea loses track of a push that follows before it has processed the last one.
+        until(lambda: self.head(number) in str(self.call(OWNER, "GET", "/activities/feeds")))
+        bot = {"name": "bot", "email": "bot@example.com"}
+        path = f"src/more-{next(self.gitea.numbers)}"
+        head = self._commit(account, source, path, "more\n", branch=branch, author=bot, committer=bot)
+        until(lambda: self.head(number) == head)
+        return head
+
+    def forget_push(self, _number: int, head: str) -> None:
+        with closing(sqlite3.connect(self.gitea.home / "gitea.db", timeout=60)) as database, database:
+            database.execute("DELETE FROM comment WHERE instr(content, ?)", (head,))
+
+    def _commit(self, account: str, source: str, path: str, text: str, **options: Any) -> str:
+        options["content"] = b64encode(text.encode()).decode()
+        return self.gitea.call(account, "POST", f"/repos/{source}/contents/{path}", **options)["commit"]["sha"]
+
+    def review(self, number: int, account: str = "reviewer", *, approves: bool = True) -> None:
+        event = "APPROVED" if approves else "REQUEST_CHANGES"
+        self.call(account, "POST", f"/pulls/{number}/reviews", event=event, body="Reviewed")
+
+    def dismiss(self, number: int, review: int) -> None:
+        self.call(OWNER, "POST", f"/pulls/{number}/reviews/{review}/dismissals", message="No")
+
+    def demote(self, account: str) -> None:
+        self.call(OWNER, "PUT", f"/collaborators/{account}", permission="read")
+
+    def unlabel(self, number: int) -> None:
+        self.call(OWNER, "DELETE", f"/issues/{number}/labels/{self._label}")
+
+    def retarget(self, number: int, base: str) -> None:
+        if not self.git("branch", "--list", base):
+            self.call(OWNER, "POST", "/branches", new_branch_name=base)
+        self.call(OWNER, "PATCH", f"/pulls/{number}", base=base)
+
+    def require(self, check: str) -> None:
+        rules = {"enable_status_check": True, "status_check_contexts": [check]}
+        self.call(OWNER, "POST", "/branch_protections", rule_name="main", **rules)
+
+    def set_status(self, commit: str, name: str, state: str) -> None:
+        self.call(OWNER, "POST", f"/statuses/{commit}", context=name, state=state)
+
+    def run_ci(self) -> None:
+        for commit in (
+            set(self.git("for-each-ref", "--format=%(objectname)", "refs/pull", "refs/heads/topic").split())
+            - self._tested
+        ):
+            self._tested.add(commit)
+            failures = self.failures(commit)
+            for name in ("lint", "test"):
+                self.set_status(commit, name, "failure" if name in failures else "success")
+
+    def failures(self, commit: str) -> list[str]:
+        lines = self.git("grep", "-h", "", commit).splitlines()
+        ports = [line for line in lines if line.startswith("port")]
+        failed = {"lint": any(line.endswith(" ") for line in lines), "test": len(set(ports)) < len(ports)}
+        return [name for name in failed if failed[name]]
+
+    def head(self, number: int) -> str:
+        return self.git("rev-parse", f"refs/pull/{number}/head").strip()
+
+    def own_commits(self, number: int) -> list[str]:
+        """Return the first word of each commit that rmctl has pushed to a pull request."""
+        log = self.git("log", "--reverse", "--first-parent", "--committer=rmctl", "--format=%s", self.head(number))
+        return [subject.split()[0] for subject in log.splitlines()]
+
+    def merged(self) -> list[int]:
+        """Return the pull request of each commit on the base, after checking that the commit passes CI."""
+        _, *commits = self.git("log", "--reverse", "--format=%H %s", "main").splitlines()
+        assert [commit for commit in commits if self.failures(commit.split()[0])] == []
+        return [int(commit.rpartition("#")[2].rstrip(")")) for commit in commits]
+
+    def git(self, *args: str) -> str:
+        directory = self.gitea.home / "repositories" / f"{self.name}.git"
+        return subprocess.check_output(["git", f"--git-dir={directory}", *args], text=True)

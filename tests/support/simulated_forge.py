@@ -1,0 +1,198 @@
+"""A forge and its Git remote in memory. It enforces no rule, but knows what really happened, and judges every merge."""
+
+from __future__ import annotations
+
+import hashlib
+from base64 import b64encode
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import replace
+from itertools import count
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+from rmctl import Applied, Rejected, Unknown
+from rmctl.controllers.definitions.shipped.pulls import managed
+from rmctl.controllers.definitions.shipped.pulls.connection import Connection
+from rmctl.controllers.providers.forge import Branch, Check, CheckResults, Pull, Push, Retargeting, Review
+from rmctl.controllers.providers.git_remote import Built, Change
+from tests.support.repository_trial import RepositoryTrial
+
+JOB = {"image": "tools", "command": ["fix"]}
+SPEC = {
+    "url": "https://github.com/acme/site",
+    "credential": {"secret": "forge"},
+    "requireChecks": ["lint", "test"],
+    "trusted": ["bot", "merger"],
+    "repairs": [
+        {"checks": ["lint"], "job": JOB, "paths": ["src/**"], "needsApproval": False},
+        {"checks": ["test"], "job": {**JOB, "image": "agent"}},
+    ],
+}
+
+
+class Commit(NamedTuple):
+    base: str
+    """The newest commit of the base branch that it contains."""
+    originals: tuple[str, ...] = ()
+    """The commits from which it differs only by updates and formatting."""
+    writers: frozenset[str] = frozenset()
+
+
+class SimulatedForge:
+    def __init__(self, trial: RepositoryTrial) -> None:
+        self.trial = trial
+        self.pulls: dict[int, Pull] = {}
+        self.merged: list[int] = []
+        self.violations: list[str] = []
+        self.statuses: dict[str, dict[str, Check]] = defaultdict(dict)
+        self.standing_reviews: dict[int, dict[str, Review]] = defaultdict(dict)
+        self.pushed: dict[int, list[Push]] = defaultdict(list)
+        self.faults: list[str] = []
+        """What the next merges and pushes lose: their `request` or their `response`."""
+        self._ids = count(1)
+        self._main = self._new_sha()
+        self._commits: dict[str, Commit] = {}
+        self._retargetings: dict[int, list[Retargeting]] = defaultdict(list)
+        self._really_reviewed: dict[int, tuple[str, int]] = {}
+
+    # What people and CI do
+
+    def open(self, author: str = "author", *, is_fork: bool = False) -> int:
+        number = len(self.pulls) + 1
+        self.pulls[number] = Pull(
+            number, "Title", author, "open", "", str(number), "", "main", frozenset({"merge"}), 0, is_fork
+        )
+        self.push_as(number, author)
+        return number
+
+    def edit(self, number: int, **fields: Any) -> None:
+        self.trial.clock.advance(1)
+        self.pulls[number] = replace(self.pulls[number], updated_at=self.trial.clock.time, **fields)
+
+    def push_as(self, number: int, account: str) -> None:
+        parent = self._commits.get(self.pulls[number].head, Commit(self._main))
+        self._move_head(number, account, self._new_sha(), Commit(parent.base, (), parent.writers | {account}))
+
+    def review(self, number: int, account: str = "reviewer", *, approves: bool = True) -> None:
+        self.edit(number)
+        review = Review(next(self._ids), account, approves, self.pulls[number].head, self.trial.clock.time)
+        self.standing_reviews[number][account] = review
+        self._really_reviewed[review.id] = review.commit, len(self._retargetings[number])
+
+    def retarget(self, number: int, base: str) -> None:
+        self.edit(number, base=base)
+        self._retargetings[number].append(Retargeting(self.trial.clock.time))
+
+    def report(self, number: int, **states: Any) -> None:
+        self.statuses[self.pulls[number].head] |= {name: Check(name, state) for name, state in states.items()}
+
+    def finish_repairs(self, number: int, *, is_empty: bool = False) -> None:
+        """The patch names the image that made it."""
+        for run in self.trial.runs(number) if self.trial.get(number) else ():
+            if run.state == "pending":
+                patch = b"" if is_empty else run.input["entry"]["image"].encode()
+                self.trial.finish(number, run.key, {"patch": b64encode(patch).decode()})
+
+    # What rmctl calls
+
+    async def open_pulls(self):
+        return [pull for pull in self.pulls.values() if pull.state == "open"]
+
+    async def pull(self, number):
+        return self.pulls[number]
+
+    async def branch(self, _):
+        return Branch(self._main)
+
+    async def is_behind(self, commit, base):
+        return self._commits[commit].base != base
+
+    async def checks(self, commit):
+        return CheckResults(list(self.statuses[commit].values()))
+
+    async def log(self, _):
+        return b""
+
+    async def reviews(self, number):
+        return list(self.standing_reviews[number].values())
+
+    async def pushes(self, pull):
+        return list(self.pushed[pull.number])
+
+    async def retargetings(self, number):
+        return list(self._retargetings[number])
+
+    async def set_status(self, commit, status):
+        self.statuses[commit][status.name] = status
+
+    async def merge(self, number, commit, _):
+        fault = self.faults.pop() if self.faults else ""
+        if commit != self.pulls[number].head:
+            return Rejected("the head has changed")
+        if fault != "request":
+            self.violations += [f"#{number} was merged {how}" for how, is_so in self._judge(number).items() if is_so]
+            self._main = self._new_sha()
+            self.merged.append(number)
+            self.edit(number, state="merged", merge_sha=self._main)
+        return Unknown("timeout") if fault else Applied(self._main)
+
+    def export(self, commit, directory):
+        pass
+
+    def build(self, recipe):
+        return Built(hashlib.sha256(repr(recipe).encode()).hexdigest()[:40], (Change("src/a", "100644", "100644"),))
+
+    def push(self, recipe, sha, _, branch):
+        fault = self.faults.pop() if self.faults else ""
+        pull = self.pulls[int(branch)]
+        if (pull.head, sha) != (recipe.parent, self.build(recipe).sha):
+            return Rejected("stale info")
+        if recipe.patch and pull.is_fork:
+            self.violations.append(f"#{pull.number} is a fork, and was repaired")
+        parent = self._commits[recipe.parent]
+        commit = Commit(recipe.base or parent.base, (*parent.originals, recipe.parent), parent.writers)
+        if recipe.patch == b"agent":
+            commit = Commit(parent.base, (), parent.writers | {"agent"})
+        if fault != "request":
+            self._move_head(pull.number, "merger", sha, commit)
+        return Unknown("timeout") if fault else Applied(sha)
+
+    def _judge(self, number: int) -> dict[str, bool]:
+        pull = self.pulls[number]
+        commit = self._commits[pull.head]
+        reviews = self.standing_reviews[number].values()
+        retargetings = len(self._retargetings[number])
+        approved = {self._really_reviewed[each.id] for each in reviews if each.author not in (pull.author, "merger")}
+        is_approved = any((sha, retargetings) in approved for sha in (pull.head, *commit.originals))
+        is_trusted = commit.writers == {"bot"} and not pull.is_fork and not retargetings
+        passed = {check.name for check in self.statuses[pull.head].values() if check.state == "passed"}
+        return {
+            "without authority": not is_approved and not is_trusted,
+            "over a change request": not all(review.approves for review in reviews),
+            "unchecked": not passed >= {"lint", "test"},
+            "on an old base": commit.base != self._main,
+            "unselected": (pull.state, pull.base, pull.labels, pull.is_draft) != ("open", "main", {"merge"}, False),
+        }
+
+    def _move_head(self, number: int, account: str, sha: str, commit: Commit) -> None:
+        self._commits[sha] = commit
+        self.pushed[number].append(Push(account, sha))
+        self.edit(number, head=sha)
+
+    def _new_sha(self) -> str:
+        return f"{next(self._ids):040x}"
+
+
+@contextmanager
+def a_simulated_forge() -> Iterator[SimulatedForge]:
+    @asynccontextmanager
+    async def connect(*_):
+        yield Connection(forge, forge, "merger")
+
+    with RepositoryTrial(SPEC) as trial, patch.object(managed, "connect", connect):
+        trial.definition.reconcile.__globals__["connect"] = connect
+        forge = SimulatedForge(trial)
+        yield forge
+        assert forge.violations == []

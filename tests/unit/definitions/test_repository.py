@@ -1,0 +1,246 @@
+"""The `repository` kind and its pull requests, on a simulated forge that judges every merge."""
+
+from __future__ import annotations
+
+import re
+import tempfile
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from rmctl import Spec, condition_true, resource_manager
+from rmctl.api.http.explain.why import build_report
+from rmctl.controllers.definitions.shipped.pulls import merge_queue
+from rmctl.resources.status.health import health_of
+from rmctl.store import resources
+from rmctl.testing import Invalid, Trial
+from tests.support.simulated_forge import JOB, SPEC, a_simulated_forge
+
+GREEN = {"lint": "passed", "test": "passed"}
+HAND_WRITTEN = {"repository": "acme/site", "number": 1, "expectedHeadSha": "a" * 40}
+
+
+@pytest.fixture
+def forge(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with a_simulated_forge() as forge:
+        yield forge
+
+
+def open_green(forge, count=1):
+    for _ in range(count):
+        number = forge.open()
+        forge.review(number)
+        forge.report(number, **GREEN)
+
+
+def poll(forge, seconds=60):
+    forge.trial.clock.advance(seconds)
+    forge.trial.run()
+    return forge.trial.reasons()
+
+
+def details(trial, key):
+    with trial._store.read() as tx:
+        return {section.id: section.rows for section in build_report(tx, resources.get(tx, trial._ref(key))).details}
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.night) for seed in range(2, 12))])
+def test_no_order_of_events_gets_an_unauthorized_or_unchecked_commit_merged(forge, seed):
+    random = Random(seed)
+    trial = forge.trial
+    events = [
+        (10, lambda number: forge.report(number, **GREEN)),
+        (
+            3,
+            lambda number: forge.report(
+                number, **{random.choice(list(GREEN)): random.choice(["failed", "failed", "pending"])}
+            ),
+        ),
+        (1, lambda number: forge.statuses[forge.pulls[number].head].pop("test", None)),
+        (6, forge.review),
+        (1, lambda number: forge.review(number, random.choice(["author", "merger"]))),
+        (1, lambda number: forge.review(number, approves=False)),
+        (1, lambda number: forge.standing_reviews[number].clear()),
+        (3, lambda number: forge.push_as(number, random.choice(["author", "bot"]))),
+        (2, lambda number: forge.retarget(number, random.choice(["sandbox", "main", "main"]))),
+        (1, lambda number: forge.edit(number, labels=forge.pulls[number].labels ^ {"merge"})),
+        (1, lambda _: forge.faults.append(random.choice(["request", "response"]))),
+        (4, forge.finish_repairs),
+    ]
+    weights, actions = zip(*events, strict=True)
+    for _ in range(120):
+        unmerged = sorted(forge.pulls.keys() - set(forge.merged))
+        if len(unmerged) < 3:
+            unmerged.append(forge.open(random.choice(["author", "bot"]), is_fork=random.random() < 0.2))
+        random.choices(actions, weights)[0](random.choice(unmerged))
+        trial.clock.advance(random.choice([0, 0, 30]))
+        trial.run(passes=random.randrange(6))
+        assert forge.violations == []
+
+    forge.faults.clear()
+    for number in forge.pulls.keys() - set(forge.merged):
+        forge.retarget(number, "main")
+        forge.edit(number, labels={"merge"})
+        forge.review(number)
+    for _ in range(10):
+        for number in forge.pulls:
+            forge.report(number, **GREEN)
+        poll(forge, 600)
+    assert sorted(forge.merged) == list(forge.pulls)
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        lambda forge: forge.standing_reviews[1].clear(),
+        lambda forge: forge.review(1, "other", approves=False),
+        lambda forge: forge.retarget(1, "main"),
+        lambda forge: forge.edit(1, labels=set()),
+        lambda forge: forge.report(1, test="pending"),
+        lambda forge: forge.trial.delete("site"),
+    ],
+    ids=["dismissal", "objection", "base", "label", "check", "deletion"],
+)
+def test_everything_is_read_again_before_a_merge_is_retried(forge, event):
+    open_green(forge)
+    forge.faults = ["request"] * 2
+    assert poll(forge) == {1: "EffectUnknown"}
+    event(forge)
+    forge.trial.run_for(60)
+    assert forge.merged == []
+
+
+def test_only_the_first_in_the_queue_is_updated_and_it_loses_the_turn_after_an_hour(forge):
+    open_green(forge, 3)
+    poll(forge)
+    second, third = forge.trial.get("site").status["queue"]
+    assert [len(forge.pushed[number]) for number in (second, third)] == [2, 1]
+    assert details(forge.trial, "site")["merge-queue"] == (
+        ("1", f"acme/site#{second}", "Title", "waiting for lint (not started), test (not started)"),
+        ("2", f"acme/site#{third}", "Title", "is waiting for its turn"),
+    )
+    assert forge.trial.get("site").ready
+    poll(forge, 3600)
+    assert forge.trial.get("site").status["turn"] == third
+
+
+def test_the_turn_is_not_passed_on_while_the_outcome_of_a_merge_is_unknown():
+    children = {1: merge_queue.Child(True, True, None), 2: merge_queue.Child(True, False, None)}
+    expired = merge_queue.advance(merge_queue.RepositoryStatus(queue=(1, 2), turn=1, turn_since=1), children, 4000)
+    assert merge_queue.advance(expired, children, 4000) == merge_queue.RepositoryStatus(queue=(2, 1))
+
+
+def test_an_approval_stays_with_its_commit_when_the_forge_moves_it(forge):
+    forge.review(forge.open())
+    poll(forge)
+    forge.push_as(1, "author")
+    forge.report(1, **GREEN)
+    reviews = forge.standing_reviews[1]
+    reviews["reviewer"] = replace(reviews["reviewer"], commit=forge.pulls[1].head)
+    poll(forge)
+    assert forge.trial.message(1) == "has 0 of 1 approvals; it has changed since reviewer approved it"
+
+
+@pytest.mark.parametrize(("check", "outcome"), [("lint", "Merged"), ("test", "AwaitingApproval")])
+def test_a_repair_inherits_authority_only_if_its_rule_says_so(forge, check, outcome):
+    forge.review(forge.open("bot"))
+    forge.report(1, **GREEN | {check: "failed"})
+    poll(forge)
+    forge.finish_repairs(1)
+    with forge.trial.crash_after("repair:1"):
+        poll(forge)
+    forge.report(1, **GREEN)
+    assert (poll(forge), len(forge.pushed[1])) == ({1: outcome}, 2)
+
+
+def test_only_a_persons_push_allows_more_than_three_repairs_and_an_empty_patch_ends_them(forge):
+    def fail_after_a_push_by(account):
+        forge.push_as(1, account)
+        forge.report(1, lint="failed")
+        return poll(forge)[1]
+
+    forge.open()
+    for _ in range(3):
+        assert fail_after_a_push_by("renovate[bot]") == "Repairing"
+        forge.finish_repairs(1)
+        poll(forge)
+    assert fail_after_a_push_by("bot") == "RepairsExhausted"
+    assert fail_after_a_push_by("author") == "Repairing"
+    forge.finish_repairs(1, is_empty=True)
+    assert poll(forge) == {1: "RepairsExhausted"}
+
+
+def test_a_push_cancels_the_repair_and_removes_its_files(forge, tmp_path):
+    forge.report(forge.open(), lint="failed")
+    poll(forge)
+    forge.push_as(1, "author")
+    poll(forge)
+    assert ([run.state for run in forge.trial.runs(1)], list(tmp_path.iterdir())) == (["failed"], [])
+
+
+def test_at_the_limit_finished_children_go_first_and_the_others_wait(forge, monkeypatch):
+    monkeypatch.setattr(merge_queue, "MAX_CHILDREN", 2)
+    for _ in range(3):
+        forge.open("bot")
+    assert (poll(forge).keys(), forge.trial.get("site").status["overLimit"]) == ({1, 2}, [3])
+    forge.report(2, **GREEN)
+    assert (poll(forge).keys(), forge.merged) == ({1, 3}, [2])
+    forge.edit(1, state="closed")
+    assert poll(forge)[1] == "Cancelled"
+    with forge.trial._store.read() as tx:
+        assert not any(health_of(resources.get(tx, forge.trial._ref(number))).is_unready for number in (1, 3))
+    assert poll(forge, merge_queue.RETENTION_SECONDS).keys() == {3}
+
+
+@pytest.mark.parametrize("name", ["acme/site#1", "mine"])
+def test_a_hand_written_pull_request_is_left_alone(forge, name):
+    open_green(forge, 2)
+    spec = {**HAND_WRITTEN, "policy": SPEC}
+    forge.trial.put({"kind": "pull-request", "metadata": {"name": name}, "spec": spec})
+    assert (poll(forge), forge.merged) == ({2: "Merged"}, [2])
+    assert details(forge.trial, "site")["unmanaged"] == (("#1", "is left to an existing pull-request resource"),)
+
+
+def test_nothing_is_merged_unless_a_check_other_than_rmctls_own_is_required(forge):
+    open_green(forge)
+    forge.trial.apply("site", {**SPEC, "requireChecks": ["rmctl"]})
+    assert (poll(forge), forge.trial.get("site").condition("Stalled")) == ({1: "NoChecks"}, "True/NoChecks")
+
+
+def test_invalid_specs_are_refused(forge):
+    def repair(job=JOB, **fields):
+        return {"repairs": [{"checks": ["lint"], "job": job, **fields}]}
+
+    token = {"secret": "forge", "key": "token"}
+    for fields, error in [
+        ({"url": "https://me:password@github.com/acme/site"}, "spec.url"),
+        ({"url": "https://github.com/acme"}, "spec.url"),
+        ({"url": "https://git.example.com/acme/site"}, "spec.forge"),
+        ({"credential": "GITHUB_TOKEN"}, "spec.credential"),
+        ({"requireApprovals": 0}, "spec.requireApprovals"),
+        ({"select": {}}, "expected a label or authors"),
+        (repair(needsApproval=False), "spec.repairs[0].paths"),
+        (repair({"command": ["fix"]}), "spec.repairs[0].job.image"),
+        (repair({**JOB, "env": 1}), "spec.repairs[0].job.env"),
+        (repair({**JOB, "secretEnvFrom": "forge"}), "spec.repairs[0].job.secretEnvFrom"),
+        (repair({**JOB, "secretEnv": {"TOKEN": token}}), "must not use the forge's secret"),
+        (repair({**JOB, "container": {"login": token}}), "must not use the forge's secret"),
+    ]:
+        with pytest.raises(Invalid, match=re.escape(error)):
+            forge.trial.apply("other", SPEC | fields)
+    for fields, error in [({"hold": True}, "requires policy"), ({"policy": SPEC, "credential": "HOME"}, "combined")]:
+        with pytest.raises(Invalid, match=error):
+            forge.trial.put({"kind": "pull-request", "metadata": {"name": "p"}, "spec": HAND_WRITTEN | fields})
+
+
+def test_a_projects_own_kind_of_that_name_keeps_working():
+    @resource_manager("repository", spec=Spec)
+    def own(ctx, _):
+        return ctx.settled({"queue": "long"}, conditions=[condition_true("Ready", "Mirrored")])
+
+    with Trial(own) as trial:
+        trial.apply("mine", {})
+        trial.run()
+        assert (trial.get("mine").ready, details(trial, "mine")) == (True, {})
