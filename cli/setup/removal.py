@@ -41,7 +41,7 @@ def remove_node(context: typer.Context, target: str, confirm: Callable[[], bool]
         _refuse(target, list_host_problems(host, node, authority))
         jobs = _preview_drain(session, host.name) if node else []
         if node:
-            _refuse(target, _list_obstacles(session, node, jobs))
+            _refuse(target, list_obstacles(session, node, jobs))
         data = host.agent.data if host.agent else facts.AGENT_DATA
         out_lines(map(safe, _describe_removal(session, target, node, jobs, data)))
         if not confirm():
@@ -80,6 +80,8 @@ def list_host_problems(host: facts.HostFacts, node: Document | None, authority: 
         yield f"{ref} is another machine; check the host's name"
     elif agent is None:
         yield f"its agent does not run under systemd; drain {ref}, stop the agent, and run {quoted('delete', ref)}"
+    elif status(node).get("phase") != "running" and agent.has_jobs and not agent.is_disabled:
+        yield f"{ref} is not connected, so the server cannot tell which jobs are running there; start its agent first"
 
 
 def _preview_drain(session: Session, name: str) -> list[Document]:
@@ -88,8 +90,10 @@ def _preview_drain(session: Session, name: str) -> list[Document]:
     return list(preview["jobs"])
 
 
-def _list_obstacles(session: Session, node: Document, jobs: list[Document]) -> Iterator[str]:
+def list_obstacles(session: Session, node: Document, jobs: list[Document]) -> Iterator[str]:
     name = metadata(node)["name"]
+    if session.client.get(paths.HOLD)["held"]:  # after a restore, the node may have jobs that the server does not know
+        yield f"the server is paused, so no job can move; run {quoted('resume server')} when it is ready"
     data = session.client.get(f"{paths.ROOT}/diagnosis", {"node": name}).get("onlyCopies")
     if data is None:
         yield "the server is older than this client; upgrade it with `rmctl setup` first"

@@ -129,4 +129,4 @@ def describe_difference(plan: SettingsPlan) -> Iterator[str]:
     if BACKUP_DROP_IN in plan.files:
         yield f"let the server own and write to {plan.backup_directory}"
     if plan.before and str(env_file("server")) in plan.files:
-        yield f"remove what overrides these settings from {env_file('server')}"
+        yield f"update {env_file('server')}, so that nothing there overrides these settings"

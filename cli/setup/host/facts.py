@@ -52,6 +52,7 @@ class Service:
     """The installation that the process is running. After an interrupted upgrade, the link is ahead of it."""
     program: str = PROGRAM
     logs_to_journal: bool = True
+    is_disabled: bool = False
     env: str = field(default="", repr=False)
     """The text of its environment file."""
 
@@ -61,7 +62,6 @@ class Server(Service):
     data: str = SERVER_DATA
     database_bytes: int = 0
     has_store_url: bool = False
-    is_disabled: bool = False
     has_own_command: bool = False
     """True if a drop-in has changed the unit's arguments."""
     settings: str = field(default="", repr=False)
@@ -187,7 +187,7 @@ def _find_server() -> Server | None:
         data=data,
         database_bytes=size,
         has_store_url=bool(last_flag(flags, "--store") or parse_env(env).get("RM_SERVER_STORE")),
-        is_disabled=unit["UnitFileState"] in ("disabled", "masked"),
+        is_disabled=_is_disabled(unit),
         has_own_command=bool(unit["ExecStart"]) and " server $RMCTL_SERVER_FLAGS ;" not in unit["ExecStart"],
         settings=read(config) if config else "",
         digests={str(path): digest(read(path)) for path in files if path.is_file()},
@@ -219,6 +219,7 @@ def _find_agent() -> Agent | None:
         program=_program(unit),
         logs_to_journal=_logs_to_journal(unit),
         env=env,
+        is_disabled=_is_disabled(unit),
         data=str(data),
         address=address,
         owns_address=_is_own_address(address),
@@ -252,6 +253,10 @@ def _find_installation(unit: dict[str, str]) -> str | None:
 def _program(unit: dict[str, str]) -> str:
     match = re.search(r"path=(\S+)", unit["ExecStart"])
     return match[1] if match else PROGRAM
+
+
+def _is_disabled(unit: dict[str, str]) -> bool:
+    return unit["UnitFileState"] in ("disabled", "masked")
 
 
 def _logs_to_journal(unit: dict[str, str]) -> bool:
