@@ -109,6 +109,7 @@ def boot(request: MachineRequest, address: str) -> BootedAgent | None:
                     "process",
                     "batch",
                     "container-limits",
+                    "container-groups",
                     "container-options",
                     "edge",
                     "env-references",
