@@ -52,7 +52,7 @@ def test_a_stopped_jobs_volume_and_a_paused_server_are_obstacles(fleet, monkeypa
         Session(Flags(server=f"http://127.0.0.1:{served.port}")) as session,
     ):
         (problem,) = list_obstacles(session, {"metadata": {"name": "a"}}, [])
-        assert problem.startswith("the node holds volume/shop/pg; ")
+        assert problem.startswith("the node holds volume/shop/primary/pg; ")
         fleet.write(lambda tx: pauses.hold_effects(tx, "", "admin"))
         (problem,) = list_obstacles(session, {"metadata": {"name": "b"}}, [])
         assert problem.startswith("the server is paused")
