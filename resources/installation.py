@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterable
 from ipaddress import ip_address, ip_network
 
+DISTRIBUTION = "rmctl-fleet"
 PROGRAM = "/usr/local/bin/rmctl"
 PREFIX = "/opt/rmctl"
 RELEASES = "/opt/rmctl-releases"

@@ -33,6 +33,7 @@ from rmctl.api.http.services import Caller, Members, ServerInfo, Services
 from rmctl.api.listeners import Listener, listener
 from rmctl.cli.commit import find_commit
 from rmctl.cli.messages import LOOPBACK_ONLY
+from rmctl.cli.own_wheel import build_own_wheel
 from rmctl.cli.server import experiments, members, memory
 from rmctl.cli.server.backups import ServerBackups, forget_unless_configured
 from rmctl.cli.server.clouds import catalog_sources, drivers
@@ -230,7 +231,7 @@ class Server:
         extra_handlers = [BlobDownloads(self._store).handler(), self._switchboard.handler()]
         extra_handlers += [self._relay.handler(), identify.handler(self._store.server)] if self._relay else []
         if self._authority:
-            downloads = ReleaseDownloads(self._store, self._authority.pem, self._secrets.derive, _build_wheel)
+            downloads = ReleaseDownloads(self._store, self._authority.pem, self._secrets.derive, build_own_wheel)
             extra_handlers.append(downloads.handler())
         await self._agents.start([f"unix:{self.agents_socket}", *self._settings.agents], credentials, extra_handlers)
         if self._cluster:
@@ -433,12 +434,6 @@ def _cluster(settings: ServerSettings, stop: Callable[[], None]) -> Cluster | No
     from rmctl.cli.server.cluster import Cluster
 
     return Cluster(settings, stop)
-
-
-def _build_wheel() -> bytes:
-    from rmctl.cli.setup.wheels import build_own_wheel
-
-    return build_own_wheel()
 
 
 def _secret_files(store: Store, directory: Path) -> SecretFiles:

@@ -100,10 +100,10 @@ def setup(
     targets = list(dict.fromkeys(map(_check_target, (*named, *edges))))
     subnet, wheel_files = _parse_network(network), _list_wheels(wheels)
 
+    from rmctl.cli.own_wheel import rebuild_wheel
     from rmctl.cli.setup import inputs
-    from rmctl.cli.setup.host.releases import DISTRIBUTION
     from rmctl.cli.setup.plan import SetupRequest
-    from rmctl.cli.setup.wheels import rebuild_wheel
+    from rmctl.resources.installation import DISTRIBUTION
 
     settings = None if config is None else inputs.read_settings(config)
     request = SetupRequest(

@@ -24,7 +24,6 @@ from rmctl.cli.output.terminal import safe
 from rmctl.cli.setup.host import (
     backups,
     configuration,
-    database,
     env_files,
     facts,
     rehearsal,
@@ -35,6 +34,7 @@ from rmctl.cli.setup.host import (
     uninstall,
 )
 from rmctl.resources import installation
+from rmctl.store.maintenance import offline_facts
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -45,7 +45,7 @@ HOST_MODULES = (
     env_files,
     releases,
     facts,
-    database,
+    offline_facts,
     server_api,
     rehearsal,
     configuration,

@@ -11,19 +11,19 @@ from itertools import count
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+from rmctl.cli.own_wheel import OwnWheel
 from rmctl.cli.setup.host import env_files
-from rmctl.cli.setup.host.database import Database
 from rmctl.cli.setup.host.facts import OWNERS_DROP_IN, HostFacts, Service
 from rmctl.cli.setup.host.server_api import FleetFacts, FleetNode
 from rmctl.cli.setup.host.system import env_file
 from rmctl.cli.setup.inputs import BackupSource, UserSettings
 from rmctl.cli.setup.settings import SettingsPlan, plan_settings
-from rmctl.cli.setup.wheels import OwnWheel
 from rmctl.resources import selectors
 from rmctl.resources.installation import RELEASES, SERVER_DATA, is_private
 from rmctl.resources.kinds.edge import EdgeSpec
 from rmctl.resources.kinds.pool import Disconnect
 from rmctl.resources.records.proxies import PROGRAMS
+from rmctl.store.maintenance.offline_facts import Database
 
 API_PORT, AGENT_PORT = 7443, 7444
 WILDCARDS = ("0.0.0.0", "::")  # noqa: S104

@@ -26,7 +26,6 @@ from rmctl.cli.setup.fitness import list_warnings
 from rmctl.cli.setup.host import (
     backups,
     configuration,
-    database,
     facts,
     rehearsal,
     releases,
@@ -41,6 +40,7 @@ from rmctl.cli.setup.survey import survey, wait_for_agents
 from rmctl.cli.setup.wheels import is_compatible
 from rmctl.resources.defaults import DEFAULT_POOL_SPEC
 from rmctl.resources.installation import GRANT_DOCKER, INSTALL_DOCKER, PROGRAM
+from rmctl.store.maintenance import offline_facts
 
 MAX_CONCURRENT_HOSTS = 8
 RESUME = "fix that, and run the same command again to continue"
@@ -162,7 +162,7 @@ class Installer:
             return
         with self._step(host, "switching the definitions") as connection:
             if self.plan.fleet:  # a resource may have been created since the plan
-                stored = connection.call(database.read_database, self.plan.server_data)
+                stored = connection.call(offline_facts.read_database, self.plan.server_data)
                 if problems := list(list_kinds_in_use(self.plan, stored.kinds)):
                     raise SetupRefused(problems, hint="the definitions are unchanged")
             connection.call(configuration.switch_definitions, self.plan.new_definitions)

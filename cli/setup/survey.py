@@ -10,10 +10,11 @@ from rmctl.cli.output.terminal import print_info, safe
 from rmctl.cli.setup.checks import DISABLE_SERVER, OLDEST_ADOPTED_VERSION, SetupRefused, list_problems
 from rmctl.cli.setup.connection import Connection, HostError, SudoPasswords
 from rmctl.cli.setup.context import list_answering_contexts
-from rmctl.cli.setup.host import configuration, database, facts, server_api, system
+from rmctl.cli.setup.host import configuration, facts, server_api, system
 from rmctl.cli.setup.plan import SetupPlan, SetupRequest, StoredFacts, make_plan, parse_endpoints
 from rmctl.cli.setup.settings import parse_stored
 from rmctl.resources.version import is_older
+from rmctl.store.maintenance import offline_facts
 
 LOCK_TIMEOUT_SECONDS = 300
 
@@ -86,7 +87,7 @@ def _read_stored(request: SetupRequest, connection: Connection, server: facts.Se
     if server.running and request.restore is None and request.definitions is None:
         return StoredFacts()
     definitions = {} if request.definitions is None else connection.call(configuration.read_installed_definitions)
-    return StoredFacts(connection.call(database.read_database, server.data), definitions)
+    return StoredFacts(connection.call(offline_facts.read_database, server.data), definitions)
 
 
 def _test_groups(plan: SetupPlan, connections: Mapping[str, Connection]) -> Iterator[str]:

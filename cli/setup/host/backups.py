@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from rmctl.cli.setup.host.configuration import read_definitions
-from rmctl.cli.setup.host.database import Database, read_database
 from rmctl.cli.setup.host.system import read, run
 from rmctl.resources.installation import IN_BACKUP, SERVER_DATA
+from rmctl.store.maintenance.offline_facts import Database, read_database
 
 UNPACKED = Path(SERVER_DATA, "unpacked")
 RECEIVED = UNPACKED / "backup.db"

@@ -17,10 +17,11 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from rmctl.cli.setup.host.env_files import ENV_HEADER, OWNER_GROUP, last_flag, list_flags, parse_env
-from rmctl.cli.setup.host.releases import DISTRIBUTION, list_added_packages, list_packages, list_releases
+from rmctl.cli.setup.host.releases import list_added_packages, list_packages, list_releases
 from rmctl.cli.setup.host.system import UNIT_DIRECTORY, StepFailed, env_file, read, run, unit_properties
 from rmctl.resources.installation import (
     CONFIGURATION,
+    DISTRIBUTION,
     PROGRAM,
     RELEASES,
     REQUIREMENTS,

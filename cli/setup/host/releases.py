@@ -13,10 +13,9 @@ from importlib.metadata import Distribution, distributions
 from pathlib import Path
 
 from rmctl.cli.setup.host.system import ensure_file, read, run
-from rmctl.resources.installation import FROM_LOCK, LOCK, PIP_INSTALL, RELEASES, REQUIREMENTS
+from rmctl.resources.installation import DISTRIBUTION, FROM_LOCK, LOCK, PIP_INSTALL, RELEASES, REQUIREMENTS
 
 MARKER = "complete.json"
-DISTRIBUTION = "rmctl-fleet"
 INSTALLERS = frozenset({"pip", "setuptools", "wheel", "uv"})
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from rmctl.cli.setup.wheels import rebuild_wheel
+from rmctl.cli.own_wheel import rebuild_wheel
 from rmctl.resources.version import VERSION
 from tests.architecture.release_table import RELEASES
 from tests.compatibility.releases import unpack

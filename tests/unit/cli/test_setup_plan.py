@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from rmctl.cli.main import main
+from rmctl.cli.own_wheel import OwnWheel, rebuild_wheel
 from rmctl.cli.setup.checks import find_outage_problem, list_problems
 from rmctl.cli.setup.fitness import list_warnings
-from rmctl.cli.setup.host.database import Database
 from rmctl.cli.setup.host.env_files import parse_env
 from rmctl.cli.setup.host.facts import Agent, Disk, HostFacts, Python, Server
 from rmctl.cli.setup.host.releases import list_added_packages
@@ -22,7 +22,8 @@ from rmctl.cli.setup.host.server_api import FleetFacts, FleetNode
 from rmctl.cli.setup.inputs import BackupSource, UserSettings
 from rmctl.cli.setup.plan import SetupPlan, SetupRequest, StoredFacts, make_plan
 from rmctl.cli.setup.summary import describe_plan
-from rmctl.cli.setup.wheels import OwnWheel, is_compatible, rebuild_wheel
+from rmctl.cli.setup.wheels import is_compatible
+from rmctl.store.maintenance.offline_facts import Database
 from tests.support.setup_clients import write_installation
 from tests.support.wheel_files import wheel
 

@@ -1,4 +1,7 @@
-"""Reads the few facts about a database that are needed while no server is running on it."""
+"""Reads the few facts about a database that are needed while no server is running on it.
+
+`rmctl setup` sends this module to hosts whose release may not run, so it imports only the standard library.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +9,6 @@ import json
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
-
-from rmctl.cli.setup.host.system import StepFailed
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -21,7 +22,8 @@ class Database:
 
 
 def read_database(data: str) -> Database:
-    import sqlite3  # a node's Python may lack it
+    """Raises ValueError if the database is damaged."""
+    import sqlite3  # noqa: PLC0415  a node's Python may lack it
 
     path = Path(data, "state.db")
     try:
@@ -30,7 +32,7 @@ def read_database(data: str) -> Database:
             kinds = connection.execute("SELECT DISTINCT kind FROM resources").fetchall()
             nodes = connection.execute("SELECT name, spec FROM resources WHERE kind = 'node' ORDER BY name").fetchall()
     except sqlite3.Error as error:
-        raise StepFailed(f"{path} cannot be read: {error}; see docs/upgrading.md#restore") from None
+        raise ValueError(f"{path} cannot be read: {error}; see docs/upgrading.md#restore") from None
     return Database(
         store_id=meta.get("store", ""),
         epoch=int(meta.get("epoch", 0)),
