@@ -10,7 +10,7 @@ import json
 from rmctl.controllers.providers.agent_commands import File
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.proxies import ABANDONED_REQUESTS, LOGGED_ROUTES
-from rmctl.resources.records.requests import UNDELIVERED
+from rmctl.resources.records.requests import CLIENT_CLOSED
 
 SAMPLED_LINES_PER_SECOND = 100
 
@@ -18,11 +18,14 @@ SAMPLED_LINES_PER_SECOND = 100
 # hosts, and a request that an old worker passes on, which the newest worker logs. The client's own text comes last.
 FRONTEND = """\
     log stdout len 1024 format raw local0 notice
-    log-format "rq %[date(0,ms)] %[var(txn.route)] %s %[var(txn.weight)] %ST %Ta %B %tsc {request}\""""
+    log-format "rq %[date(0,ms)] %[var(txn.route)] %s %[var(txn.weight)] %ST %Ta %B {state} {request}\""""
+TERMINATION_STATE = "%ts%[var(txn.left)]-"
+"""Older agents expect four characters, and read the first two."""
+# Only the log is affected, because a client that has closed its side of the connection may still be reading.
 MARK_ABANDONED = f"""
     unique-id-format %rt
     acl abandoned unique-id -m str -f {ABANDONED_REQUESTS}
-    http-response set-status {UNDELIVERED} if abandoned
+    http-response set-var(txn.left) str({CLIENT_CLOSED}) if abandoned
     http-response del-acl({ABANDONED_REQUESTS}) %rt if abandoned"""
 FULL_REQUEST = "%[var(txn.client)] %HM %{+Q,+E}HPO"
 ANONYMOUS_REQUEST = "- %HM -"
@@ -54,7 +57,8 @@ def files(table: Document) -> tuple[File, ...]:
 def frontend_lines(table: Document) -> str:
     if "log" not in table:
         return ""
-    return FRONTEND.format(request=FULL_REQUEST if table["log"]["showsClients"] else ANONYMOUS_REQUEST) + MARK_ABANDONED
+    request = FULL_REQUEST if table["log"]["showsClients"] else ANONYMOUS_REQUEST
+    return FRONTEND.format(state=TERMINATION_STATE, request=request) + MARK_ABANDONED
 
 
 def backend_lines(table: Document, route: str) -> str:

@@ -15,6 +15,8 @@ BUCKET_MILLISECONDS = (5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000, 3
 SWITCHING_PROTOCOLS, UNDELIVERED = 101, 499
 LEFT_BEFORE_RESPONSE = ("CR", "CQ", "CC", "CH")
 """HAProxy's termination states for a client that did not wait for the response, which it may log as a 503."""
+CLIENT_CLOSED = "C"
+"""The third letter of the termination state if only the agent has noticed that."""
 DURING_BODY = "DL"
 """The second letter of the termination state if the response broke off."""
 
@@ -77,7 +79,7 @@ def parse_requests(output: bytes) -> Iterator[LoggedRequest]:
     """Yield the requests in a proxy's output, skipping other lines and an unfinished last one."""
     for match in LINE.finditer(output.decode("latin-1")):
         at, route_uid, server, weight, status, milliseconds, size, termination, client_text = match.groups()
-        has_left = int(status) < 100 or int(status) == UNDELIVERED or termination.startswith(LEFT_BEFORE_RESPONSE)
+        has_left = int(status) < 100 or termination[2] == CLIENT_CLOSED or termination.startswith(LEFT_BEFORE_RESPONSE)
         broke_off = termination[1] in DURING_BODY and SWITCHING_PROTOCOLS < int(status) < UNDELIVERED
         job, _, suffix = server.rpartition("_")
         yield LoggedRequest(

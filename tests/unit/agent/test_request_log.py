@@ -126,7 +126,7 @@ def test_the_agent_sees_closed_ports_waiting_requests_and_clients_that_have_left
                         return client, accepted
 
         (impatient, first), (_, second) = send(b"/left"), send(b"/stayed")
-        impatient.close()
+        impatient.shutdown(socket.SHUT_WR)  # to the edge, this looks like a close
         inspected = until(
             lambda: open_requests.inspect_open_requests(tmp_path), lambda seen: seen and 2 in seen.waiting.values()
         )
@@ -134,6 +134,7 @@ def test_the_agent_sees_closed_ports_waiting_requests_and_clients_that_have_left
         assert parse_edge_report(sample) == ({"shop": [("x", "new", 2, 0, 2, 0)]}, True, {"new": 8})
         for accepted in (first, second):
             accepted.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+        assert impatient.recv(4096).startswith(b"HTTP/1.1 200 ")
         lines = until(lambda: list(parse_requests((tmp_path / "output").read_bytes())), lambda seen: len(seen) == 2)
     assert {each.client_text.split()[-1]: each.status for each in lines} == {'"/left"': 499, '"/stayed"': 200}
 
