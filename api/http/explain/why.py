@@ -73,6 +73,8 @@ class Why(RouteGroup):
 def build_report(tx: Tx, resource: ManagedResource[Any, Any], sources: Sources = STORE_ONLY) -> Report:
     """Combine the presenter's findings with the sections common to all kinds: children, conditions, effects, events."""
     resource, owned = with_live_status(tx, resource), as_shown(tx, resources.children(tx, resource.uid))
+    if isinstance(resource, Defined):  # a child's stored name may be a hash of its key
+        owned = sorted(owned, key=lambda child: (child.ref.kind, child.key))
     presenter = present(resource, tx.now)
     findings = with_failed_deploys(tx, resource, presenter.explain(tx, sources))
     headline, steps = findings.headline or presenter.headline(), findings.steps or (presenter.command("describe"),)

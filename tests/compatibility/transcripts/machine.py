@@ -144,6 +144,7 @@ def an_installation(machine: Machine, script: Script, version: str) -> Iterator[
     try:
         with a_fleet() as fleet, a_fleet() as github:  # the second one outlasts an upgrade
             if script.name == "pull-requests":
+                github.command = machine.command(VERSION)  # earlier fakes lack fields that GitHub has
                 github.background("dev", "forge", f"--listen={FORGE}", f"--head={'a' * 40}")
             installation = Installation(machine, fleet, script)
             installation.install(version)

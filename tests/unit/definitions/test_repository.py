@@ -121,6 +121,7 @@ def test_only_the_first_in_the_queue_is_updated_and_it_loses_the_turn_after_an_h
         ("1", f"acme/site#{second}", "Title", "waiting for lint (not started), test (not started)"),
         ("2", f"acme/site#{third}", "Title", "is waiting for its turn"),
     )
+    assert [row[0][-2:] for row in details(forge.trial, "site")["children"]] == ["#1", "#2", "#3"]
     assert forge.trial.get("site").ready
     poll(forge, 3600)
     assert forge.trial.get("site").status["turn"] == third
