@@ -8,7 +8,6 @@ A comment before an indented block specifies how the block is used. A page's blo
 
     <!-- run -->            run the block; every command must exit with 0
     <!-- run: exit 6 -->    run the block, which is one command; it must exit with 6
-    <!-- run: as ana -->    run the block as this user, in the user's home directory. Requires `own machine`
     <!-- file: a.yaml -->   write the block to this file
     <!-- more: a.yaml -->   append the block to this file
 
@@ -19,7 +18,7 @@ These directives do not take a block:
     <!-- containers -->     the page's agents have Podman and the image `busybox:1`. Requires `own server`. The page
                             runs as root in its own network namespace, where it may listen on any port
     <!-- own machine -->    the page runs as root on the host `head`, under a private systemd. rmctl is installed in
-                            /opt/rmctl, but no unit is. The users ana and ben are in the group lab
+                            /opt/rmctl, but no unit is
     <!-- needs: restic -->  the page requires these programs, as named in tests/support/programs.py
     <!-- night -->          the page is too slow for CI, and runs in `./dev night guides`
 
@@ -85,10 +84,6 @@ on_exit() {
 }
 trap on_exit EXIT
 server_pid() { rmctl server status -o jsonpath={.pid} 2>/dev/null || true; }
-as_user() {
-    setpriv --reuid="$1" --regid="$1" --init-groups \\
-        env -i --chdir="/home/$1" PATH="$PATH" HOME="/home/$1" USER="$1" LOGNAME="$1" bash -eu -o pipefail -c "$2"
-}
 """
 AWAIT_SERVER = 'until [ -n "$(server_pid)" ]; do sleep 0.5; done\n'
 
@@ -228,8 +223,6 @@ def script(name: str, page: str, *, verbose: bool = False) -> str:
         if block.use in ("file", "more"):
             sign = ">" if block.use == "file" else ">>"
             parts.append(f"cat {sign}{block.argument} <<'END OF BLOCK'\n{block.text}END OF BLOCK\n")
-        elif block.use == "run" and block.argument.startswith("as "):
-            parts.append(f"as_user {block.argument.removeprefix('as ')} {shlex.quote(block.text)}\n")
         elif block.use == "run" and block.argument:
             expected = int(block.argument.removeprefix("exit "))
             parts.append(f"got=0; ( {block.text.rstrip()} ) || got=$?\n[ $got = {expected} ]\n")
