@@ -114,7 +114,7 @@ JobReason = (
     | Annotated[Literal["WaitingForVolume"], Meaning("changing", holds_back=True)]  # Stalled unless it ends by itself
     | Annotated[Literal["Queued"], Meaning("waiting", is_quiet=True, needs_capacity=True, slurm="Resources")]
     | Annotated[Literal["WaitingForJob"], Meaning("waiting", holds_back=True, cannot_start=True, slurm="Dependency")]
-    | Annotated[Literal["WaitingForReservation"], Meaning("waiting", holds_back=True, slurm="Reservation")]
+    | Annotated[Literal["WaitingForReservation"], Meaning("waiting", holds_back=True)]
     | Annotated[Literal["WaitingForGang"], Meaning("waiting", holds_back=True, is_collateral=True)]
     | Annotated[Literal["Scheduled"], Meaning("waiting", slurm="BeginTime")]
     | Annotated[Literal["Protected"], Meaning("waiting", is_quiet=True, for_owner="RollingOut")]

@@ -34,7 +34,7 @@ from rmctl.cli.setup.host import (
     uninstall,
 )
 from rmctl.resources import installation
-from rmctl.store.maintenance import offline_facts
+from rmctl.store.capacity import offline_facts
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -23,7 +23,7 @@ from rmctl.resources.installation import RELEASES, SERVER_DATA, is_private
 from rmctl.resources.kinds.edge import EdgeSpec
 from rmctl.resources.kinds.pool import Disconnect
 from rmctl.resources.records.proxies import PROGRAMS
-from rmctl.store.maintenance.offline_facts import Database
+from rmctl.store.capacity.offline_facts import Database
 
 API_PORT, AGENT_PORT = 7443, 7444
 WILDCARDS = ("0.0.0.0", "::")  # noqa: S104

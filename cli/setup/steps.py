@@ -40,7 +40,7 @@ from rmctl.cli.setup.survey import survey, wait_for_agents
 from rmctl.cli.setup.wheels import is_compatible
 from rmctl.resources.defaults import DEFAULT_POOL_SPEC
 from rmctl.resources.installation import GRANT_DOCKER, INSTALL_DOCKER, PROGRAM
-from rmctl.store.maintenance import offline_facts
+from rmctl.store.capacity import offline_facts
 
 MAX_CONCURRENT_HOSTS = 8
 RESUME = "fix that, and run the same command again to continue"

@@ -14,7 +14,7 @@ from rmctl.cli.setup.host import configuration, facts, server_api, system
 from rmctl.cli.setup.plan import SetupPlan, SetupRequest, StoredFacts, make_plan, parse_endpoints
 from rmctl.cli.setup.settings import parse_stored
 from rmctl.resources.version import is_older
-from rmctl.store.maintenance import offline_facts
+from rmctl.store.capacity import offline_facts
 
 LOCK_TIMEOUT_SECONDS = 300
 

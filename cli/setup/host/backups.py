@@ -13,7 +13,7 @@ from pathlib import Path
 from rmctl.cli.setup.host.configuration import read_definitions
 from rmctl.cli.setup.host.system import read, run
 from rmctl.resources.installation import IN_BACKUP, SERVER_DATA
-from rmctl.store.maintenance.offline_facts import Database, read_database
+from rmctl.store.capacity.offline_facts import Database, read_database
 
 UNPACKED = Path(SERVER_DATA, "unpacked")
 RECEIVED = UNPACKED / "backup.db"

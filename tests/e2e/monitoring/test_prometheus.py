@@ -64,6 +64,7 @@ SPECS = {
     "job": a_job_spec(),
     "route": {"listen": "7000/tcp", "bundle": "shop", "job": "web"},
     "edge": {"nodes": ""},
+    "node": {"pool": "local", "provider": "agent"},
     "address": {"ip": "192.0.2.10"},
 }
 for kind, reason, *_ in list_alerting():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import os
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from ruamel.yaml import YAML
 
 from rmctl.cli.client.transport.address import ServerAddress
 from rmctl.cli.client.transport.contexts import Context, find_context
+from rmctl.cli.client.transport.http import UnixConnection
 from rmctl.cli.commands.config import reachable_address
 from rmctl.cli.commands.open import _proxy
 from tests.support.cli_objects import ago
@@ -192,7 +194,7 @@ def test_the_proxy_forwards_only_ui_requests(api: FakeApi) -> None:
     from rmctl.cli.client.transport.address import parse_address
 
     api.on("GET /ui", Response("<p>page", headers={"Set-Cookie": "a=b", "Location": "/ui", "X-Other": "no"}))
-    with _proxy(parse_address(api.address), 0) as proxy:
+    with _proxy(partial(UnixConnection, parse_address(api.address).host), 0) as proxy:
         thread = threading.Thread(target=proxy.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True)
         thread.start()
         base = f"http://127.0.0.1:{proxy.server_address[1]}"

@@ -23,7 +23,7 @@ from rmctl.cli.setup.inputs import BackupSource, UserSettings
 from rmctl.cli.setup.plan import SetupPlan, SetupRequest, StoredFacts, make_plan
 from rmctl.cli.setup.summary import describe_plan
 from rmctl.cli.setup.wheels import is_compatible
-from rmctl.store.maintenance.offline_facts import Database
+from rmctl.store.capacity.offline_facts import Database
 from tests.support.setup_clients import write_installation
 from tests.support.wheel_files import wheel
 
