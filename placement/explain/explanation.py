@@ -48,7 +48,7 @@ def port_conflict_clause(request: Request, fleet: FleetView) -> str:
         taken = [node for node in map(fleet.node, nodes) if node is not None and find_overlap(port, node.taken_ports)]
         if taken:
             node_count = "1 node" if len(taken) == 1 else f"{len(taken)} nodes"
-            remedy = "each needs its own node" if is_range(port) else f"use {port.partition('/')[0]}+ instead"
+            remedy = "each needs its own node" if is_range(port) else f"use {port.replace('/', '+/')} instead"
             return f"; {port} is in use on {node_count} by other replicas of this job: {remedy}"
     return ""
 

@@ -173,8 +173,8 @@ def _counts(gap: Gap, active: Active, replicas: _Replicas) -> bool:
 
 def _standby_condition(bundle: Bundle, problem: str) -> Condition | None:
     if problem:
-        return condition("NoStandby", True, "NoStandby", f"could not fail over: {problem}")
-    return find(bundle.status.conditions, "NoStandby") and condition("NoStandby", False, "Ready", "could fail over")
+        return condition("NoStandby", True, "NoStandby", f"has no ready standby: {problem}")
+    return find(bundle.status.conditions, "NoStandby") and condition("NoStandby", False, "Ready", "has a ready standby")
 
 
 class _Replicas:

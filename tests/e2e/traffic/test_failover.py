@@ -59,7 +59,10 @@ def test_silence_counts_only_while_the_standby_is_heard(fleet: TrafficFleet) -> 
 def test_a_switch_to_an_unfit_replica_needs_force(fleet: TrafficFleet) -> None:
     run(fleet)
     fleet.set_ready(BACKUP, ready=False)
-    assert fleet.condition("bundle/tv", "NoStandby") == ("NoStandby", "could not fail over: tv/backup/web is not ready")
+    assert fleet.condition("bundle/tv", "NoStandby") == (
+        "NoStandby",
+        "has no ready standby: tv/backup/web is not ready",
+    )
     with pytest.raises(Problem, match="the backup replica cannot serve: tv/backup/web is not ready"):
         switch(fleet, "backup")
     switch(fleet, "backup", force=True)

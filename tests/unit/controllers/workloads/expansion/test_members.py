@@ -175,7 +175,7 @@ def test_port_conflict_between_members_suggests_incrementing_ports() -> None:
     env.run()
     ready = env.condition_tuple()
     assert ready is not None
-    assert ready[2].endswith("; 8101/tcp is in use on 1 node by other replicas of this job: use 8101+ instead")
+    assert ready[2].endswith("; 8101/tcp is in use on 1 node by other replicas of this job: use 8101+/tcp instead")
 
 
 def test_member_prefers_the_node_with_the_fewest_other_members() -> None:
