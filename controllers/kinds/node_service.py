@@ -42,6 +42,7 @@ from rmctl.controllers.workloads.rollout.inputs import (
     policy_of,
     rollout_events,
     with_pending_change,
+    with_unheard_node,
 )
 from rmctl.controllers.workloads.rollout.last_good import (
     GoodVersion,
@@ -289,6 +290,7 @@ def _member(
     else:
         outdated = is_rewound or job.labels.get(VERSION_LABEL) != version
         member = member_of(job, node.name, service.name, outdated=outdated)
+        member = with_unheard_node(member, node, service.status.rollout)
     return replace(member, exempt=True) if node.status.phase == "lost" else member
 
 

@@ -75,6 +75,8 @@ class BundleView:
     """Whether a job in another bundle is waiting for this one. Read only with `deleteAfterSeconds`."""
     data_nodes: Mapping[str, Node] = field(default_factory=dict)
     """The nodes that the replicas are bound to, unless they have been deleted."""
+    awaited_nodes: Mapping[str, Node] = field(default_factory=dict)
+    """The nodes of the ready jobs that a rollout is waiting for."""
     obstacles: Obstacles = field(default_factory=dict)
     volumes: Mapping[str, Volume] = field(default_factory=dict)
     """The volumes with data that the jobs which share a replica name, unless the data is scoped and was abandoned."""
@@ -129,6 +131,7 @@ def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
         change=change,
         is_awaited=is_awaited,
         data_nodes=data_nodes,
+        awaited_nodes=_read_awaited_nodes(bundle, jobs, reader),
         obstacles=obstacles,
         volumes=volumes,
         clock_jump=reader.clock_jump,
@@ -168,6 +171,12 @@ def _with_replicas(bundle: Bundle, view: BundleView, reader: FleetReader) -> Bun
         hearing=Hearing.read(nodes, reader),
         epoch=reader.epoch(),
     )
+
+
+def _read_awaited_nodes(bundle: Bundle, jobs: Sequence[Job], reader: FleetReader) -> dict[str, Node]:
+    awaited = {job.name for job in bundle.status.rollout.awaited}
+    names = {job.status.node for job in jobs if job.name in awaited and job.status.node and is_ready(job)}
+    return {name: node for name in sorted(names) if (node := reader.by_name(Node, name)) is not None}
 
 
 def _read_volumes(bundle: Bundle, jobs: Sequence[Job], reader: FleetReader) -> Iterator[Volume]:

@@ -29,7 +29,7 @@ from rmctl.resources.values import changed
 State = Literal["missing", "outdated", "busy", "lastReady", "unready", "ready"]
 """`missing`: not created yet. `outdated`: has not received the version. Jobs in the other states have received it;
 `busy` and `lastReady` jobs are waiting for a permit to apply it."""
-COUNTS_POLL_SECONDS = 2.0
+EVIDENCE_POLL_SECONDS = 2.0
 RETRIAL_MARGIN_SECONDS, MAX_RETRIAL_SECONDS = 5.0, 60.0
 """A restarted job has overcome a crash once it has outlived it by the margin, or has been ready for the maximum."""
 
@@ -73,6 +73,8 @@ class RolloutMember:
     ready_since: float = 0.0
     awaits_counts: bool = False
     """True if the job has been ready for long enough, but the edge's counts do not cover that time yet."""
+    unheard_node: str = ""
+    """The job's node, if it has yet to confirm that the job is still ready, as after a server outage."""
     failure: JobCrash | None = None
     server_errors: str = ""
     """Why real traffic has condemned the version. The job stays ready, so its passing must not end the rollout."""
@@ -88,6 +90,10 @@ class RolloutMember:
     """The reason why an outdated job keeps its old spec even after it has been released."""
     extra_stop_seconds: float = 0.0
     """How much longer than usual its old instance may take to stop. This extends the job's timeout."""
+
+    @property
+    def awaits_evidence(self) -> bool:
+        return self.awaits_counts or bool(self.unheard_node)
 
 
 @dataclass(frozen=True)
@@ -341,7 +347,7 @@ class _Rollout:
         elif self.is_on_trial(group, watched):
             return 0
         else:
-            free = policy.max_unavailable - sum(member.state != "ready" for member in watched)
+            free = policy.max_unavailable - sum(m.state != "ready" or bool(m.unheard_node) for m in watched)
         canaries = self.canaries_left(group, watched)
         return max((free if canaries is None else min(free, canaries)) - released_down, 0)
 
@@ -390,8 +396,8 @@ class _Rollout:
         return RolloutBatch(progress, release, held, waiting_for, min(checks, default=None), canaries)
 
     def passes_at(self, member: RolloutMember) -> float:
-        if member.awaits_counts:
-            return self.now + COUNTS_POLL_SECONDS
+        if member.awaits_evidence:
+            return self.now + EVIDENCE_POLL_SECONDS
         return member.ready_since + required_ready_seconds(member, self.policy, self.groups)
 
     def awaited(self, unproven: Iterable[RolloutMember]) -> tuple[AwaitedJob, ...]:
@@ -450,7 +456,7 @@ class _Rollout:
 
     def has_passed(self, member: RolloutMember) -> bool:
         seconds = required_ready_seconds(member, self.policy, self.groups)
-        if member.awaits_counts:
+        if member.awaits_evidence:
             return False
         return member.state == "ready" and (not seconds or self.now >= member.ready_since + seconds)
 

@@ -31,6 +31,7 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import latest
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, LastExit
+from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.rollout import GUARDED_MIN_READY_SECONDS, RolloutCause, RolloutProgress
 from rmctl.resources.model import updated
@@ -41,6 +42,7 @@ from rmctl.resources.records.exits import FAILURE_CAUSES, exit_status
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.secret_references import secret_references, whole_secrets
+from rmctl.resources.status.health import UNHEARD
 from rmctl.resources.values import changed
 
 MAX_NAMED = 3
@@ -160,6 +162,15 @@ def with_pending_change(
     )
 
 
+def with_unheard_node(member: RolloutMember, node: Node, rollout: RolloutProgress) -> RolloutMember:
+    """A job that has not passed yet may have failed while the server was down. Its status does not show that."""
+    ready = conditions.find(node.status.conditions, "Ready")
+    if member.state != "ready" or ready is None or ready.reason not in (UNHEARD, "Silent"):
+        return member
+    is_awaited = any(job.name == member.name for job in rollout.awaited)
+    return changed(member, unheard_node=node.name) if is_awaited else member
+
+
 def is_handing_over(job: Job) -> bool:
     """A job is unready while its output is paused, but unless that lasts, it is not down."""
     stalled = conditions.find(job.status.conditions, "Stalled")
@@ -216,6 +227,8 @@ def describe_wait(batch: RolloutBatch, policy: Policy, owner: Bundle | NodeServi
         return f"paused after the canary{names and f' on {names}'}: run {quoted('promote', owner.ref)} to continue"
     if member is None or (member.state in ("missing", "unready") and not (member.serving and member.detail)):
         return ""
+    if member.unheard_node:
+        return f"waiting for node {member.unheard_node} to report on its updated job"
     if member.awaits_counts:
         return f"waiting for the edge to count the requests to {member.label}"
     if member.state == "ready":
