@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +17,10 @@ SHIPPED = Path(shipped.__file__).parent
 class RepositoryTrial(Trial):
     """The key `site` is the repository, and a number is one of its pull requests."""
 
-    def __init__(self, spec: dict[str, Any], **secret: str) -> None:
+    def __init__(self, spec: dict[str, Any], workflows: Iterable[Path] = (), **secret: str) -> None:
         files = SHIPPED.glob("resource-managers/*.py")
         self._definitions = {definition.name: definition for definition in map(load, files)}
-        super().__init__(self._definitions["repository"])
+        super().__init__(self._definitions["repository"], workflows=workflows)
         self._name = "/".join(spec["url"].split("/")[-2:])
         for key, value in secret.items():
             self.set_secret("forge", key, value)

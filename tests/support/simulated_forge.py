@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace
 from itertools import count
+from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
@@ -186,12 +187,12 @@ class SimulatedForge:
 
 
 @contextmanager
-def a_simulated_forge() -> Iterator[SimulatedForge]:
+def a_simulated_forge(*workflows: Path) -> Iterator[SimulatedForge]:
     @asynccontextmanager
     async def connect(*_):
         yield Connection(forge, forge, "merger")
 
-    with RepositoryTrial(SPEC) as trial, patch.object(managed, "connect", connect):
+    with RepositoryTrial(SPEC, workflows) as trial, patch.object(managed, "connect", connect):
         trial.definition.reconcile.__globals__["connect"] = connect
         forge = SimulatedForge(trial)
         yield forge

@@ -15,6 +15,7 @@ from rmctl.controllers.definitions.shipped.pulls import merge_queue
 from rmctl.resources.status.health import health_of
 from rmctl.store import resources
 from rmctl.testing import Invalid, Trial
+from tests.support.repository_trial import SHIPPED
 from tests.support.simulated_forge import JOB, SPEC, a_simulated_forge
 
 GREEN = {"lint": "passed", "test": "passed"}
@@ -26,6 +27,23 @@ def forge(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     with a_simulated_forge() as forge:
         yield forge
+
+
+@pytest.fixture
+def repairing(tmp_path, monkeypatch):
+    """A forge on which the real workflow has submitted the first repair job of #1."""
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with a_simulated_forge(SHIPPED / "workflows/repair-on-fleet.workflow.py") as forge:
+        forge.report(forge.open(), lint="failed")
+        poll(forge)
+        yield forge
+
+
+def fail_three_repairs(forge):
+    for _ in range(3):
+        forge.trial.fail_job(1, "repair", "exit 127")
+        poll(forge)
+    assert forge.trial.reasons() == {1: "RepairsExhausted"}
 
 
 def open_green(forge, count=1):
@@ -171,6 +189,12 @@ def test_only_a_persons_push_allows_more_than_three_repairs_and_an_empty_patch_e
     assert fail_after_a_push_by("author") == "Repairing"
     forge.finish_repairs(1, is_empty=True)
     assert poll(forge) == {1: "RepairsExhausted"}
+
+
+def test_a_repair_whose_job_fails_is_a_failed_run(repairing):
+    fail_three_repairs(repairing)
+    assert [run.state for run in repairing.trial.runs(1)] == ["failed"] * 3
+    assert "exit 127" in repairing.trial.get(1).status["repairError"]
 
 
 def test_a_push_cancels_the_repair_and_removes_its_files(forge, tmp_path):

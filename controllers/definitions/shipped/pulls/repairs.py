@@ -90,8 +90,6 @@ async def ensure_job(ctx: Context, policy: RepositorySpec, intent: Intent) -> by
     match run.result:
         case {"patch": patch}:
             return b64decode(patch)
-        case {"error": error}:
-            return Failed(error)
         case _:
             return InputLost() if run.succeeded else Failed(run.error)
 
