@@ -197,6 +197,18 @@ def test_a_repair_whose_job_fails_is_a_failed_run(repairing):
     assert "exit 127" in repairing.trial.get(1).status["repairError"]
 
 
+def test_changed_repair_rules_get_three_new_repairs_but_other_changes_do_not(repairing):
+    trial = repairing.trial
+    fail_three_repairs(repairing)
+    trial.apply("site", {**SPEC, "requireApprovals": 2})
+    assert poll(repairing) == {1: "RepairsExhausted"}
+    trial.apply("site", {**SPEC, "repairs": [{"checks": ["lint"], "job": {**JOB, "command": ["corrected"]}}]})
+    trial.run()
+    assert trial.message(1) == "lint failed; repair 1 of 3"
+    assert "repairError" not in trial.get(1).status
+    fail_three_repairs(repairing)
+
+
 def test_a_push_cancels_the_repair_and_removes_its_files(forge, tmp_path):
     forge.report(forge.open(), lint="failed")
     poll(forge)

@@ -39,6 +39,8 @@ def remember(facts: Facts, status: PullRequestStatus) -> PullRequestStatus:
         status = updated(status, updated_at=pull.updated_at, refusal=None)
     if (pushed := _last_push_by_a_person(facts)) not in (None, status.repairs_since):
         status = updated(status, repairs_since=pushed, repairs=0, repair_error=None)
+    if (digest := facts.policy.repairs_digest) != status.repairs_digest:
+        status = updated(status, repairs_digest=digest, repairs=0, repair_error=None)
     status = updated(status, reviewed={str(review.id): review.commit for review in facts.reviews} | status.reviewed)
     return updated(
         status,

@@ -193,6 +193,8 @@ class PullRequestStatus(Occupied):
     """The head's workflow runs that have had their rerun."""
     repairs_since: str | None = None
     """The last head that a person pushed."""
+    repairs_digest: str | None = None
+    """The digest of the repair rules. A change resets `repairs`."""
     repair_error: str | None = None
     """Why the last repair produced no commit. It may quote the job, so it is never sent to the forge."""
     updated_at: Instant | None = None

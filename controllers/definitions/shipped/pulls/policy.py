@@ -138,6 +138,10 @@ class RepositorySpec(Spec):
         return self
 
     @property
+    def repairs_digest(self) -> str:
+        return fingerprint([rule.digest for rule in self.repairs])
+
+    @property
     def site(self) -> str:
         return self.url.rsplit("/", 2)[0]
 
