@@ -209,6 +209,19 @@ def test_changed_repair_rules_get_three_new_repairs_but_other_changes_do_not(rep
     fail_three_repairs(repairing)
 
 
+def test_a_missing_check_is_reported_with_the_most_similar_of_the_commits_other_checks(forge):
+    forge.review(forge.open())
+    forge.report(1, lnit="passed", test="passed")
+    poll(forge)
+    assert forge.trial.message(1) == "waiting for lint (not started); the commit also has lnit"
+    forge.report(1, **dict.fromkeys("abcd", "passed"))
+    poll(forge, 600)
+    assert forge.trial.message(1) == "waiting for lint (not started); the commit also has lnit, a, b and 2 more"
+    forge.report(1, lint="pending")
+    poll(forge, 600)
+    assert forge.trial.message(1) == "waiting for lint"
+
+
 def test_a_push_cancels_the_repair_and_removes_its_files(forge, tmp_path):
     forge.report(forge.open(), lint="failed")
     poll(forge)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from difflib import SequenceMatcher
 from typing import NamedTuple
 
 from rmctl.controllers.definitions.shipped.pulls import authority
@@ -11,8 +12,10 @@ from rmctl.controllers.definitions.shipped.pulls.models import Phase, PullReques
 from rmctl.controllers.definitions.shipped.pulls.policy import matches_check
 from rmctl.controllers.providers.forge import Check
 from rmctl.resources.model import updated
+from rmctl.resources.records.messages import abridged
 
 MAX_REPAIRS = 3
+MAX_OTHER_CHECKS = 3
 PUSH_LAG_SECONDS = 60.0
 """How long a forge may go on reporting the previous head."""
 NO_CHECKS = "no check is required, so nothing is merged: set requireChecks, or protect the branch"
@@ -156,7 +159,10 @@ def await_checks(facts: Facts, _: PullRequestStatus) -> Decision | None:
     awaited = awaited or [run.description for run in facts.results.runs if run.is_rerunning]
     if not awaited:
         return None
-    return Decision("waiting" if facts.spec.hold else "updating", "AwaitingChecks", f"waiting for {', '.join(awaited)}")
+    message = f"waiting for {', '.join(awaited)}"
+    if facts.missing_checks and (others := _describe_other_checks(facts)):
+        message += f"; the commit also has {others}"
+    return Decision("waiting" if facts.spec.hold else "updating", "AwaitingChecks", message)
 
 
 def await_branch_rules(facts: Facts, _: PullRequestStatus) -> Decision | None:
@@ -187,6 +193,19 @@ def describe_conflict(facts: Facts) -> str:
 
 def names_of(checks: Iterable[Check]) -> str:
     return ", ".join(sorted({check.name for check in checks}))
+
+
+def _describe_other_checks(facts: Facts) -> str:
+    """Name the checks that are not required. Those that resemble a missing check come first, to reveal a typo."""
+    missing = facts.missing_checks
+
+    def similarity(name: str) -> float:
+        return max(SequenceMatcher(None, name, wanted).ratio() for wanted in missing)
+
+    excluded = {OWN_STATUS, *(check.name for check in facts.required_checks)}
+    others = {check.name for check in facts.results.checks} - excluded
+    names = sorted(others, key=lambda name: (-similarity(name), name))
+    return abridged(names, MAX_OTHER_CHECKS)
 
 
 def _last_push_by_a_person(facts: Facts) -> str | None:
