@@ -182,6 +182,31 @@ def test_borrowers_leave_as_the_holders_jobs_arrive(stage: QueueStage, delay: in
     assert jobs_on(stage, "user--ben") == 4
 
 
+@pytest.mark.parametrize(
+    "shape",
+    [{"count": 4}, {"count": 6}, {"count": 4, "gang": True}, {"count": 4, "tasks": 9}],
+    ids=["plain", "backlog", "gang", "array"],
+)
+@pytest.mark.parametrize("gpus", [2, 4])
+def test_running_jobs_become_borrowers_of_an_idle_booking(stage: QueueStage, gpus: int, shape: dict[str, Any]) -> None:
+    stage.submit("spot", 1, **SPOT, **shape)
+    before = set(stage.fleet.manager.fleet.view.node("n1").claims)
+    book(stage, gpus)
+    assert stage.get("reservation", R).status.phase == "active"
+    stage.fleet.advance(40, step=10)
+    assert before < set(stage.fleet.manager.fleet.view.node("n1").claims)
+    stage.submit("user--ana/a", 1, priority=-500)
+    assert stage.states("user--ana/a") == ["n1"]
+    assert jobs_on(stage, "default") == (0 if "gang" in shape else 3)
+
+
+def test_a_booking_lends_nothing_back_that_a_queued_job_needs(stage: QueueStage) -> None:
+    stage.submit("spot", 4, **SPOT)
+    stage.submit("user--ana/a", 4, priority=-500)
+    book(stage)
+    assert stage.states("user--ana/a", "spot") == ["n1", "Queued"]
+
+
 def test_a_borrower_outlives_the_reservation(stage: QueueStage) -> None:
     book(stage, durationSeconds=60)
     stage.submit("spot", 4, stopGraceSeconds=20, **SPOT)
