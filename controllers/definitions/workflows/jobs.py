@@ -140,8 +140,15 @@ def find_verdict(tx: Tx, step: JobStep) -> JobVerdict | None:
         return None
     for job in filter(has_ended_for_good, jobs):
         if ending_of(job) != Ending("succeeded", is_final=True):
-            return JobFailed(f"{job.ref} did not succeed: {health_of(job).message}")
+            return JobFailed(_describe_failure(job))
     return JobSucceeded(jobs[0]) if _have_ended(jobs) else None
+
+
+def _describe_failure(job: Job) -> str:
+    health = health_of(job)
+    if health.reason == "Dropped":  # its message already says that the job has failed
+        return f"{job.ref} {health.message}"
+    return f"{job.ref} did not succeed: {health.message}"
 
 
 def _list_jobs(tx: Tx, step: JobStep) -> list[Job]:

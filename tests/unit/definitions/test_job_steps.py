@@ -242,6 +242,12 @@ def test_a_failure_does_not_wait_for_a_member_that_will_never_be_placed(fleet):
     assert "exit 3" in verdict(fleet, step).message
 
 
+def test_a_failure_is_stated_once(fleet):
+    step = submit(fleet)
+    fleet.exit("job/b/primary/run", 3)
+    assert verdict(fleet, step).message.startswith("job/b/primary/run has failed and will not be restarted: ")
+
+
 def test_a_job_that_is_stopped_at_its_end_time_has_not_succeeded(fleet):
     step = submit(fleet, endDateTime=rfc3339(fleet.clock.time + 3))
     assert isinstance(verdict(fleet, step), jobs.JobFailed)
