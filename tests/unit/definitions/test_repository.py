@@ -141,6 +141,7 @@ def test_only_the_first_in_the_queue_is_updated_and_it_loses_the_turn_after_an_h
     )
     assert [row[0][-2:] for row in details(forge.trial, "site")["children"]] == ["#1", "#2", "#3"]
     assert forge.trial.get("site").ready
+    assert forge.trial.message("site").endswith(f"2 queued, #{second} is first in the queue")
     poll(forge, 3600)
     assert forge.trial.get("site").status["turn"] == third
 

@@ -116,7 +116,7 @@ def summarize(selected: int, status: RepositoryStatus) -> str:
     if status.queue:
         parts.append(f"{len(status.queue)} queued")
     if status.turn is not None:
-        parts.append(f"#{status.turn} has the turn")
+        parts.append(f"#{status.turn} is first in the queue")
     if status.over_limit:
         parts.append(f"{len(status.over_limit)} over the limit of {merge_queue.MAX_CHILDREN}")
     return ", ".join(parts)
