@@ -12,6 +12,7 @@ import pytest
 from rmctl import Spec, condition_true, resource_manager
 from rmctl.api.http.explain.why import build_report
 from rmctl.controllers.definitions.shipped.pulls import merge_queue
+from rmctl.controllers.definitions.workflows import jobs
 from rmctl.resources.status.health import health_of
 from rmctl.store import resources
 from rmctl.testing import Invalid, Trial
@@ -221,6 +222,17 @@ def test_a_missing_check_is_reported_with_the_most_similar_of_the_commits_other_
     forge.report(1, lint="pending")
     poll(forge, 600)
     assert forge.trial.message(1) == "waiting for lint"
+
+
+def test_the_patch_of_a_job_that_outlives_its_cancelled_repair_is_discarded(repairing, monkeypatch):
+    monkeypatch.setattr(jobs, "_is_protected", lambda *_: True)  # a trial's bundles have no jobs to protect
+    repairing.edit(1, labels=set())
+    assert poll(repairing) == {1: "Cancelled"}
+    repairing.trial.finish_job(1, "repair", b"tools")
+    repairing.edit(1, labels={"merge"})
+    assert poll(repairing) == {1: "Repairing"}
+    assert [run.state for run in repairing.trial.runs(1)] == ["failed", "running"]
+    assert len(repairing.pushed[1]) == 1
 
 
 def test_a_push_cancels_the_repair_and_removes_its_files(forge, tmp_path):
