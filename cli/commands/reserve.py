@@ -26,6 +26,7 @@ from rmctl.cli.output.terminal import out, out_lines, print_info, safe, warn
 from rmctl.cli.output.times import parse_time, with_local_times
 from rmctl.cli.views.previews import preview_lines
 from rmctl.cli.views.wire import Document, condition, is_condition_true
+from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339, timestamp
 from rmctl.resources.owners import PERSONAL_PREFIX, personal_project
 
@@ -150,6 +151,8 @@ def reserve(
     if item.get("outcome") == "configured":
         print_info(f"{target} already existed and was updated")
     await_goal(session, [target.pinned_to(item.get("object") or {})], PLACEMENT_DECIDED, timeout_seconds)
+    if item.get("outcome") == "configured":
+        _warn_if_shortened(session, target, item.get("object") or {})
     return _print_outcome(session, target)
 
 
@@ -214,6 +217,19 @@ def _may_replace(session: Session, target: Target) -> bool:
 def _own_name(session: Session) -> str:
     review = {"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"}
     return str(session.client.send("POST", USER_REVIEWS, review)["status"]["userInfo"]["username"])
+
+
+def _warn_if_shortened(session: Session, target: Target, written: Document) -> None:
+    """`written` has the new spec, but still the status of the earlier booking."""
+    before = written.get("status") or {}
+    after = fetch(session, target).get("status") or {}
+    if not (before.get("end") and after.get("end")) or before.get("start") != after.get("start"):
+        return
+    lost_seconds = round(timestamp(before["end"]) - timestamp(after["end"]))
+    if lost_seconds > 0:
+        ends = with_local_times(f"it now ends at {after['end']} instead of {before['end']}")
+        extend = session.command("extend", target, format_duration(lost_seconds))
+        warn(f"{target} was shortened: {ends}; to undo that, run `{extend}`")
 
 
 def _plan(session: Session, document: Document, **options: bool) -> Document:

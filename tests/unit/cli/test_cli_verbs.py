@@ -19,6 +19,7 @@ import pytest
 
 from rmctl.cli.commit import find_commit
 from rmctl.cli.main import main
+from rmctl.cli.output.times import with_local_times
 from rmctl.resources.names import LABEL_RULE
 from rmctl.resources.version import VERSION
 from tests.support.cli_objects import NO_FIT, a_condition, a_job, a_node, a_running_job, an_object
@@ -340,6 +341,21 @@ def test_a_timeout_of_reserve_says_what_the_reservation_is_waiting_for(api: Fake
     api.lists("reservations", waiting)
     result = rmctl("reserve", "x", "--gpus", "1", "--preempts", "--timeout", "1s")
     assert "reservation/x is still pending after 1s: Preempting, 1 job must stop first" in result.err
+
+
+@pytest.mark.parametrize("hour", [10, 12, 13])
+def test_reserve_warns_if_it_shortens_a_reservation(api: FakeApi, rmctl: Rmctl, hour: int) -> None:
+    old, new = "2100-01-01T12:00:00Z", f"2100-01-01T{hour}:00:00Z"
+    before, after = (an_object("reservation", "x", ("True", "Active", "is active"), end=end) for end in (old, new))
+    api.on("POST batch", Response({"items": [{"object": before, "outcome": "configured"}]}))
+    api.on("GET reservations/x", Response(after))
+    api.lists("reservations", after)
+    result = rmctl("reserve", "x", "--gpus", "1", "--for", "1h")
+    warning = with_local_times(
+        f"rmctl: warning: reservation/x was shortened: it now ends at {new} instead of {old}; "
+        "to undo that, run `rmctl extend reservation/x 2h`"
+    )
+    assert [line for line in result.err.splitlines() if "shortened" in line] == ([warning] if hour < 12 else [])
 
 
 def test_only_expired_reservations_are_hidden_by_default(api: FakeApi, rmctl: Rmctl) -> None:
