@@ -19,11 +19,13 @@ from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation, ReservationSpec, ReservationStatus, name_within, ref_within
 from rmctl.resources.names import JobKey, Ref
+from rmctl.resources.owners import personal_project
 from rmctl.resources.quoting import quoted
 from rmctl.resources.records.allocation import holder_names
 from rmctl.resources.resource import ManagedResource, Spec
 from rmctl.resources.validation import FieldError
 from rmctl.store import resources
+from rmctl.store.auth import api_tokens
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 
@@ -61,7 +63,11 @@ def check_write(
                 raise denied(caller, f"share a reservation with project {project}, which is no member's")
         if before is None or not _is_within(after, before, tx.now):
             _check_member_limits(tx, caller, after, others)
-    return [*_warn_of_second(after, others, tx.now), *warn_of_unknown_keys(tx, spec.pool, spec.devices)]
+    return [
+        *_warn_of_second(after, others, tx.now),
+        *warn_of_unknown_keys(tx, spec.pool, spec.devices),
+        *_warn_of_unknown_members(tx, caller, after, before),
+    ]
 
 
 def _list_current(tx: Tx, pool: str) -> list[Reservation]:
@@ -151,6 +157,20 @@ def _warn_of_second(reservation: Reservation, others: Sequence[Reservation], now
         if names.intersection(holder_names(other.holder)) and overlap(*other.window(now), *reservation.window(now)):
             yield f"{other.ref} has the same holder at that time, and a job cannot combine two reservations"
             return
+
+
+def _warn_of_unknown_members(
+    tx: Tx, caller: Caller | None, after: Reservation, before: Reservation | None
+) -> Iterator[str]:
+    """Go by credentials, because looking up an account can block on a directory service, and would stall all writes."""
+    if caller is None or not caller.has_personal_projects:
+        return
+    known = {personal_project(grant.name) for grant in api_tokens.list_all(tx)}
+    if before is not None:
+        known.update((before.project, *before.spec.shared_with))
+    for project in sorted({after.project, *after.spec.shared_with} - known):
+        if caller.is_personal(project) and not caller.owns(project):
+            yield f"project {quoted(project)} belongs to no member who has logged in; check the spelling of the account"
 
 
 def _check_entry(tx: Tx, ref: Ref, spec: BundleSpec, index: int, live: ManagedResource[Any, Any] | None) -> list[str]:

@@ -20,6 +20,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.resources.devices import FOREIGN_USE
 from rmctl.resources.instants import rfc3339
 from rmctl.store import resources
+from rmctl.store.auth import api_tokens
 from rmctl.store.capacity import capacity_audit
 from rmctl.store.pauses import PAUSED
 from tests.support.array_fleet import array_fleet
@@ -132,6 +133,14 @@ def test_only_an_operator_books_for_a_member_until_the_pool_allows_it(stage: Que
     book(stage, durationSeconds=600, sharedWith=["user--ben"])
     stage.submit("user--ben/b", 4)
     assert stage.states("user--ben/b") == ["n1"]
+
+
+def test_a_booking_for_an_unknown_member_is_accepted_with_a_warning(stage: QueueStage) -> None:
+    stage.fleet.write(lambda tx: api_tokens.issue(tx, "token", "login", "ben", "member"))
+    warning = 'project "user--bne" belongs to no member who has logged in; check the spelling of the account'
+    assert book(stage, 1, sharedWith=["user--ben", "user--bne"]) == warning
+    assert book(stage, 1, sharedWith=["user--ben", "user--bne"], durationSeconds=60) == ""
+    assert book(stage, 1, "user--bne/r", ADMIN, start=later(stage, HOUR), sharedWith=["default"]) == warning
 
 
 def test_neither_bookings_nor_sharing_exceed_a_project_limit(stage: QueueStage) -> None:
