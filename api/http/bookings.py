@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from rmctl.api.http.services import Caller
+from rmctl.resources.instants import earliest
+from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.workload import BookingRow
 from rmctl.store import resources
 from rmctl.store.capacity import ledger
@@ -14,6 +16,7 @@ def list_bookings(tx: Tx, caller: Caller) -> list[BookingRow]:
     rows: list[BookingRow] = []
     for node in resources.list_all(tx, "node"):
         gpus = {gpu.id for gpu in node.status.gpus}
+        begun = (row.since for row in node.status.no_schedule if row.reason == DRAINING)
         drain = BookingRow(
             kind="drain",
             project="",
@@ -21,10 +24,10 @@ def list_bookings(tx: Tx, caller: Caller) -> list[BookingRow]:
             pool=node.spec.pool,
             node=node.name,
             gpus=len(gpus),
-            start=node.status.drain_at,
+            start=earliest((node.status.drain_at, *begun)),
             end=None,
         )
-        if node.status.drain_at is not None:
+        if drain["start"] is not None:
             rows.append(drain)
         for booked in ledger.list_allocations(tx, node=node.name):
             kind, name, project = booked.owner

@@ -96,7 +96,7 @@ class WorkloadRow(TypedDict):
 
 
 class BookingRow(TypedDict):
-    """A reservation's part of one node, or a scheduled drain. It is as anonymous as its project's jobs."""
+    """A reservation's part of one node, or a node's maintenance. It is as anonymous as its project's jobs."""
 
     kind: str
     project: str

@@ -84,7 +84,7 @@ def reservation_schedule(tx: Tx, lines: Iterable[StatusEntry]) -> Schedule | Non
 
 
 def member_schedule(tx: Tx, caller: Caller) -> Schedule | None:
-    """Draw everyone's bookings and the scheduled drains, with links only to the member's own."""
+    """Draw everyone's bookings and the drains, with links only to the member's own."""
     rows = list_bookings(tx, caller)
     lanes = []
     for row in rows[:MAX_RESERVATIONS]:

@@ -359,6 +359,20 @@ def test_a_scheduled_drain_admits_what_ends_in_time_and_then_begins(stage: Queue
     assert stage.fleet.get("drain/n1").status.phase == "done"
 
 
+def test_maintenance_stays_in_the_calendar_until_the_node_is_uncordoned(stage: QueueStage) -> None:
+    def calendar() -> list[tuple[str, str, float | None]]:
+        with stage.fleet.store.read() as tx:
+            return [(row["kind"], row["node"], row["start"]) for row in list_bookings(tx, ANA)]
+
+    start = int(stage.fleet.clock.time) + 10
+    stage.fleet.write(lambda tx: drains.request(tx, "n1", {"startAt": rfc3339(start)}))
+    stage.fleet.advance(20, step=5)
+    assert calendar() == [("drain", "n1", pytest.approx(start, abs=5))]
+    stage.fleet.write(lambda tx: drains.reopen(tx, "n1", ""))
+    edit(stage, stage.fleet.get("node/n1"), cordoned=False)  # an uncordon also writes the node
+    assert calendar() == []
+
+
 @pytest.mark.parametrize("how", ["uncordon", "delete"])
 def test_calling_off_a_scheduled_drain_admits_long_jobs_again(stage: QueueStage, how: str) -> None:
     stage.fleet.write(lambda tx: drains.request(tx, "n1", {"startAt": later(stage, 100)}))
