@@ -94,7 +94,9 @@ def _assess(
     fleet = context.fleet
     with fleet.without([loan.allocation.id for loan in loans]):
         admitted = _admit(resource, queued, context)
-        problem = _describe_misfit(resource, queued[0], context) if queued and not admitted else None
+        own = (each for each in queued if _requests(each.job, context)[0].reservation in (None, resource.uid))
+        misfit = None if admitted else next(own, None)
+        problem = None if misfit is None else _describe_misfit(resource, misfit, context)
     needed = _find_needed(resource, admitted, loans, context) if admitted and loans else []
     if needed:
         names = preemption.stopping_clause(resource, [loan.allocation.id for loan in needed], fleet)

@@ -244,6 +244,20 @@ def test_a_job_waits_for_the_reservation_that_it_names(stage: QueueStage, job: s
     assert stage.job(job).status.reservation.name == "r"
 
 
+def test_a_reservation_ignores_a_job_that_names_another_while_that_one_exists(stage: QueueStage) -> None:
+    book(stage, 3)
+    book(stage, 1, "user--ana/other")
+    stage.submit("user--ana/first", 1, reservation="other")
+    stage.submit("spot", 3, **SPOT)
+    stage.submit("user--ana/a", 3, reservation="other", priority=-500)
+    assert "is waiting" in message(stage, "user--ana/other")
+    assert "is waiting" not in message(stage)
+    other = stage.get("reservation", "user--ana/other")
+    stage.fleet.write(lambda tx: resources.request_deletion(tx, other))
+    stage.fleet.advance(20, step=10)
+    assert stage.states("user--ana/a") == ["n1"]
+
+
 def test_mistakes_are_named_when_they_are_submitted(stage: QueueStage) -> None:
     devices = [{"class": "gpu", "count": 1, "selector": "gpumodel != A100"}]
     assert 'the key "gpumodel", so the selector excludes nothing' in book(stage, devices=devices)
