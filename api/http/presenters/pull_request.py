@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from rmctl.api.http.presenters.base import Presenter, joined
+from rmctl.api.http.presenters.base import Findings, Presenter, Sources, joined
 from rmctl.api.http.presenters.report import Fact, Row, Section
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import Name, command
 from rmctl.resources.kinds.custom import Defined
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.records.workflow_run import ACTIVE
+from rmctl.store import resources, workflow_runs, workflow_steps
 from rmctl.store.db.transaction import Tx
 
 SHORT_SHA_LENGTH = 12
@@ -79,6 +83,24 @@ class PullRequestPresenter(Presenter[Defined]):
         status = self.resource.status.own
         if "policy" in self.resource.document and {"headSha", "commits", "reviewed"} <= status.keys():
             yield Section("commits", "Commits", tuple(_chain(status)))
+
+    def explain(self, tx: Tx, sources: Sources, /) -> Findings:
+        findings = super().explain(tx, sources)
+        if not self.resource.status.own.get("repairError") or self.ready.reason == "Merged":
+            return findings
+        jobs = _last_repair_jobs(tx, self.resource.uid)
+        logs = (command("logs", Name(job.ref)) for job in jobs if job.status.ever_ran)
+        return findings._replace(steps=(*logs, *findings.steps))
+
+
+def _last_repair_jobs(tx: Tx, owner_uid: str) -> Iterator[Job]:
+    """Yield the jobs of the last finished run, unless they have expired."""
+    finished = [run for run in workflow_runs.list_of(tx, owner_uid) if run.state not in ACTIVE]
+    if not finished:
+        return
+    for step in workflow_steps.list_of(tx, finished[-1].run_id):
+        if step.job is not None:
+            yield from (child for child in resources.children(tx, step.job.uid) if isinstance(child, Job))
 
 
 def _chain(status: Document) -> Iterator[Row]:

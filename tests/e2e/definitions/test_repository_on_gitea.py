@@ -107,6 +107,40 @@ def test_pull_requests_are_repaired_updated_and_merged_once(site, variant, reque
 
 
 @pytest.mark.night
+def test_why_leads_to_the_output_of_a_failed_repair_and_a_corrected_rule_is_tried(site):
+    number = site.open({"src/untidy": "text  \n"})
+    pull = f"pr/{site.name}#{number}"
+    site.run_ci()
+
+    def apply(repair):
+        spec = {**site.spec, "pollSeconds": 2, "repairs": [repair]}
+        manifest = {"apiVersion": "rmctl/v1", "kind": "repository", "metadata": {"name": "site"}, "spec": spec}
+        applied = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(manifest))
+        assert applied.code == 0, applied.err
+
+    def why_once_it_says(text):
+        return until(lambda: fleet.rmctl("why", pull).out, lambda out: text in out, timeout=TIMEOUT_SECONDS)
+
+    with a_fleet() as fleet:
+        settings = fleet.directory / "server.toml"
+        settings.write_text("[definitions]\nloadSeconds = 120\nworkers = 2\n")
+        fleet.server("--config", str(settings))
+        fleet.agent("a", "--engine", "none")
+        assert fleet.rmctl("secret", "set", "forge", "token", stdin=site.token).code == 0
+        apply({**FORMATTING, "job": {**FORMATTING["job"], "command": ["rufff"]}})
+        why = why_once_it_says("could not be repaired")
+        assert "succeeded" not in why
+        (job,) = re.findall(r"rmctl logs (\S+)", why)
+        assert re.search(f"repair:3: failed.*{job.partition('/')[0]}", why)
+        logs = fleet.rmctl("logs", job)
+        assert "rufff" in logs.out + logs.err
+
+        apply(FORMATTING)
+        assert "rmctl logs" not in why_once_it_says("waiting for lint")
+        assert site.own_commits(number) == ["Repair"]
+
+
+@pytest.mark.night
 def test_of_two_that_pass_alone_and_fail_together_only_one_is_merged(site, trial):
     site.open({"src/a": "port 80\n"})
     site.open({"src/b": "port 80\n"}, approved=False)
