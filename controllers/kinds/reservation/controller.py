@@ -405,7 +405,7 @@ def _report_stopping(
 ) -> Decision:
     """Report that the reservation is booked, but is waiting for preempted jobs to stop.
 
-    The reservation is reconciled again when the last of those jobs has stopped. A project's idle reservation lends
+    The reservation is reconciled again when the last of those jobs has stopped. A project's reservation lends
     from this commit on, so that a job that could borrow its capacity back renews its loan instead of stopping.
     """
     nodes = _nodes(allocations)
@@ -422,7 +422,7 @@ def _report_stopping(
         start=allocations[0].starts_at,
         end=end,
         victims=tuple(victims),
-        lends=True if resource.spec.for_project and not (victims or view.holder.queued) else None,
+        lends=True if resource.spec.for_project and not victims else None,
         booked_generation=resource.generation,
     )
     return Decision(

@@ -216,6 +216,16 @@ def test_a_booking_lends_nothing_back_that_a_queued_job_needs(stage: QueueStage)
     assert stage.states("user--ana/a", "spot") == ["n1", "Queued"]
 
 
+@pytest.mark.parametrize("count", [4, 6], ids=["plain", "backlog"])
+def test_a_new_booking_stops_only_as_many_jobs_as_its_queued_job_needs(stage: QueueStage, count: int) -> None:
+    stage.submit("spot", 1, count=count, **SPOT)
+    stage.submit("user--ana/a", 1, priority=-500)
+    before = set(stage.fleet.manager.fleet.view.node("n1").claims)
+    book(stage)
+    assert stage.states("user--ana/a") == ["n1"]
+    assert len(before - set(stage.fleet.manager.fleet.view.node("n1").claims)) == 1
+
+
 def test_a_borrower_outlives_the_reservation(stage: QueueStage) -> None:
     book(stage, durationSeconds=60)
     stage.submit("spot", 4, stopGraceSeconds=20, **SPOT)
