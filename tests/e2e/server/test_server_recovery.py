@@ -115,6 +115,7 @@ def test_a_failing_backup_is_reported_by_doctor_and_by_an_alert(fleet: Fleet, tm
     to = "s3:http://127.0.0.1:1/backups"
     fleet.server(*settings(tmp_path, to, "maxAgeHours = 0.000001"))
     error = f"{to} needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment"
+    error += ", or for a server, in backup.keysFile"
     until(lambda: fleet.rmctl("doctor").out, lambda out: f"the scheduled backup failed: {error}" in out)
     with a_hook() as (url, calls):
         assert fleet.rmctl("secret", "set", "chat", "hook", stdin=url).code == 0
