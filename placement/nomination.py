@@ -72,8 +72,8 @@ def forecast(
 
 def next_free_start(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> float | None:
     """Return the first later start at which a window of the same length is free."""
-    found = _at_earliest_end(requests, fleet, policy)
-    return None if found is None else next_after(requests[0].start or 0.0, [found.start])
+    opening = _at_earliest_end(requests, fleet, policy)
+    return None if opening is None else next_after(requests[0].start or 0.0, [opening.start])
 
 
 def jobs_in_the_way(request: Request, node: NodeView) -> list[Claim]:

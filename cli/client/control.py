@@ -102,9 +102,7 @@ def _warn_of_reservation_end(session: Session, state: Document, seconds: float) 
     until = reservation.get("until")
     if until and state.get("startedAt") and timestamp(until) < timestamp(state["startedAt"]) + seconds:
         extend = session.command("extend", f"reservation/{reservation['name']}", "DURATION")
-        warn(
-            f"the job must stop earlier, at {until}, when other work needs its place; its reservation needs `{extend}`"
-        )
+        warn(f"the job must stop earlier, at {until}, when other work needs the node; its reservation needs `{extend}`")
 
 
 def _advise_longer_retry(session: Session, bundle: Target) -> str:

@@ -30,7 +30,7 @@ def facts(job: Job) -> Iterator[Fact]:
         yield Fact("Time limit", format_duration(limit))
     if (cut := job.cut_short_at) is not None:
         yield Fact(
-            "Deadline", f"{rfc3339(int(cut))}, when its reservation ends, if other work needs its place", wide=True
+            "Deadline", f"{rfc3339(int(cut))}, when its reservation ends, if other work needs the node", wide=True
         )
     if (end := job.spec.end_date_time) is not None:
         yield Fact("End", rfc3339(end))

@@ -196,6 +196,6 @@ def _check_entry(tx: Tx, ref: Ref, spec: BundleSpec, index: int, live: ManagedRe
         if end is not None and end < max(start, tx.now) + (entry.time_limit_seconds or math.inf):
             warnings.append(
                 f"{reservation.ref} ends at {rfc3339(int(end))}; if the job depends on it, and other work is booked or "
-                "waiting for its place, it is stopped then"
+                "waiting for the node, it is stopped then"
             )
     return warnings

@@ -23,7 +23,7 @@ from rmctl.resources.names import job_display_name, route_name
 from rmctl.resources.values import changed
 
 RESULT_TIMEOUT_SECONDS = 30.0
-"""An edge that has not even tried to connect after this long counts as silent."""
+"""The time within which an edge must try to connect, or else it counts as silent."""
 
 
 def with_checks(bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleView, now: float) -> BundleView:

@@ -132,8 +132,8 @@ def _find_needed(
         return len(_admit(resource, admitted, replace(context, fleet=fleet))) == len(admitted)
 
     groups = {loan.allocation.id: [loan.allocation.id] for loan in loans}
-    found = preempt(fits, context.fleet, groups, (), context.now)
-    return [loan for loan in loans if found is not None and loan.allocation.id in found.victims]
+    preempted = preempt(fits, context.fleet, groups, (), context.now)
+    return [loan for loan in loans if preempted is not None and loan.allocation.id in preempted.victims]
 
 
 def _describe_misfit(resource: Reservation, waiting: WaitingJob, context: PlacerContext) -> str:

@@ -66,14 +66,14 @@ def extend(resource: Reservation, extension: Extension, context: PlacerContext) 
 
     neighbors = sorted(extension.neighbors, key=lambda each: _is_movable(each, context))
     groups = {each.reservation.uid: [member.id for member in each.members] for each in neighbors}
-    found = preempt(fits, context.fleet, groups, (), context.now)
-    placed = None if found is None else _in_place(resource, extension, replace(context, fleet=found.fleet))
-    if found is None or placed is None:
+    preempted = preempt(fits, context.fleet, groups, (), context.now)
+    placed = None if preempted is None else _in_place(resource, extension, replace(context, fleet=preempted.fleet))
+    if preempted is None or placed is None:
         return Pending(f"it cannot be extended: {_describe_rejection(resource, extension, context)}")
-    trial = replace(context, fleet=found.fleet)
+    trial = replace(context, fleet=preempted.fleet)
     for allocation in (*placed.allocations, *extension.jobs):
         trial.fleet.put_claim(claim_of(allocation))
-    for neighbor in (each for each in neighbors if each.reservation.uid in found.victims):
+    for neighbor in (each for each in neighbors if each.reservation.uid in preempted.victims):
         moved = _move(neighbor, trial) if _is_movable(neighbor, context) else None
         if moved is None:
             return Pending(f"it cannot be extended: {_describe_neighbor(resource, neighbor)}, and cannot be moved")
