@@ -82,7 +82,7 @@ def suites(day: int, seed: int) -> list[Suite]:
         Suite("powerloss", 1.5, ("tests.powerloss", "1000", str(seed))),
         Suite("journey", 25, (*pytest, "-n", "0", "-s", journeys[day % len(journeys)]), in_background=True),
         Suite("manual", 2, ("sphinx", "-E", "-W", "--keep-going", "docs", ".docs")),
-        Suite("guides", 3, ("docs.page_commands", "--night")),
+        Suite("guides", 3, ("docs.tools.page_commands", "--night")),
         Suite("proxies", 5, ("tests.proxy_versions",), in_background=True),
         Suite("failover", 4.5, ("tests.failover", "90", "10", str(seed))),
         Suite("executed", 4, (*pytest, "-n", "3", "tests/e2e"), {"RMCTL_EXEC": "1"}),

@@ -9,9 +9,9 @@ from tests.architecture.tree import ROOT
 
 
 def test_the_cli_reference_is_up_to_date() -> None:
-    generated = runpy.run_path(str(ROOT / "docs" / "cli_reference.py"))["page"]()
+    generated = runpy.run_path(str(ROOT / "docs" / "tools" / "cli_reference.py"))["page"]()
     committed = (ROOT / "docs" / "reference" / "cli.md").read_text(encoding="utf-8")
-    assert committed == generated, "run `python docs/cli_reference.py` to regenerate it"
+    assert committed == generated, "run `python docs/tools/cli_reference.py` to regenerate it"
 
 
 def test_every_required_command_is_in_a_group_or_is_an_alias() -> None:

@@ -15,8 +15,8 @@ from rmctl.resources.reasons import list_names
 from rmctl.resources.registry import KINDS
 from tests.architecture.tree import ROOT
 
-REFERENCE = runpy.run_path(str(ROOT / "docs" / "kinds_reference.py"))
-COMMANDS = runpy.run_path(str(ROOT / "docs" / "page_commands.py"))
+REFERENCE = runpy.run_path(str(ROOT / "docs" / "tools" / "kinds_reference.py"))
+COMMANDS = runpy.run_path(str(ROOT / "docs" / "tools" / "page_commands.py"))
 PAGE = """\
 <!-- file: a.yaml -->
 
@@ -53,7 +53,7 @@ Words.
 @pytest.mark.parametrize("path", REFERENCE["PAGES"], ids=lambda path: path.name)
 def test_the_generated_parts_are_up_to_date(path: Path) -> None:
     text = path.read_text(encoding="utf-8")
-    assert text == REFERENCE["page"](text), "run `python docs/kinds_reference.py` to regenerate it"
+    assert text == REFERENCE["page"](text), "run `python docs/tools/kinds_reference.py` to regenerate it"
 
 
 def test_the_reference_has_every_spec_that_users_write_and_the_reasons_of_every_kind() -> None:

@@ -68,8 +68,10 @@ def test_a_status_field_is_written_only_by_its_owner(fields, owners):
 
 
 def test_the_manual_has_the_current_picture_of_the_phases():
-    generator = runpy.run_path(str(ROOT / "docs" / "phase_picture.py"))
-    assert generator["PICTURE"].read_text(encoding="utf-8") == generator["picture"](), "python docs/phase_picture.py"
+    generator = runpy.run_path(str(ROOT / "docs" / "tools" / "phase_picture.py"))
+    assert generator["PICTURE"].read_text(encoding="utf-8") == generator["picture"](), (
+        "python docs/tools/phase_picture.py"
+    )
 
 
 def test_nothing_reaches_around_the_gate():
@@ -103,6 +105,6 @@ def test_only_a_demotion_and_what_waives_every_rule_stop_a_job_on_a_silent_node(
 
 
 def test_the_manual_has_the_current_table():
-    generator = runpy.run_path(str(ROOT / "docs" / "disruption_table.py"))
+    generator = runpy.run_path(str(ROOT / "docs" / "tools" / "disruption_table.py"))
     page = generator["PAGE"].read_text(encoding="utf-8")
-    assert generator["page"](page) == page, "python docs/disruption_table.py"
+    assert generator["page"](page) == page, "python docs/tools/disruption_table.py"

@@ -9,16 +9,16 @@ import pytest
 from rmctl.placement.filters import FILTERS
 from tests.architecture.tree import ROOT
 
-GENERATOR = runpy.run_path(str(ROOT / "docs" / "placement_picture.py"))
+GENERATOR = runpy.run_path(str(ROOT / "docs" / "tools" / "placement_picture.py"))
 
 
 @pytest.mark.req("F153")
 def test_the_diagram_and_its_page_are_up_to_date():
     page = GENERATOR["PAGE"].read_text(encoding="utf-8")
     assert GENERATOR["PICTURE"].read_text(encoding="utf-8") == GENERATOR["picture"](), (
-        "python docs/placement_picture.py"
+        "python docs/tools/placement_picture.py"
     )
-    assert GENERATOR["page"](page) == page, "python docs/placement_picture.py"
+    assert GENERATOR["page"](page) == page, "python docs/tools/placement_picture.py"
 
 
 def test_every_node_appears_in_the_diagram():

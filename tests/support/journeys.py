@@ -1,6 +1,6 @@
 """Runs a guide's own commands on a laptop, against the fleet that its `rmctl setup` installs from real wheels.
 
-A journey runs the blocks that `docs/page_commands.py` runs, and also those that need such a fleet:
+A journey runs the blocks that `docs/tools/page_commands.py` runs, and also those that need such a fleet:
 
     <!-- journey -->            run the block on the laptop; every command must exit with 0
     <!-- journey: exit 3 -->    the block must exit with 3
@@ -25,7 +25,7 @@ from pathlib import Path
 
 import pytest
 
-from docs.page_commands import blocks
+from docs.tools.page_commands import blocks
 from tests.support.cli_runs import CliResult
 from tests.support.lab import ROOT
 from tests.support.setup_clients import WHEELS, install_client, offer_wheels

@@ -1,6 +1,6 @@
 """Every cause for which an instance is disrupted, the rules that it waives, and what its stop waits for.
 
-`docs/disruption_table.py` generates the manual's table from these declarations.
+`docs/tools/disruption_table.py` generates the manual's table from these declarations.
 """
 
 from __future__ import annotations

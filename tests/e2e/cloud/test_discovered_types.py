@@ -16,7 +16,9 @@ from tests.support.fleet import Fleet
 from tests.support.waiting import until
 
 DOCS = ROOT / "docs"
-BLOCKS = runpy.run_path(str(DOCS / "page_commands.py"))["blocks"]((DOCS / "cloud.md").read_text(encoding="utf-8"))
+BLOCKS = runpy.run_path(str(DOCS / "tools" / "page_commands.py"))["blocks"](
+    (DOCS / "cloud.md").read_text(encoding="utf-8")
+)
 POOL = next(block.text for block in BLOCKS if block.argument == "pool.yaml")
 BUNDLE = """\
 apiVersion: rmctl/v1

@@ -18,7 +18,7 @@ from tests.support.fleet import Fleet, Process, a_fleet
 from tests.support.waiting import until
 
 PAGE = (ROOT / "docs" / "plugins.md").read_text(encoding="utf-8")
-BLOCKS = runpy.run_path(str(ROOT / "docs" / "page_commands.py"))["blocks"](PAGE)
+BLOCKS = runpy.run_path(str(ROOT / "docs" / "tools" / "page_commands.py"))["blocks"](PAGE)
 PROGRAMS = {block.argument: block.text for block in BLOCKS}
 
 

@@ -80,8 +80,8 @@ def test_a_row_that_is_not_honored_says_why_and_no_spelling_is_used_twice(comman
 
 
 def test_the_reference_is_generated_from_the_table():
-    generator = runpy.run_path(str(Path(__file__).parents[3] / "docs" / "slurm_reference.py"))
-    assert generator["PAGE"].read_text(encoding="utf-8") == generator["page"](), "python docs/slurm_reference.py"
+    generator = runpy.run_path(str(Path(__file__).parents[3] / "docs" / "tools" / "slurm_reference.py"))
+    assert generator["PAGE"].read_text(encoding="utf-8") == generator["page"](), "python docs/tools/slurm_reference.py"
 
 
 @pytest.mark.parametrize(

@@ -165,6 +165,6 @@ def test_a_route_is_not_reported_separately_from_the_outage_of_its_bundle() -> N
 
 
 def test_the_prometheus_rules_follow_the_table_of_reasons() -> None:
-    generator = runpy.run_path(str(ROOT / "docs" / "prometheus_rules.py"))
+    generator = runpy.run_path(str(ROOT / "docs" / "tools" / "prometheus_rules.py"))
     rules = generator["RULES"].read_text(encoding="utf-8")
-    assert generator["with_generated"](rules) == rules, "python docs/prometheus_rules.py"
+    assert generator["with_generated"](rules) == rules, "python docs/tools/prometheus_rules.py"

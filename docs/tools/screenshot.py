@@ -8,7 +8,7 @@ from pathlib import Path
 from tests.support.browser import browser
 from tests.support.demo import a_demo
 
-TARGET = Path(__file__).resolve().parent / "images" / "overview.png"
+TARGET = Path(__file__).resolve().parents[1] / "images" / "overview.png"
 WIDTH, HEIGHT = 1200, 980
 
 

@@ -1,4 +1,4 @@
-"""Generates the field tables and the lists of reasons in docs/reference. Run `python docs/kinds_reference.py`.
+"""Generates the field tables and the lists of reasons in docs/reference. Run `python docs/tools/kinds_reference.py`.
 
 Each generated part stands between one of these comments and `<!-- end -->`:
 
@@ -28,7 +28,7 @@ from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.reasons import DECLARATIONS, Nature, rows_of
 from rmctl.resources.registry import BUILT_IN
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "docs" / "reference" / name for name in ("job-fields.md", "kinds.md", "reasons.md")]
 SHIPPED = ROOT / "controllers" / "definitions" / "shipped" / "resource-managers"
 PART = re.compile(

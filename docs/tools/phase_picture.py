@@ -1,4 +1,4 @@
-"""Draws a job's phases and their usual transitions. Run `python docs/phase_picture.py`."""
+"""Draws a job's phases and their usual transitions. Run `python docs/tools/phase_picture.py`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Arrow(NamedTuple):
     width: int = 20
 
 
-PICTURE = Path(__file__).resolve().parent / "images" / "job-phases.svg"
+PICTURE = Path(__file__).resolve().parents[1] / "images" / "job-phases.svg"
 BOXES = {
     "dormant": (10, 60, ""),
     "scheduled": (10, 260, ""),

@@ -1,4 +1,4 @@
-"""Runs the commands in the docs against a demo: `python docs/page_commands.py [OPTION...] [PAGE...]`.
+"""Runs the commands in the docs against a demo: `python docs/tools/page_commands.py [OPTION...] [PAGE...]`.
 
 `-v` prints their output. `--fork` saves CPU time by forking `rmctl` from a process that has already imported it, except
 on pages with containers, whose commands run in another network namespace. Without a PAGE, it runs the pages that are
@@ -59,7 +59,7 @@ from tests.support.forks import forking_command
 from tests.support.lab import a_fresh_machine
 from tests.support.programs import is_available
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 BLOCK = re.compile(
     r"^ *<!-- setup: (?P<setup>[^\n]+) -->$"
     r"|^(?P<indent> *)<!-- (?P<use>run|file|more)(?:: (?P<argument>[^\n]+?))? -->\n+"

@@ -1,4 +1,4 @@
-"""Generates the placement trace diagram and output in fleet-rules.md. Run `python docs/placement_picture.py`."""
+"""Generates the placement trace diagram and output in fleet-rules.md. Run `python docs/tools/placement_picture.py`."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from rmctl.placement.criteria import level_scores
 from rmctl.placement.explain.trace import format_trace, trace_of
 from rmctl.placement.filters import FILTERS
 
-HERE = Path(__file__).resolve().parent
-PICTURE, PAGE = HERE / "traced-decision.svg", HERE / "reference" / "fleet-rules.md"
+DOCS = Path(__file__).resolve().parents[1]
+PICTURE, PAGE = DOCS / "traced-decision.svg", DOCS / "reference" / "fleet-rules.md"
 BEGIN, END = "<!-- traced decision -->\n", "<!-- end of the traced decision -->\n"
 FONT = 'font-family="sans-serif" font-size="13"'
 POLICY = PoolPolicy(tiers=(TierPolicy(name="local"),))

@@ -12,7 +12,7 @@ from typing import get_args
 
 from rmctl.cli.slurm.options import OptionWord, Syntax, Treatment
 
-PAGE = Path(__file__).parent / "reference" / "slurm-options.md"
+PAGE = Path(__file__).parents[1] / "reference" / "slurm-options.md"
 INTRODUCTION = """\
 # Slurm options
 
