@@ -28,6 +28,7 @@ from rmctl.store.errors import EffectMismatch
 from rmctl.store.notifications import RunCancelled, RunDue
 
 DEFAULT_LIST_LIMIT = 1000
+_OLDEST_FIRST = (table.c.created_at, table.c.request_key, table.c.attempt)
 _active_keys = prepared(
     select(table.c.request_key)
     .where(table.c.uid == bindparam("u"), or_(*(table.c.state == state for state in sorted(ACTIVE))))
@@ -157,11 +158,21 @@ def by_id(tx: Tx, run_id: str) -> RunRecord | None:
 
 
 def list_of(tx: Tx, uid: str) -> tuple[RunRecord, ...]:
-    """Return a resource's runs, oldest first."""
-    statement = (
-        select(table).where(table.c.uid == uid).order_by(table.c.created_at, table.c.request_key, table.c.attempt)
-    )
+    """Return every run that a resource has ever had, oldest first."""
+    statement = select(table).where(table.c.uid == uid).order_by(*_OLDEST_FIRST)
     return tuple(map(_record, tx.execute(statement)))
+
+
+def list_active(tx: Tx, uid: str) -> tuple[RunRecord, ...]:
+    """Return a resource's active runs, oldest first."""
+    statement = select(table).where(table.c.uid == uid, table.c.state.in_(sorted(ACTIVE))).order_by(*_OLDEST_FIRST)
+    return tuple(map(_record, tx.execute(statement)))
+
+
+def find_last_finished(tx: Tx, uid: str) -> RunRecord | None:
+    finished = select(table).where(table.c.uid == uid, table.c.state.not_in(sorted(ACTIVE)))
+    row = tx.execute(finished.order_by(*(column.desc() for column in _OLDEST_FIRST)).limit(1)).first()
+    return None if row is None else _record(row)
 
 
 def active_keys(tx: Tx, uid: str) -> list[str]:
@@ -331,7 +342,10 @@ def report_uncertain_steps(tx: Tx, run: RunRecord) -> None:
 
 
 def drop_old(tx: Tx, before: float, limit: int) -> int:
-    """Delete up to `limit` finished runs whose owners no longer exist, and return the number deleted."""
+    """Delete up to `limit` finished runs whose owners no longer exist, and return the number deleted.
+
+    An existing owner may request any key again, and would repeat a run that had been deleted.
+    """
     owner = select(resources_table.c.uid).where(resources_table.c.uid == table.c.uid).exists()
     statement = select(table.c.run_id).where(table.c.completed_at < before, ~owner).limit(limit)
     old = [row.run_id for row in tx.execute(statement)]

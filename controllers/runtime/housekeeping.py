@@ -123,11 +123,10 @@ class Housekeeping:
         for start in range(0, len(unused), DELETE_BATCH_SIZE):
             self._writer.write(partial(texts.drop, digests=unused[start : start + DELETE_BATCH_SIZE]))
         credentials = self._writer.write(partial(retention.drop_credentials, before=before))
-        runs = self._writer.write(partial(workflow_runs.drop_old, before=before, limit=DELETE_BATCH_SIZE))
+        runs = self._drop_all(partial(workflow_runs.drop_old, before=before))
         for uid in orphans:
             self._writer.write(partial(removal.delete_orphan, uid=uid))
-        while self._writer.write(partial(generations.drop_deleted, limit=DELETE_BATCH_SIZE)) == DELETE_BATCH_SIZE:
-            pass
+        self._drop_all(generations.drop_deleted)
         with self._store.read() as tx:  # the search reads every spec, so keep it out of the writer if possible
             unused_keys = secret_retention.list_unused(tx)
         if self._secrets is not None and unused_keys:
@@ -140,6 +139,15 @@ class Housekeeping:
     def _drop(self, keys: Keys, drop: Callable[..., None]) -> None:
         for start in range(0, len(keys), DELETE_BATCH_SIZE):
             self._writer.write(partial(drop, keys=keys[start : start + DELETE_BATCH_SIZE]))
+
+    def _drop_all(self, drop: Callable[..., int]) -> int:
+        """Call `drop` until it deletes less than a full batch, and return the number of rows deleted."""
+        total = 0
+        while True:
+            count = self._writer.write(partial(drop, limit=DELETE_BATCH_SIZE))
+            total += count
+            if count < DELETE_BATCH_SIZE:
+                return total
 
     def _run_if_leader(self) -> None:
         with self._store.read() as tx:

@@ -7,7 +7,6 @@ from typing import Any
 from sqlalchemy import select
 
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.workflow_run import ACTIVE
 from rmctl.resources.resource import ManagedResource
 from rmctl.store import events, nodes, resources, workflow_runs
 from rmctl.store.db.tables import resources as table
@@ -16,9 +15,8 @@ from rmctl.store.errors import Corrupt
 
 
 def cancel_runs(tx: Tx, resource: ManagedResource[Any, Any]) -> None:
-    for run in workflow_runs.list_of(tx, resource.uid):
-        if run.state in ACTIVE:
-            workflow_runs.cancel(tx, run, f"{resource.ref.kind}/{resource.key} is being deleted")
+    for run in workflow_runs.list_active(tx, resource.uid):
+        workflow_runs.cancel(tx, run, f"{resource.ref.kind}/{resource.key} is being deleted")
 
 
 def remove(tx: Tx, resource: ManagedResource[Any, Any]) -> None:

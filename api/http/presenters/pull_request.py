@@ -10,7 +10,6 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, command
 from rmctl.resources.kinds.custom import Defined
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.records.workflow_run import ACTIVE
 from rmctl.store import resources, workflow_runs, workflow_steps
 from rmctl.store.db.transaction import Tx
 
@@ -95,10 +94,10 @@ class PullRequestPresenter(Presenter[Defined]):
 
 def _last_repair_jobs(tx: Tx, owner_uid: str) -> Iterator[Job]:
     """Yield the jobs of the last finished run, unless they have expired."""
-    finished = [run for run in workflow_runs.list_of(tx, owner_uid) if run.state not in ACTIVE]
-    if not finished:
+    run = workflow_runs.find_last_finished(tx, owner_uid)
+    if run is None:
         return
-    for step in workflow_steps.list_of(tx, finished[-1].run_id):
+    for step in workflow_steps.list_of(tx, run.run_id):
         if step.job is not None:
             yield from (child for child in resources.children(tx, step.job.uid) if isinstance(child, Job))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rmctl.resources.commands import command
 from rmctl.resources.kinds.custom import Defined
-from rmctl.resources.records.workflow_run import ACTIVE, RunRecord
+from rmctl.resources.records.workflow_run import RunRecord
 from rmctl.resources.status.health import health_of
 from rmctl.store import job_steps, pauses, resources, workflow_runs, workflow_steps
 from rmctl.store.db.transaction import Tx
@@ -19,14 +19,17 @@ def find_failed(tx: Tx, owner: Defined) -> RunRecord | None:
 
 def rows(tx: Tx, owner_uid: str, failed: RunRecord | None) -> tuple[tuple[str, ...], ...]:
     """Return the workflow, state, run ID and wait reason or error of each active run, and of `failed`."""
-    shown = [run for run in workflow_runs.list_of(tx, owner_uid) if run.state in ACTIVE or run == failed]
+    shown = list(workflow_runs.list_active(tx, owner_uid))
+    if failed is not None:
+        shown.append(failed)
+        shown.sort(key=lambda run: (run.created_at, run.key))
     return tuple((run.workflow, run.state, run.run_id[:8], _wait_reason(tx, run)) for run in shown)
 
 
 def resume_commands(tx: Tx, owner_uid: str) -> tuple[str, ...]:
     """Return a resume command for each run that is waiting for user input."""
     commands = []
-    for run in workflow_runs.list_of(tx, owner_uid):
+    for run in workflow_runs.list_active(tx, owner_uid):
         if run.state == "waiting":
             value = () if _is_at_checkpoint(tx, run) else ("--value", "JSON")
             commands.append(command("runs resume", run.run_id[:8], *value, "--reason", "WHY"))

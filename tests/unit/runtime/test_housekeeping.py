@@ -12,14 +12,15 @@ import structlog
 from rmctl.controllers.fleet.retention import CHORES, CRON_RUN_RETENTION_SECONDS
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.registry import WATCHES
-from rmctl.controllers.runtime.housekeeping import DAY_SECONDS, Housekeeping, Retention
+from rmctl.controllers.runtime.housekeeping import DAY_SECONDS, DELETE_BATCH_SIZE, Housekeeping, Retention
 from rmctl.resources.labels import SCHEDULE_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Applied, Deferred, Effect
 from rmctl.resources.records.event import LIFECYCLE_EVENTS, Event
-from rmctl.store import changes, effects, events, queue, resources
+from rmctl.resources.records.workflow_run import RunRequest
+from rmctl.store import changes, effects, events, queue, resources, workflow_runs
 from rmctl.store.auth import node_credentials
-from rmctl.store.maintenance import retention
+from rmctl.store.maintenance import removal, retention
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import FakeClock
@@ -244,3 +245,20 @@ def test_a_cron_job_retains_only_its_newest_effects_and_those_of_the_last_hour(h
     harness.housekeeping.run_chores()
     newest = [f"start/1/{number:02}" for number in range(retention.RETAINED_EFFECTS + 5)]
     assert effect_keys(harness) == sorted([*newest, *newest[5:]])
+
+
+def test_one_sweep_deletes_all_runs_of_a_deleted_owner_and_none_of_an_existing_owner(harness):
+    def write(tx) -> None:
+        for ref, count in ((POOL, 2), (OTHER, DELETE_BATCH_SIZE + 1)):
+            owner = resources.get(tx, ref)
+            for number in range(count):
+                workflow_runs.ensure(tx, owner, RunRequest(key=f"build:{number}", workflow="build", input={}))
+            removal.cancel_runs(tx, owner)
+        removal.remove(tx, resources.get(tx, OTHER))
+
+    harness.store.write(write)
+    harness.clock.time += PAST_RETENTION_SECONDS
+    harness.housekeeping.sweep()
+    with harness.store.read() as tx:
+        runs, _ = workflow_runs.list_all(tx)
+    assert [run.owner for run in runs] == [POOL, POOL]
