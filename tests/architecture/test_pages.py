@@ -23,7 +23,7 @@ from tests.architecture.tree import PACKAGES, ROOT, modules, parsed, relative_pa
 PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("docs/reference/*.md")])
 READMES = [ROOT / "benchmarks" / "README.md", ROOT / "examples" / "README.md"]
 ALL_PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *READMES])
-NOT_RUN = ("index", "settings", "install", "concepts", "coming-from", "cloud")
+NOT_RUN = ("index", "settings", "install", "concepts", "scope", "coming-from", "cloud")
 """These pages teach no task, except for `cloud`, whose example needs a cloud account."""
 SETTINGS_ELSEWHERE = {"killAt": "internals/testing", "passWorkers": "upgrading"}
 """The pages of the settings that users have no reason to set: a test hook, and an obsolete setting."""
