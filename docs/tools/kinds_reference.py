@@ -40,6 +40,9 @@ NOT_EXPANDED = (
     "bundle.metadata.ownerReferences",
     "bundle.spec.jobs[].liveness",
     "pull-request.spec.policy",
+    "reservation.spec.devices",
+    "template.spec.requirements",
+    "node-service.spec.job.requirements",
 )
 """The objects whose fields are not listed, because the server writes them, or because they repeat another table."""
 WITH_USES: Mapping[str, type[Declared]] = {
@@ -48,9 +51,7 @@ WITH_USES: Mapping[str, type[Declared]] = {
     "bundle.spec.jobs[].requirements": PartialRequirements,
     "node-service.spec": NodeServiceSpec,
     "node-service.spec.job": ServiceJob,
-    "node-service.spec.job.requirements": PartialRequirements,
     "template.spec": TemplateSpec,
-    "template.spec.requirements": PartialRequirements,
 }
 """The models, by path, whose fields declare what a change does."""
 CHANGES = {

@@ -5,7 +5,7 @@ Run it after changing `cli/slurm/table`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterator
 from importlib import import_module
 from pathlib import Path
 from typing import get_args
@@ -43,14 +43,14 @@ def page() -> str:
     for commands in SHARED_SECTIONS:
         first, *others = (unlisted[command] for command in commands)
         shared = [entry for name, entry in first.items() if all(is_alike(entry, other.get(name)) for other in others)]
-        lines += [f"## {', '.join(commands[:-1])} and {commands[-1]}", "", *table("option", shared, dashes="--")]
+        lines += [f"## {', '.join(commands[:-1])} and {commands[-1]}", "", *by_treatment(shared, dashes="--")]
         for command in commands:
             for entry in shared:
                 del unlisted[command][entry.name]
     for command, syntax in syntaxes.items():
-        lines += [f"## {command}", "", *table("option", unlisted[command].values(), dashes="--")]
+        lines += [f"## {command}", "", *by_treatment(unlisted[command].values(), dashes="--")]
         for group, entries in syntax.fields.items():
-            lines += table(f"`{group}`", entries.values())
+            lines += [f"### {command} `{group}`", "", *by_treatment(entries.values())]
     return "\n".join(lines)
 
 
@@ -60,20 +60,22 @@ def is_alike(entry: OptionWord, other: OptionWord | None) -> bool:
     return (entry.letter, entry.row.treatment, entry.row.note) == (other.letter, other.row.treatment, other.row.note)
 
 
-def table(heading: str, entries: Iterable[OptionWord], dashes: str = "") -> Iterator[str]:
-    """Yield a Markdown table with one row for each treatment and note."""
-    groups: dict[tuple[Treatment, str], list[str]] = {}
-    for entry in sorted(
-        entries, key=lambda entry: (get_args(Treatment).index(entry.row.treatment), bool(entry.row.note))
-    ):
-        spellings = [f"-{entry.letter}"] if entry.letter else []
-        spellings += [f"{dashes}{name}" for name in (entry.name, *entry.aliases)]
-        groups.setdefault((entry.row.treatment, entry.row.note), []).append(f"`{' '.join(spellings)}`")
-    yield f"| {heading} | treatment | note |"
-    yield "|---|---|---|"
-    for (treatment, note), names in groups.items():
-        yield "| " + " | ".join(cell.replace("|", r"\|") for cell in (", ".join(names), treatment, note)) + " |"
-    yield ""
+def by_treatment(entries: Collection[OptionWord], dashes: str = "") -> Iterator[str]:
+    """Yield a Markdown list for each treatment, with one item per note."""
+    for treatment in get_args(Treatment):
+        groups: dict[str, list[str]] = {}
+        for entry in entries:
+            if entry.row.treatment == treatment:
+                spellings = [f"-{entry.letter}"] if entry.letter else []
+                spellings += [f"{dashes}{name}" for name in (entry.name, *entry.aliases)]
+                groups.setdefault(entry.row.note, []).append(f"`{' '.join(spellings)}`")
+        if not groups:
+            continue
+        yield f"**{treatment.capitalize()}**\n"
+        for note in sorted(groups, key=bool):
+            names = ", ".join(groups[note])
+            yield f"- {names}: {note}" if note else f"- {names}"
+        yield ""
 
 
 if __name__ == "__main__":

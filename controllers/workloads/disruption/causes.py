@@ -135,7 +135,7 @@ CIRCUMSTANCES: Mapping[Circumstance, CircumstanceTerms] = {
     ),
     "keptSpec": CircumstanceTerms(
         frozenset({"UpdateBlocked"}),
-        "the job has a kept spec, for a change of addresses, or a backup during a halt",
+        "a job with a kept spec is disrupted by a change of addresses, or by a backup during a halt",
     ),
     "forced": CircumstanceTerms(
         frozenset({"Protected", "UpdateBlocked", "LastReady", "Active"}), "`--force`, an interruption"
@@ -144,7 +144,7 @@ CIRCUMSTANCES: Mapping[Circumstance, CircumstanceTerms] = {
         PEER_RULES | {"Protected", "UpdateBlocked"},
         "a forced drain or an interruption is in the last third of its timeout",
     ),
-    "committed": CircumstanceTerms(ALL_RULES, "a move has had its turn, or a co-located job has already left"),
+    "committed": CircumstanceTerms(ALL_RULES, "the move was already allowed, or a co-located job has already left"),
 }
 
 NEW_VERSION: frozenset[Cause] = frozenset({"update", "ownerRestart", "reload"})
