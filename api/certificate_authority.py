@@ -7,9 +7,9 @@ import hashlib
 import ipaddress
 import os
 import ssl
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import grpc
 from cryptography import x509
@@ -18,13 +18,22 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-SERVER_NAME = "server.rmctl"
-"""A SAN in every server certificate, so that agents can verify the server at any address."""
-AUTHORITY_DAYS = 3650
+from rmctl.api.pinned_authority import SERVER_NAME
+
 SERVER_DAYS = 365
 RENEW_DAYS = 30
-CLOCK_SKEW_ALLOWANCE = dt.timedelta(hours=1)
-"""Allows for clock skew between machines."""
+VALID_FROM = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
+"""Fixed, so that a certificate that was issued while the clock was ahead still works once it is corrected."""
+NO_END = dt.datetime(9999, 12, 31, 23, 59, 59, tzinfo=dt.UTC)
+"""RFC 5280 reserves this date for certificates that do not expire."""
+SHARED_NAME = "authority"
+
+
+class SharedSecrets(Protocol):
+    """The secrets that all servers of one database have in common."""
+
+    def share(self, name: str, candidate: str) -> str: ...
+    def replace_shared(self, name: str, value: str) -> None: ...
 
 
 class IssuedCertificate(NamedTuple):
@@ -48,40 +57,61 @@ class Authority:
         names: Sequence[str],
         *,
         renew_days: float = RENEW_DAYS,
-        share: Callable[[str], str] = str,
+        shared: SharedSecrets | None = None,
     ) -> None:
-        """Load or create the CA.
-
-        `share` takes the local CA's PEM and returns the PEM of the CA shared by all servers that use the same store.
-        """
+        """Load or create the CA. One that other servers have `shared` takes precedence over the local one."""
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._directory = directory
+        self._shared = shared
         self._renew_days = renew_days
         self._names = tuple(dict.fromkeys((SERVER_NAME, *names)))
         ca_path = directory / "authority.pem"
         local_pem = ca_path.read_bytes() if ca_path.exists() else b""
-        shared_pem = share((local_pem or b"".join(_generate_ca())).decode()).encode()
+        candidate = local_pem or _generate_ca()
+        shared_pem = shared.share(SHARED_NAME, candidate.decode()).encode() if shared else candidate
         if shared_pem != local_pem:
             if local_pem:
                 ca_path.replace(ca_path.with_suffix(".replaced"))
             _write_private(ca_path, shared_pem)
-        self._key = serialization.load_pem_private_key(shared_pem, None)
+        key = serialization.load_pem_private_key(shared_pem, None)
+        assert isinstance(key, ec.EllipticCurvePrivateKey)
+        self._key = key
         self._certificate = x509.load_pem_x509_certificate(shared_pem)
         self.pem = self._certificate.public_bytes(serialization.Encoding.PEM)
         self.digest = hashlib.sha256(self._certificate.public_bytes(serialization.Encoding.DER)).hexdigest()
         _write_private(directory / "ca.pem", self.pem)
         self._contexts: list[ssl.SSLContext] = []
+        self._loaded_pem = b""
         self.renew()
 
+    @property
+    def expires_at(self) -> float | None:
+        """The Unix time at which the CA expires. Only releases up to 0.5.0 gave it an end date."""
+        end = self._certificate.not_valid_after_utc
+        return None if end == NO_END else end.timestamp()
+
+    @property
+    def server_expires_at(self) -> float:
+        return x509.load_pem_x509_certificate(self._loaded_pem).not_valid_after_utc.timestamp()
+
+    def extend(self) -> None:
+        """Remove the CA's end date, as of each server's next start. Whatever it has signed stays valid."""
+        extended = _self_signed(self._certificate.subject, self._key)
+        if self._shared:
+            self._shared.replace_shared(SHARED_NAME, extended.decode())
+        _write_private(self._directory / "authority.pem", extended)
+
     def renew(self) -> bool:
-        """Reissue the server certificate if it expires soon or is missing a name. Return True if it was reissued."""
+        """Reissue the server certificate unless it is current. Return True if it was reissued."""
         path = self._directory / "server.pem"
         renewed = not self._is_current(path)
         if renewed:
             signed = self._sign(SERVER_NAME, _general_names(self._names), ExtendedKeyUsageOID.SERVER_AUTH, SERVER_DAYS)
             _write_private(path, signed.key + signed.certificate + self.pem)
-        for context in self._contexts if renewed else ():
-            context.load_cert_chain(path)
+        if (pem := path.read_bytes()) != self._loaded_pem:
+            for context in self._contexts:
+                context.load_cert_chain(path)
+            self._loaded_pem = pem
         return renewed
 
     def context(self) -> ssl.SSLContext:
@@ -116,24 +146,24 @@ class Authority:
         return self._sign(name, [uri], ExtendedKeyUsageOID.CLIENT_AUTH, seconds / 86400)
 
     def _is_current(self, path: Path) -> bool:
-        """Return True if the certificate was issued by this CA, covers all names, and does not expire soon."""
+        """Return True if the certificate comes with this CA, covers all names, and is valid beyond `renew_days`."""
         try:
-            certificate = x509.load_pem_x509_certificate(path.read_bytes())
+            certificate, *issuers = x509.load_pem_x509_certificates(path.read_bytes())
             covered = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
             certificate.verify_directly_issued_by(self._certificate)
         except (OSError, ValueError, TypeError, InvalidSignature, x509.ExtensionNotFound):
             return False
-        is_fresh = certificate.not_valid_after_utc - _now() > dt.timedelta(days=self._renew_days)
-        return is_fresh and set(_general_names(self._names)) <= set(covered)
+        renew_at = certificate.not_valid_after_utc - dt.timedelta(days=self._renew_days)
+        is_fresh = certificate.not_valid_before_utc <= _now() < renew_at
+        return is_fresh and self._certificate in issuers and set(_general_names(self._names)) <= set(covered)
 
     def _sign(
         self, common_name: str, names: Sequence[x509.GeneralName], usage: x509.ObjectIdentifier, days: float
     ) -> IssuedCertificate:
         key = ec.generate_private_key(ec.SECP256R1())
-        assert isinstance(self._key, ec.EllipticCurvePrivateKey)
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
         certificate = (
-            _builder(common_name, days, key)
+            _builder(_common_name(common_name), _now() + dt.timedelta(days=days), key)
             .issuer_name(self._certificate.subject)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_usage(signs=False), critical=True)
@@ -166,17 +196,20 @@ def _write_private(path: Path, content: bytes) -> None:
     temp_path.replace(path)
 
 
-def _generate_ca() -> tuple[bytes, bytes]:
-    key = ec.generate_private_key(ec.SECP256R1())
-    name = f"rmctl authority {os.urandom(4).hex()}"
+def _generate_ca() -> bytes:
+    return _self_signed(_common_name(f"rmctl authority {os.urandom(4).hex()}"), ec.generate_private_key(ec.SECP256R1()))
+
+
+def _self_signed(name: x509.Name, key: ec.EllipticCurvePrivateKey) -> bytes:
+    """Return a CA's key and certificate, in PEM."""
     certificate = (
-        _builder(name, AUTHORITY_DAYS, key)
-        .issuer_name(_common_name(name))
+        _builder(name, NO_END, key)
+        .issuer_name(name)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_usage(signs=True), critical=True)
         .sign(key, hashes.SHA256())
     )
-    return _key_pem(key), certificate.public_bytes(serialization.Encoding.PEM)
+    return _key_pem(key) + certificate.public_bytes(serialization.Encoding.PEM)
 
 
 def _general_names(names: Sequence[str]) -> list[x509.GeneralName]:
@@ -189,15 +222,14 @@ def _general_names(names: Sequence[str]) -> list[x509.GeneralName]:
     return general
 
 
-def _builder(common_name: str, days: float, key: ec.EllipticCurvePrivateKey) -> x509.CertificateBuilder:
-    now = _now()
+def _builder(subject: x509.Name, end: dt.datetime, key: ec.EllipticCurvePrivateKey) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder()
-        .subject_name(_common_name(common_name))
+        .subject_name(subject)
         .serial_number(x509.random_serial_number())
         .public_key(key.public_key())
-        .not_valid_before(now - CLOCK_SKEW_ALLOWANCE)
-        .not_valid_after(now + dt.timedelta(days=days))
+        .not_valid_before(VALID_FROM)
+        .not_valid_after(end)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
 

@@ -58,6 +58,11 @@ def database(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
             if reason == CLOCK_CHANGED
             else DoctorFinding("FAIL", "disk", problem)
         )
+    if gap := facts.get("clockGap"):
+        yield DoctorFinding("warn", "clock", gap)
+    if failing := facts.get("failingTasks"):
+        yield DoctorFinding("warn", "tasks", failing)
+    yield from _expiries(facts.get("expiries", []))
     if "postgresql" in facts:
         yield from _postgres(facts)
         return
@@ -76,6 +81,14 @@ def database(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
     yield DoctorFinding("warn" if warning else "ok", "library", str(warning or f"SQLite {facts.get('library')}"))
     yield _disk(int(facts.get("freeBytes") or 0), int(facts.get("databaseBytes") or 0))
     yield from _pending_work(facts)
+
+
+def _expiries(expiries: list[dict[str, Any]]) -> Iterator[DoctorFinding]:
+    due = [expiry for expiry in expiries if expiry["due"]]
+    for expiry in due:
+        yield DoctorFinding("warn", "expiry", f"{expiry['message']}; {expiry['remedy']}")
+    if expiries and not due:
+        yield DoctorFinding("ok", "expiry", "nothing expires within 30 days")
 
 
 def _postgres(facts: dict[str, Any]) -> Iterator[DoctorFinding]:

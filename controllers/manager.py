@@ -97,7 +97,9 @@ class Manager:
         if not self._taken_over:
             if self._membership is not None:
                 self._membership.start()
-            self.store.write(partial(_take_over, epoch=self.reconciler.epoch, dry=self._dry))
+            self.store.write(
+                partial(_take_over, epoch=self.reconciler.epoch, housekeeping=self.housekeeping, dry=self._dry)
+            )
             self._taken_over = True
 
     def start(self) -> None:
@@ -123,9 +125,11 @@ class Manager:
             workers.stop()
 
 
-def _take_over(tx: Tx, epoch: ClockEpoch, *, dry: bool) -> None:
+def _take_over(tx: Tx, epoch: ClockEpoch, housekeeping: Housekeeping | None, *, dry: bool) -> None:
     """Expire old claims and await every node's agent afresh, unless other servers are running."""
     resources.ensure_indexed(tx)
+    if housekeeping is not None:
+        housekeeping.check_clock(tx)
     epoch.sync(tx)
     servers.expire_overdue(tx)
     if all(server.id == tx.server for server in servers.list_live(tx)):

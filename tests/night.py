@@ -81,6 +81,7 @@ def suites(day: int, seed: int) -> list[Suite]:
         Suite("mutants", 7, ("tests.mutants", *(mutant.name for mutant in some_mutants))),
         Suite("powerloss", 1.5, ("tests.powerloss", "1000", str(seed))),
         Suite("journey", 25, (*pytest, "-n", "0", "-s", journeys[day % len(journeys)]), in_background=True),
+        Suite("years", 20, (*pytest, "-n", "0", "--all", "tests/years"), in_background=True),
         Suite("manual", 2, ("sphinx", "-E", "-W", "--keep-going", "docs", ".docs")),
         Suite("guides", 3, ("docs.tools.page_commands", "--night")),
         Suite("proxies", 5, ("tests.proxy_versions",), in_background=True),
@@ -91,8 +92,9 @@ def suites(day: int, seed: int) -> list[Suite]:
 
 
 def list_test_files() -> list[str]:
-    files = {str(path.relative_to(ROOT)) for path in (ROOT / "tests").rglob("test_*.py")}
-    return sorted(files.difference(list_journeys()))
+    """Return the files that have no suite of their own."""
+    files = (path for path in (ROOT / "tests").rglob("test_*.py") if path.parent.name not in ("journeys", "years"))
+    return sorted(str(path.relative_to(ROOT)) for path in files)
 
 
 def list_journeys() -> list[str]:

@@ -16,10 +16,11 @@ from grpc import aio
 
 from rmctl.agent.errors import DownloadFailed, InvalidSettings, JoinRejected, NewEpoch, StreamLost
 from rmctl.agent.server.addresses import ServerAddresses, ServerTarget
-from rmctl.agent.server.identity import SERVER_NAME, TrustStore, fetch_certificate_chain
+from rmctl.agent.server.identity import TrustStore
 from rmctl.agent.server.session import AgentComponents, Session
 from rmctl.agent.tasks import supervised
 from rmctl.api.identify import identify
+from rmctl.api.pinned_authority import SERVER_NAME, fetch_certificate_chain
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub, BlobsStub
 from rmctl.resources.streams import WINDOW_OPTIONS

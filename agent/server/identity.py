@@ -5,22 +5,17 @@ from __future__ import annotations
 import hashlib
 import re
 import secrets
-import socket
 import ssl
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import grpc
 
 from rmctl.agent.errors import InvalidSettings, JoinRejected
 from rmctl.agent.shim.files import replace
+from rmctl.api.pinned_authority import fetch_certificate_chain, fetch_extension
 
 TOKEN = re.compile(r"([A-Za-z0-9_-]{16,128})(?:\.([0-9a-f]{64}))?", re.ASCII)
-SERVER_NAME = "server.rmctl"
-"""The name in every server certificate, regardless of the server's address."""
-CONNECT_TIMEOUT_SECONDS = 10.0
-DER = 2
-"""The ssl module's value for DER encoding, which has no public constant in Python 3.11 and 3.12."""
 
 
 class Token(NamedTuple):
@@ -60,11 +55,14 @@ class TrustStore:
         """The cached certificate, which remains usable if the data directory is removed."""
 
     def credentials(self, host: str, port: int) -> grpc.ChannelCredentials:
-        """Return gRPC channel credentials. The first call may block while it fetches the CA from the server.
+        """Return gRPC channel credentials. A call may block while it fetches the CA from the server.
 
         Raises JoinRejected, InvalidSettings or OSError.
         """
         self._cached_pem = self._cached_pem or self._load_ca(host, port)
+        pinned = ssl.create_default_context(cadata=self._cached_pem.decode())
+        if extended := fetch_extension(pinned, host, port):
+            self._cached_pem = extended.encode()  # the file stays, because the join token has its digest
         return grpc.ssl_channel_credentials(self._cached_pem)
 
     def _load_ca(self, host: str, port: int) -> bytes:
@@ -84,26 +82,6 @@ class TrustStore:
         pem = ssl.DER_cert_to_PEM_cert(matching).encode()
         replace(self._path, pem)
         return pem
-
-
-def fetch_certificate_chain(host: str, port: int) -> list[bytes]:
-    """Fetch a server's certificate chain in DER, without verifying it or sending any data. Raises OSError."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    context.set_alpn_protocols(["h2"])
-    with (
-        socket.create_connection((host, port), CONNECT_TIMEOUT_SECONDS) as plain,
-        context.wrap_socket(plain, server_hostname=SERVER_NAME) as tls,
-    ):
-        return _chain(tls)
-
-
-def _chain(tls: Any) -> list[bytes]:
-    """Return the peer's certificate chain in DER. `get_unverified_chain` is private before Python 3.13."""
-    if hasattr(tls, "get_unverified_chain"):
-        return list(tls.get_unverified_chain())
-    return [certificate.public_bytes(DER) for certificate in tls._sslobj.get_unverified_chain()]  # noqa: SLF001
 
 
 def _digest(der: bytes) -> str:

@@ -9,9 +9,10 @@ from dataclasses import dataclass
 from rmctl.api.agents.messages import Hello
 from rmctl.controllers.cloud.effect_keys import LAUNCH_KEY
 from rmctl.resources.commands import command
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.store import nodes, resources
-from rmctl.store.auth import node_credentials
+from rmctl.store.auth import credentials, node_credentials
 from rmctl.store.db.transaction import Tx
 
 DEFAULT_POOL = "default"
@@ -40,10 +41,14 @@ class Unauthenticated:
     """Neither the credential nor the token is valid. The message does not reveal whether the node exists."""
 
     node: str
+    token_expired_at: float | None = None
 
     @property
     def text(self) -> str:
-        return f"{INVALID_CREDENTIAL}; create a new join token: {command('node token', self.node)}"
+        problem = INVALID_CREDENTIAL
+        if self.token_expired_at is not None:
+            problem += f": the token expired at {rfc3339(int(self.token_expired_at))}"
+        return f"{problem}; create a new join token: {command('node token', self.node)}"
 
 
 @dataclass(frozen=True)
@@ -94,7 +99,7 @@ def _join(tx: Tx, hello: Hello) -> Unauthenticated | PermissionDenied | None:
     """Consume the join token and create the node. On failure, write nothing and return the reason."""
     token = node_credentials.join_token(tx, hello.join_token) if hello.join_token else None
     if token is None:
-        return Unauthenticated(hello.node)
+        return Unauthenticated(hello.node, credentials.find_past_expiry(tx, hello.join_token))
     if token.node != hello.node:
         return PermissionDenied(f"this join token is not for node {hello.node}")
     if hello.credential and len(hello.credential) < MIN_CREDENTIAL_LENGTH:

@@ -19,9 +19,9 @@ from grpc import aio
 from pydantic import BaseModel, ConfigDict
 
 from rmctl.api.agents.service import MAX_MESSAGE_BYTES
-from rmctl.api.certificate_authority import SERVER_NAME
 from rmctl.api.identify import identify
 from rmctl.api.listeners import listener
+from rmctl.api.pinned_authority import SERVER_NAME
 from rmctl.controllers.providers.agent_commands import CloseStream, Command, ExecJob, OpenStream, PullImage, ReadOutput
 from rmctl.controllers.providers.agent_driver import Connections
 from rmctl.resources.canonical_json import without

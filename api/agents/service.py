@@ -52,6 +52,8 @@ from rmctl.api.proto.responses import parse_edge_report
 from rmctl.api.proto.translate import images_from_wire
 from rmctl.controllers.providers.agent_commands import CloseStream, Command, ForgetJob, OpenStream
 from rmctl.controllers.providers.agent_driver import Connections
+from rmctl.controllers.runtime.task_failures import TaskFailures
+from rmctl.controllers.runtime.task_watch import keep_running
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import ApplyResult
 from rmctl.resources.records.task_report import SlotProgress
@@ -180,6 +182,7 @@ class AgentService:
         addresses: Sequence[str],
         credentials: Callable[[], grpc.ServerCredentials] | None = None,
         others: Sequence[grpc.GenericRpcHandler[bytes, bytes]] = (),
+        failures: TaskFailures | None = None,
     ) -> None:
         """Listen on addresses such as `unix:/path`, `HOST:PORT` or `tls://HOST:PORT`, and set `ports`.
 
@@ -201,9 +204,16 @@ class AgentService:
             partial(store_reports, partial(self._write, self._facts.report_all))
         )
         self._late_results = Batcher(self._retry_after_late_results)
-        batchers = (self._heartbeats, self._hellos, self._effect_retries, self._reports, self._late_results)
-        tasks = (*(batcher.run() for batcher in batchers), self._close_silent_streams())
-        self._tasks = [asyncio.create_task(task) for task in tasks]
+        loops = {
+            "heartbeats": self._heartbeats.run,
+            "hellos": self._hellos.run,
+            "effect-retries": self._effect_retries.run,
+            "reports": self._reports.run,
+            "late-results": self._late_results.run,
+            "silent-streams": self._close_silent_streams,
+        }
+        failures = failures or TaskFailures(time.monotonic)
+        self._tasks = [keep_running(failures, name, loop) for name, loop in loops.items()]
         server = aio.server(options=OPTIONS)
         handler = grpc.stream_stream_rpc_method_handler(self.session)
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, {"Session": handler}), *others))

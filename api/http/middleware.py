@@ -31,6 +31,7 @@ from rmctl.api.http.problems import Problem
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads
 from rmctl.resources import registry
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import BUILT_IN_PREFIX
 from rmctl.resources.owners import personal_project
 from rmctl.store import server_problems
@@ -128,12 +129,22 @@ class AuthMiddleware:
         caller = await self._find_caller(scope)
         if caller is None and not is_public(scope["path"]):
             self._refused_requests.record_unauthenticated(scope["method"], scope["path"])
-            hint = "rmctl open" if page else "members get one with `rmctl login`" if self._services.members else ""
-            return self._deny(scope, Problem(401, "Unauthorized", "a valid token is required", hint=hint))
+            return self._deny(scope, await self._explain_refusal(scope))
         scope["state"]["caller"] = caller
         if scope["path"].endswith("/stream"):  # RevocableStream cannot see an upgraded connection
             scope["state"]["identify"] = partial(self._find_caller, scope)
         return None
+
+    async def _explain_refusal(self, scope: Scope) -> Problem:
+        message = "a valid token is required"
+        if session.is_page(scope["path"]):
+            return Problem(401, "Unauthorized", message, hint="rmctl open")
+        hints = ["members get one with `rmctl login`"] if self._services.members else []
+        token = request_token(scope).decode("latin-1")
+        if token and (expired_at := await self._threads.read(partial(credentials.find_past_expiry, raw=token))):
+            message += f"; this one expired at {rfc3339(int(expired_at))}"
+            hints.append("an admin issues a new one with `rmctl config token`")
+        return Problem(401, "Unauthorized", message, hint="; ".join(hints))
 
     async def _log_in(self, scope: Scope, token: str) -> Response:
         secret = self._services.token()

@@ -10,14 +10,11 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import NamedTuple
 
-import structlog
-
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.records.agent_report import Instance
 from rmctl.store import job_usage
 from rmctl.store.db.transaction import Tx
 
-log = structlog.get_logger("rmctl.usage")
 INTERVAL_SECONDS = 15.0
 WINDOW_SECONDS = 1800.0
 MAX_BYTES = 16 * 1024 * 1024
@@ -46,14 +43,9 @@ class UsageHistory:
     def __init__(self) -> None:
         self._snapshots: tuple[_Snapshot, ...] = ()
 
-    async def run(self, read: Callable[[Callable[[Tx], None]], Awaitable[None]]) -> None:
-        """Record a snapshot at each interval until cancelled."""
-        while True:
-            await asyncio.sleep(INTERVAL_SECONDS)
-            try:
-                await read(self.record)
-            except Exception as error:  # noqa: BLE001  the graphs show a gap
-                log.debug("cannot read the usage samples", error=str(error))
+    async def record_next(self, read: Callable[[Callable[[Tx], None]], Awaitable[None]]) -> None:
+        await asyncio.sleep(INTERVAL_SECONDS)
+        await read(self.record)
 
     def record(self, tx: Tx) -> None:
         samples = job_usage.read_samples(tx)

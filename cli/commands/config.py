@@ -105,11 +105,21 @@ def revoke(context: typer.Context, name: Name) -> int:
 
 
 @app.command("authority")
-def authority(context: typer.Context) -> int:
+def authority(
+    context: typer.Context,
+    extend: Annotated[bool, typer.Option("--extend", help="remove the CA's end date instead, keeping its key")] = False,
+) -> int:
     """Print the server's CA certificate in PEM format."""
     session: Session = context.obj
     session.output()
-    out_lines(str(session.client.get(paths.AUTHORITY)["pem"]).splitlines())
+    if not extend:
+        out_lines(str(session.client.get(paths.AUTHORITY)["pem"]).splitlines())
+    elif session.client.send("POST", f"{paths.AUTHORITY}/extend", {})["extended"]:
+        out("CA extended. Restart each server to use it; jobs keep running, but unused join tokens become invalid.")
+        out("Agents and clients from 0.6.0 on follow by themselves. Upgrade older ones before the old end date.")
+        out("After the restart, give other programs, such as kubectl, the output of `rmctl config authority`.")
+    else:
+        out("CA unchanged: it has no end date")
     return 0
 
 

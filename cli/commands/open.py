@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import ssl
 import sys
 import threading
 from collections.abc import Callable
@@ -20,6 +19,7 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.name_lookup import find_target
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.transport.http import UnixConnection
+from rmctl.cli.client.transport.tls import trusting
 from rmctl.cli.errors import BadEnvironment, UsageError
 from rmctl.cli.output.terminal import out, print_info, safe
 
@@ -72,7 +72,7 @@ def open_pages(
         proxy = _proxy(partial(UnixConnection, address.host), port)
     elif address.scheme == "https" and authority and starts_browser and sys.stdout.isatty():
         # It presents no client certificate, which every local user could then borrow.
-        tls = ssl.create_default_context(cafile=authority)
+        tls = trusting(authority, address)
         host = address.host.strip("[]")
         proxy = _proxy(
             partial(HTTPSConnection, host, address.port, timeout=RESPONSE_TIMEOUT_SECONDS, context=tls), port

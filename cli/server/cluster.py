@@ -136,13 +136,13 @@ class Cluster:
         return announced
 
     async def check_peers(self, relay: Relay) -> None:
-        """Keep the roster informed of the running servers that this one cannot reach, until cancelled."""
-        while (own := self.membership.member) is not None:
+        """Tell the roster which running servers this one cannot reach, and wait until the next check is due."""
+        if (own := self.membership.member) is not None:
             peers = [member for member in self.membership.members if member.state == "running" and member.id != own.id]
             problems = await asyncio.gather(*map(relay.find_problem, peers))
             unreachable = {peer.id: problem for peer, problem in zip(peers, problems, strict=True) if problem}
             self.membership.member = replace(own, unreachable=unreachable)
-            await asyncio.sleep(PEER_CHECK_SECONDS)
+        await asyncio.sleep(PEER_CHECK_SECONDS)
 
     def leave(self) -> None:
         self._cleanup.stop()

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from socket import socket
-from typing import TYPE_CHECKING
+from socket import gethostname, socket
+from typing import TYPE_CHECKING, Protocol
 
 import structlog
 import uvicorn
@@ -69,6 +69,7 @@ from rmctl.controllers.runtime.environment import Threads, tune_interpreter
 from rmctl.controllers.runtime.housekeeping import Retention
 from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.controllers.runtime.reconcile_loop import GATHER_SECONDS, TIMER_SLACK_SECONDS
+from rmctl.controllers.runtime.task_watch import TaskWatch, keep_running
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.resources.defaults import DEFAULT_POOL_SPEC
 from rmctl.resources.names import Ref
@@ -89,7 +90,11 @@ if TYPE_CHECKING:
     from rmctl.cli.server.cluster import Cluster
 
 log = structlog.get_logger("rmctl.server")
-RENEWAL_SECONDS = 12 * 3600.0
+
+
+class BackgroundTask(Protocol):
+    def start(self) -> None: ...
+    def stop(self) -> None: ...
 
 
 class Uvicorn(uvicorn.Server):
@@ -182,13 +187,7 @@ class Server:
         )
         if cluster:
             cluster.share_clouds(self._manager.fleet)
-        self._survival = SurvivalSweeper(self._store, self._environment, self._manager.fleet)
-        self._improvement = ImprovementSweeper(self._store, self._environment, self._manager.fleet)
-        self._memory = PeriodicTask(self._environment, "memory", memory.release, memory.RELEASE_INTERVAL_SECONDS)
-        self._disk = DiskWatch(self._store, self._environment)
-        self._unrecorded_alerts = UnrecordedAlerts(
-            self._store, self._environment, self._message_driver(), dry=settings.effects == "record"
-        )
+        self._upkeep = self._build_upkeep()
         definition_settings = settings.definitions
         self._definitions = DefinitionHost(
             self._store,
@@ -210,6 +209,21 @@ class Server:
             announced_addresses=cluster.announced_addresses if cluster else dict,
         )
 
+    def _build_upkeep(self) -> tuple[BackgroundTask, ...]:
+        """Return the background tasks that no other component uses."""
+        store = self._store
+        environment = self._environment
+        settings = self._settings
+        return (
+            PeriodicTask(environment, "memory", memory.release, memory.RELEASE_INTERVAL_SECONDS),
+            PeriodicTask(environment, "certificate-renewal", self._renew_certificate, settings.cadence.upkeep_seconds),
+            DiskWatch(store, environment),
+            TaskWatch(store, environment, settings.name or gethostname()),
+            UnrecordedAlerts(store, environment, self._message_driver(), dry=settings.effects == "record"),
+            SurvivalSweeper(store, environment, self._manager.fleet),
+            ImprovementSweeper(store, environment, self._manager.fleet),
+        )
+
     async def serve(self) -> None:
         """Run until SIGTERM, SIGINT or a stop request."""
         for signal_number in (signal.SIGTERM, signal.SIGINT):
@@ -223,9 +237,10 @@ class Server:
         await asyncio.to_thread(self._audit.prepare)
         await asyncio.to_thread(self._certificates.prune)
         await asyncio.to_thread(self._manager.start)
-        for task in (self._audit, self._catalogs, self._survival, self._improvement, self._memory, self._disk):
+        self._audit.start()
+        self._catalogs.start()
+        for task in self._upkeep:
             task.start()
-        self._unrecorded_alerts.start()
         token = _listener_token(self._settings.directory) if http else ""
         credentials = self._authority.grpc_credentials if self._authority else None
         extra_handlers = [BlobDownloads(self._store).handler(), self._switchboard.handler()]
@@ -233,7 +248,8 @@ class Server:
         if self._authority:
             downloads = ReleaseDownloads(self._store, self._authority.pem, self._secrets.derive, build_own_wheel)
             extra_handlers.append(downloads.handler())
-        await self._agents.start([f"unix:{self.agents_socket}", *self._settings.agents], credentials, extra_handlers)
+        addresses = [f"unix:{self.agents_socket}", *self._settings.agents]
+        await self._agents.start(addresses, credentials, extra_handlers, self._environment.failures)
         if self._cluster:
             await asyncio.to_thread(self._cluster.advertise, self._bound_agent_listeners(), self.agents_socket)
         if self._backups:
@@ -242,19 +258,13 @@ class Server:
             await asyncio.to_thread(self._store.write, forget_unless_configured)
         services = self._services(token, http)
         app = build(services)
-        watchers = (
-            asyncio.create_task(UndoWatcher(services, app.state.threads).run()),
-            asyncio.create_task(JobStepWatcher(services, app.state.threads).run()),
-            asyncio.create_task(services.usage_history.run(app.state.threads.read)),
-        )
+        watchers = self._start_watchers(services, app)
         serving = self._start_http(app, http)
         if services.members and login_socket:
             server = Uvicorn(_config(login.build(services, services.members, app.state.threads), None))
             serving.append((server, asyncio.create_task(server.serve(sockets=[login_socket]))))
-        renewal_task = asyncio.create_task(self._renew_certificate()) if self._authority else None
-        peers_task = None
-        if self._cluster and self._relay:
-            peers_task = asyncio.create_task(self._cluster.check_peers(self._relay))
+        for _, listening in serving:  # a listener cannot be restarted, so the server exits with its error
+            listening.add_done_callback(lambda _: self._stopping.set())
         tune_interpreter()
         self._ready = True
         await asyncio.to_thread(self._warn_if_paused)
@@ -262,11 +272,23 @@ class Server:
         try:
             await self._stopping.wait()
         finally:
-            for running in filter(None, (*watchers, renewal_task, peers_task)):
+            for running in watchers:
                 running.cancel()
             await self._stop(app, serving)
         if self._cluster and self._cluster.failure:
             raise self._cluster.failure
+
+    def _start_watchers(self, services: Services, app: Starlette) -> list[asyncio.Task[None]]:
+        failures = self._environment.failures
+        threads = app.state.threads
+        watchers = [
+            UndoWatcher(services, threads).start(failures),
+            JobStepWatcher(services, threads, failures).start(),
+            keep_running(failures, "usage-history", partial(services.usage_history.record_next, threads.read)),
+        ]
+        if self._cluster and self._relay:
+            watchers.append(keep_running(failures, "peers", partial(self._cluster.check_peers, self._relay)))
+        return watchers
 
     def _start_http(self, app: Starlette, http: list[socket]) -> list[tuple[Uvicorn, asyncio.Task[None]]]:
         """Start one uvicorn server for plaintext connections and one for TLS."""
@@ -282,13 +304,9 @@ class Server:
                 servers.append((server, asyncio.create_task(server.serve(sockets=sockets))))
         return servers
 
-    async def _renew_certificate(self) -> None:
-        """Renew the server certificate before it expires."""
-        assert self._authority is not None
-        while True:
-            await asyncio.sleep(RENEWAL_SECONDS)
-            if await asyncio.to_thread(self._authority.renew):
-                log.info("the server certificate was renewed")
+    def _renew_certificate(self) -> None:
+        if self._authority and self._authority.renew():
+            log.info("the server certificate was renewed")
 
     async def _stop(self, app: Starlette, serving: list[tuple[Uvicorn, asyncio.Task[None]]]) -> None:
         """Finish in-flight work, then close the listeners, then the store."""
@@ -313,11 +331,8 @@ class Server:
         """Stop reconciling and wait for in-flight reconciles and effects. The API keeps serving but reports unready."""
         if self._plugins is not None:
             await asyncio.to_thread(self._plugins.close)
-        await asyncio.to_thread(self._memory.stop)
-        await asyncio.to_thread(self._disk.stop)
-        await asyncio.to_thread(self._unrecorded_alerts.stop)
-        await asyncio.to_thread(self._survival.stop)
-        await asyncio.to_thread(self._improvement.stop)
+        for task in self._upkeep:
+            await asyncio.to_thread(task.stop)
         if self._backups:
             await asyncio.to_thread(self._backups.stop)
         await asyncio.to_thread(self._audit.stop)
@@ -455,8 +470,8 @@ def _authority(
         return None
     from rmctl.api.certificate_authority import Authority
 
-    share = partial(cluster.secrets.share, "authority") if cluster else str
-    return Authority(directory, (*local_host_names(listeners), *public_names), share=share)
+    shared = cluster.secrets if cluster else None
+    return Authority(directory, (*local_host_names(listeners), *public_names), shared=shared)
 
 
 def _config(app: Starlette, context: ssl.SSLContext | None) -> uvicorn.Config:

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import PurePath
 
+from rmctl.api.pinned_authority import is_same_authority
 from rmctl.cli.errors import REFUSED, CliError
 from rmctl.cli.setup.host.facts import REHEARSAL_PARENT
 from rmctl.cli.setup.host.releases import requirement_names
@@ -305,7 +306,7 @@ def _has_other_server(plan: SetupPlan, host: HostPlan) -> bool:
         return agent.has_credential or (agent.is_adopted and host is plan.head and host.facts.server is None)
     if plan.request.restore and agent.store_id:  # it has matched the backup's, which may lack the CA
         return False
-    return agent.authority not in ("", plan.fleet.authority)
+    return bool(agent.authority) and not is_same_authority(agent.authority, plan.fleet.authority)
 
 
 def _network(plan: SetupPlan, host: HostPlan) -> Iterator[str]:

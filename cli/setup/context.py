@@ -11,6 +11,7 @@ from contextlib import closing, suppress
 from itertools import product
 from pathlib import Path
 
+from rmctl.api.pinned_authority import is_same_authority
 from rmctl.cli.client import paths
 from rmctl.cli.client.transport.address import parse_addresses
 from rmctl.cli.client.transport.contexts import CREDENTIAL_ENV_VARS, contexts_file
@@ -97,7 +98,7 @@ def _is_for(entry: dict[str, str], authority: str, machine_id: str) -> bool:
     if not authority:
         return entry.get("machine") == machine_id
     with suppress(KeyError, OSError, ValueError):
-        return Path(entry["authority"]).read_text().strip() == authority
+        return is_same_authority(Path(entry["authority"]).read_text().strip(), authority)
     return False
 
 

@@ -11,6 +11,7 @@ from itertools import count
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+from rmctl.api.pinned_authority import is_same_authority
 from rmctl.cli.own_wheel import OwnWheel
 from rmctl.cli.setup.host import env_files
 from rmctl.cli.setup.host.facts import OWNERS_DROP_IN, HostFacts, Service
@@ -299,7 +300,7 @@ def _with_agent_files(plan: SetupPlan, host: HostPlan) -> HostPlan:
             env = env_files.with_flags(
                 env, "agent", env_files.without_flags(env_files.list_flags(env, "agent"), {"--server"})
             )
-        if plan.fleet and agent.has_credential and agent.authority != plan.fleet.authority:
+        if plan.fleet and agent.has_credential and not is_same_authority(agent.authority, plan.fleet.authority):
             files[f"{agent.data}/ca.pem"] = f"{plan.fleet.authority}\n"
         host = replace(host, is_redirected=agent.servers != (server,) or bool(files))
 

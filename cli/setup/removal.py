@@ -7,6 +7,7 @@ from contextlib import ExitStack
 
 import typer
 
+from rmctl.api.pinned_authority import is_same_authority
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import exists, fetch, fetch_all
 from rmctl.cli.client.kinds import NODE
@@ -69,7 +70,7 @@ def list_host_problems(host: facts.HostFacts, node: Document | None, authority: 
     ref = f"node/{host.name}"
     if host.server:
         yield "it has a server; to uninstall that, see docs/install.md#uninstall"
-    elif agent and agent.authority not in ("", authority):
+    elif agent and agent.authority and not is_same_authority(agent.authority, authority):
         yield "its agent belongs to another fleet; select that fleet with --context"
     elif node is None:
         if agent and agent.running and agent.has_jobs:

@@ -102,4 +102,4 @@ def _after_change(jump: ClockJump | None, change: ClockChange) -> ClockJump | No
     lead_seconds = max(0.0, change.seconds + (0.0 if jump is None else jump.lead_seconds))
     if change.seconds > DOUBTFUL_SECONDS:
         return ClockJump(change.at, change.seconds, lead_seconds)
-    return None if jump is None else ClockJump(jump.at + change.seconds, jump.seconds, lead_seconds)
+    return None if jump is None else jump._replace(at=jump.at + change.seconds, lead_seconds=lead_seconds)

@@ -13,6 +13,8 @@ from _thread import allocate_lock
 from collections.abc import Callable
 from contextlib import suppress
 
+from rmctl.controllers.runtime.task_failures import TaskFailures
+
 SWITCH_SECONDS = 0.0005
 """The GIL switch interval. It is short so that the event loop stays responsive alongside busy threads."""
 GC_THRESHOLDS = (50_000, 2, 10)
@@ -36,6 +38,7 @@ class Threads:
 
     def __init__(self) -> None:
         self._local = threading.local()
+        self.failures = TaskFailures(time.monotonic)
 
     def now(self) -> float:
         return time.time()
@@ -58,13 +61,17 @@ class Threads:
             while True:
                 try:
                     return target()
-                except BaseException:  # including SystemExit, since the task must keep running
+                except BaseException as error:  # including SystemExit, since the task must keep running
                     log.exception("task failed", task=name)
+                    self.failures.add(name, error)
                     time.sleep(RESTART_DELAY_SECONDS)
 
         thread = threading.Thread(target=run, name=name, daemon=True)
         thread.start()
         return thread
+
+    def record_success(self, task: str) -> None:
+        self.failures.clear(task)
 
     def random(self) -> random.Random:
         generator: random.Random | None = getattr(self._local, "random", None)

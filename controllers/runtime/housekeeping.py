@@ -61,6 +61,10 @@ class Housekeeping:
         self._writer = RetryingWriter(store, environment)
         self._task = PeriodicTask(environment, "upkeep", self._run_if_leader, policy.interval_seconds)
 
+    def check_clock(self, tx: Tx) -> None:
+        """Called when the server starts, before anything else acts on the time."""
+        clock_jumps.doubt_gap(tx, retention.swept_at(tx), tolerance_seconds=2 * self._policy.interval_seconds)
+
     def start(self) -> None:
         self._task.start()
 
@@ -72,8 +76,13 @@ class Housekeeping:
         """Record usage, run the chores and compact old revisions. Once a day, also delete all other expired data."""
         if rescheduled := self._writer.write(retention.reschedule_after_clock_change):
             log.warning("system clock moved backwards", due_now=rescheduled)
-        self._writer.write(usage.record)
         self._store_clock_jump()
+        self._writer.write(clock_jumps.mark_time)
+        with self._store.read() as tx:
+            jump = clock_jumps.find_in_doubt(tx)
+        if jump is not None and jump.lead_seconds > DAY_SECONDS:
+            return  # days of usage that were charged by mistake could not be taken back; a later call catches up
+        self._writer.write(usage.record)
         self.run_chores()  # first, because one of them reads the placement log
         self.compact()
         self._store_clock_jump()

@@ -8,13 +8,14 @@ from rmctl.store.environment import Environment, Task
 from rmctl.store.errors import Failed
 
 STOP_TIMEOUT_SECONDS = 5.0
+MAX_RETRY_SECONDS = 60.0
 
 
 class PeriodicTask:
     """Calls `work` repeatedly, waiting `interval_seconds` between calls unless it returns a different delay.
 
-    If a store write fails, the next call resumes the work. Any other exception is a bug and propagates to the
-    environment: production logs it and restarts the task, and the simulation reports a violation.
+    If a store write fails, the next call resumes the work. Any other exception propagates to the environment:
+    production counts it and restarts the task, and the simulation reports a violation.
     """
 
     def __init__(
@@ -25,12 +26,14 @@ class PeriodicTask:
         self._work = work
         self._interval_seconds = interval_seconds
         self._wakeup = environment.signal()
+        self._first_delay_seconds = 0.0
         self._stopped = False
         self._task: Task | None = None
 
     def start(self, *, immediately: bool = False) -> None:
         """Start the task. By default, the first call happens after one interval."""
-        self._task = self._environment.spawn(self._name, lambda: self._run(immediately=immediately))
+        self._first_delay_seconds = 0.0 if immediately else self._interval_seconds
+        self._task = self._environment.spawn(self._name, self._run)
 
     def trigger(self) -> None:
         """Skip the current wait, or the next one if `work` is running. Thread-safe."""
@@ -43,13 +46,15 @@ class PeriodicTask:
         if self._task is not None:
             self._task.join(STOP_TIMEOUT_SECONDS)
 
-    def _run(self, *, immediately: bool) -> None:
-        if not immediately:
-            self._wait(None)
+    def _run(self) -> None:
+        if self._first_delay_seconds:
+            self._wait(self._first_delay_seconds)
+        self._first_delay_seconds = min(self._first_delay_seconds, MAX_RETRY_SECONDS)  # for a restart after a failure
         while not self._stopped:
             self._wakeup.clear()
             try:
                 delay_seconds = self._work()
+                self._environment.record_success(self._name)
             except Failed:
                 delay_seconds = None
             self._wait(delay_seconds)

@@ -14,7 +14,16 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "The rmctl server has a problem with its disk, database or clock: {{ $labels.reason }}"
+          summary: "The rmctl server has a problem with its disk, database, clock or a background task: {{ $labels.reason }}"
+          command: rmctl doctor
+      - alert: RmctlCredentialExpiring
+        expr: >-
+          rm_expiry_time_seconds - time() < 30 * 86400
+          or rm_expiry_time_seconds{kind="authority"} - time() < 365 * 86400
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: "A credential expires soon, or has expired: {{ $labels.kind }}"
           command: rmctl doctor
       - alert: RmctlServerLost
         expr: max(rm_servers_lost) > 0

@@ -14,6 +14,8 @@ class ClockJump(NamedTuple):
     seconds: float
     lead_seconds: float
     """How far the clock is still ahead of where it would be without this jump, and those in doubt before it."""
+    may_be_downtime: bool = False
+    """The clock advanced while no server was running."""
 
     @property
     def doubted_until(self) -> float:

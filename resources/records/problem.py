@@ -12,7 +12,8 @@ POSITIVE_CONDITIONS = frozenset(
 )
 """Conditions that indicate a problem when they are not True. All others indicate a problem when they are True."""
 DISK_FULL, WRITE_FAILED, DISK_LOW, CLOCK_CHANGED = "DiskFull", "WriteFailed", "DiskLow", "ClockChanged"
-SERVER_DELAYS: dict[str, float] = {DISK_FULL: 10, WRITE_FAILED: 30, DISK_LOW: 0, CLOCK_CHANGED: 0}
+TASK_FAILING = "TaskFailing"
+SERVER_DELAYS: dict[str, float] = {DISK_FULL: 10, WRITE_FAILED: 30, DISK_LOW: 0, CLOCK_CHANGED: 0, TASK_FAILING: 60}
 """The reasons for the server's own problems, each with an alert's default delay in seconds."""
 
 

@@ -18,7 +18,8 @@ from rmctl.store.queue import hashed
 Purpose = Literal["user", "certificate", "login", "page", "acting-page", "session", "node"]
 """A `page` link grants read-only access to the web UI. An `acting-page` link also allows actions."""
 LISTED_PURPOSES = ("user", "certificate", "login")
-USER_PURPOSES = (*LISTED_PURPOSES, "page", "acting-page", "session")
+BROWSER_PURPOSES = ("page", "acting-page", "session")
+USER_PURPOSES = (*LISTED_PURPOSES, *BROWSER_PURPOSES)
 NODE_ROLE = "agent"
 
 
@@ -54,15 +55,17 @@ def issue(
     projects: frozenset[str] | None = None,
     parent: str | None = None,
 ) -> bool:
-    """Store a credential, and return True if it replaced an existing one.
+    """Store a credential, and return True if it replaced a valid one.
 
     A user has at most one token, one certificate and one login, so issuing any of them replaces the previous one.
     """
     replaced = 0
     if clock_jumps.find_in_doubt(tx) is None:
-        tx.write(delete(table).where(table.c.purpose.in_(USER_PURPOSES), table.c.expires_at <= tx.now))
+        tx.write(delete(table).where(table.c.purpose.in_(BROWSER_PURPOSES), table.c.expires_at <= tx.now))
     if purpose in LISTED_PURPOSES:
-        replaced = tx.write(delete(table).where(table.c.node == name, table.c.purpose == purpose)).rowcount
+        previous = delete(table).where(table.c.node == name, table.c.purpose == purpose)
+        tx.write(previous.where(table.c.expires_at <= tx.now))
+        replaced = tx.write(previous).rowcount
     values = {
         "hash": hashed(raw),
         "purpose": purpose,
@@ -92,11 +95,12 @@ def spend(tx: Tx, raw: str) -> Grant | None:
 
 def list_all(tx: Tx) -> tuple[Grant, ...]:
     """Return all unexpired user tokens and certificates, ordered by name."""
-    return tuple(
-        _grant_of(row)
-        for row in tx.execute(_select_user_credentials)
-        if row.expires_at is None or row.expires_at > tx.now
-    )
+    return tuple(grant for grant in list_with_expired(tx) if grant.expires_at is None or grant.expires_at > tx.now)
+
+
+def list_with_expired(tx: Tx) -> tuple[Grant, ...]:
+    """Like `list_all`, but include the expired credentials that retention has yet to delete."""
+    return tuple(map(_grant_of, tx.execute(_select_user_credentials)))
 
 
 def revoke(tx: Tx, name: str) -> int:

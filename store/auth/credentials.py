@@ -29,6 +29,14 @@ def has_lost_parent(tx: Tx, raw: str) -> bool:
     return row is not None and _is_live(tx, row) and row.parent is not None and find_valid(tx, row.parent) is None
 
 
+def find_past_expiry(tx: Tx, raw: str) -> float | None:
+    """Return when the credential expired, or None if it has not, or is unknown or spent."""
+    row = tx.execute(_find, {"h": hashed(raw)}).first()
+    if row is None or row.spent_at is not None or _is_live(tx, row):
+        return None
+    return float(row.expires_at)
+
+
 def _is_live(tx: Tx, row: Any) -> bool:
     return row.spent_at is None and (row.expires_at is None or row.expires_at > tx.now)
 

@@ -9,6 +9,7 @@ from sqlalchemy import delete, select
 from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources.records.daily_usage import HISTORY_DAYS, DailyUsage
+from rmctl.store import clock_jumps
 from rmctl.store.capacity.usage import DAY_SECONDS, day_of
 from rmctl.store.db import meta
 from rmctl.store.db.statements import prepared
@@ -47,7 +48,7 @@ def add(tx: Tx, rows: Sequence[DailyUsage], start: Cursor, end: Cursor) -> None:
         tx.write(_add, row._asdict())
     meta.put(tx, CURSOR, list(end))
     first_day = first_retained_day(end.at)
-    if first_day != first_retained_day(start.at):
+    if first_day != first_retained_day(start.at) and clock_jumps.find_in_doubt(tx) is None:
         tx.write(delete(project_usage).where(project_usage.c.day < first_day))
     if rows:
         tx.notify(UsageAdded(tuple(rows), first_day))

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from sqlalchemy import delete, func, insert, or_, select, update
 
+from rmctl.store import clock_jumps
 from rmctl.store.capacity import fleet_capacity
 from rmctl.store.capacity.fleet_capacity import CapacityUsage
 from rmctl.store.db import meta
@@ -66,7 +67,7 @@ def _record_pools(tx: Tx) -> None:
                     claimed_milli=max(vcpu.claimed, row.claimed_milli),
                 )
             )
-    if not samples:
+    if not samples and clock_jumps.find_in_doubt(tx) is None:
         tx.write(delete(pool_usage).where(pool_usage.c.at < at - USAGE_DAYS * DAY_SECONDS))
         tx.write(delete(daily_costs).where(daily_costs.c.day < at - COST_DAYS * DAY_SECONDS))
 

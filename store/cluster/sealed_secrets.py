@@ -140,6 +140,9 @@ class SealedSecrets(SecretFiles):
 
         return self._store.write(get_or_create)
 
+    def replace_shared(self, name: str, value: str) -> None:
+        self._store.write(lambda tx: self._seal(tx, self._sealing.entry(name), value))
+
     def _seal(self, tx: Tx, entry: str, value: str) -> None:
         nonce = hashlib.sha256(self._token().encode()).digest()[:NONCE_BYTES]
         meta.put(tx, entry, self._sealing.encrypt(entry, value, nonce))

@@ -9,6 +9,7 @@ from sqlalchemy import bindparam, delete, insert, select, update
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.model import Frozen
 from rmctl.resources.names import Ref
+from rmctl.store import clock_jumps
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import generations
 from rmctl.store.db.tables import undo_guards as table
@@ -85,7 +86,8 @@ def replace(tx: Tx, guard: Guard) -> None:
 def end(tx: Tx, guard: Guard, outcome: GuardOutcome) -> None:
     """Store the outcome, and drop the guards that ended long ago."""
     tx.write(_update, {"b_id": guard.id, "outcome": outcome.model_dump_json(), "ended_at": tx.now})
-    tx.write(_drop_old, {"before": tx.now - RETENTION_SECONDS})
+    if clock_jumps.find_in_doubt(tx) is None:
+        tx.write(_drop_old, {"before": tx.now - RETENTION_SECONDS})
 
 
 def find(tx: Tx, guard_id: str) -> Guard | None:

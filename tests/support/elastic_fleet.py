@@ -32,6 +32,7 @@ from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.providers.volume_commands import CopyCommand
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
+from rmctl.controllers.runtime.housekeeping import Retention
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.resources import conditions
@@ -197,6 +198,7 @@ class ElasticFleet:
         self.applies_effects = True
         self.devices: Mapping[str, tuple[Device, ...]] = {}
         """The devices that instances report, by instance type."""
+        self.retention: Retention | None = None
         self.secrets: dict[tuple[str, ...], str] = {}
         self._directory, self._client = directory, clouds.client(provider)
         self._booted: set[str] = set()
@@ -229,7 +231,9 @@ class ElasticFleet:
         self.boot_watch = BootWatch(self.store, RetryingWriter(self.store, self.clock), [machines])
         controllers = {controller.kind: type(controller)() for controller in CONTROLLERS}  # they cache by UID
         scheduling = Scheduling(clouds=frozenset({self.provider}), agents="server.invalid:7443")
-        self.manager = Manager(self.store, self.clock, controllers, drivers, scheduling=scheduling)
+        self.manager = Manager(
+            self.store, self.clock, controllers, drivers, scheduling=scheduling, retention=self.retention
+        )
         self.manager.take_over()
         self.manager.fleet.hydrate()
         self.store.add_commit_hook(self.manager.reconciler)

@@ -188,6 +188,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
     },
     BLOB: dict.fromkeys(("GET", "PUT"), Permission("operator", "upload files", Reach.PATH, streams=True)),
     f"{ROOT}/diagnosis": {"GET": Permission("admin", "diagnose the server")},
+    f"{ROOT}/server/authority/extend": {"POST": Permission("admin", "extend the CA")},
     f"{ROOT}/server/stop": {"POST": Permission("admin", "stop the server")},
     f"{ROOT}/server/members/{{name}}": {"DELETE": Permission("admin", "remove servers")},
     f"{ROOT}/tokens": {"POST": Permission("admin", "issue join tokens")},

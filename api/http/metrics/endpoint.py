@@ -12,6 +12,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from rmctl.api.http.expiries import Expiry, list_expiries
 from rmctl.api.http.metrics.move_metrics import MoveMetrics
 from rmctl.api.http.metrics.usage_metrics import PoolUsageMetrics, job_usage_metrics
 from rmctl.api.http.route_requests import request_metrics
@@ -103,6 +104,7 @@ class Metrics:
             lambda tx: [
                 *store_metrics(tx, self._services.status_index.read(tx)),
                 _server_problems(tx, self._services.store),
+                _earliest_expiries(list_expiries(tx, self._services.authority)),
                 *self._usage.read(tx),
                 *request_metrics(tx),
             ]
@@ -235,6 +237,13 @@ def _server_problems(tx: Tx, store: Store) -> Metric:
     current = {problem.reason for problem in server_problems.list_all(tx, store)}
     samples = [((reason,), float(reason in current)) for reason in SERVER_DELAYS]
     return _family("rm_server_problem", "1 if the server has this problem, otherwise 0.", ("reason",), samples)
+
+
+def _earliest_expiries(expiries: Sequence[Expiry]) -> Metric:
+    """There is no series per credential, because viewers may read metrics but not the list of users."""
+    kinds = sorted({expiry.kind for expiry in expiries})
+    samples = [((kind,), min(expiry.at for expiry in expiries if expiry.kind == kind)) for kind in kinds]
+    return _family("rm_expiry_time_seconds", "The earliest expiry of each kind, in Unix seconds.", ("kind",), samples)
 
 
 def _volume_metrics(tx: Tx) -> Iterator[Metric]:

@@ -13,6 +13,7 @@ from starlette.routing import Route
 
 from rmctl.api.http import messages
 from rmctl.api.http.envelope import printable
+from rmctl.api.http.expiries import list_expiries
 from rmctl.api.http.operations.members import describe_redundancy, member_documents
 from rmctl.api.http.operations.server import find_write_problem
 from rmctl.api.http.operations.spec_checks import check_specs
@@ -26,10 +27,12 @@ from rmctl.resources import conditions
 from rmctl.resources.backups import OVERDUE
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.installation import is_public
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.copies import RESTIC, RSYNC, VOLUMES_DRIVER
+from rmctl.resources.records.problem import TASK_FAILING
 from rmctl.resources.records.restic_errors import describe_damage
 from rmctl.resources.status.health import SERVER_ERRORS, health_of
 from rmctl.store import diagnosis, listing, nodes, resources, server_problems
@@ -52,8 +55,8 @@ class DiagnosisRoutes(RouteGroup):
             raise Problem(503, "ServiceUnavailable", problem, retry_after=1)
         content = await self._threads.read(_describe_content)
         database = await asyncio.to_thread(diagnosis.file, self._services.store)
-        problems = await self._threads.read(server_problems.list_stored)
-        database["serverProblems"] = {problem.reason: problem.message for problem in problems}
+        database |= await self._threads.read(_describe_server)
+        database["expiries"] = await self._threads.read(self._describe_expiries)
         server = self._services.server
         if self._services.store.server:
             database["servers"] = await self._threads.read(lambda tx: member_documents(tx, server))
@@ -65,6 +68,18 @@ class DiagnosisRoutes(RouteGroup):
         header = {"kind": "Diagnosis", "apiVersion": "rmctl/v1", "version": server.version, "pid": server.pid}
         return messages.json_response({**header, "data": server.data, **database, **self._count_secrets(content)})
 
+    def _describe_expiries(self, tx: Tx) -> list[Document]:
+        return [
+            {
+                "kind": expiry.kind,
+                "expiresAt": rfc3339(int(expiry.at)),
+                "due": expiry.is_due(tx.now),
+                "message": expiry.describe(tx.now),
+                "remedy": expiry.remedy,
+            }
+            for expiry in list_expiries(tx, self._services.authority)
+        ]
+
     def _count_secrets(self, content: Document) -> Document:
         """Replace the secret list with a count, and list any secrets that have no value (e.g. after a restore)."""
         files, stored_keys = self._services.secrets, content["secrets"]
@@ -74,6 +89,13 @@ class DiagnosisRoutes(RouteGroup):
             if files is None or key not in files.keys(project, name)
         ]
         return {**content, "secrets": len(stored_keys), "secretsMissing": missing}
+
+
+def _describe_server(tx: Tx) -> Document:
+    """Clients up to 0.5.0 take any reason in `serverProblems` that they do not know for a disk failure."""
+    problems = {problem.reason: problem.message for problem in server_problems.list_stored(tx)}
+    failing_tasks = problems.pop(TASK_FAILING, None)
+    return {"serverProblems": problems, "failingTasks": failing_tasks, "clockGap": server_problems.describe_gap(tx)}
 
 
 def _describe_content(tx: Tx) -> Document:

@@ -20,6 +20,8 @@ from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads, changed_within
 from rmctl.controllers.definitions.sdk.jobs import MAX_OUTPUT_BYTES
 from rmctl.controllers.definitions.workflows.jobs import JobFailed, JobSucceeded, JobVerdict, find_verdict, finish
+from rmctl.controllers.runtime.task_failures import TaskFailures
+from rmctl.controllers.runtime.task_watch import keep_running
 from rmctl.resources.archives import MAX_HEADER_BYTES
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.labels import RUN_LABEL
@@ -43,50 +45,52 @@ UNREACHABLE_CODES = (502, 503)
 class JobStepWatcher:
     """Runs on every server. If several record a step's outcome, the first one counts."""
 
-    def __init__(self, services: Services, threads: Threads) -> None:
+    def __init__(self, services: Services, threads: Threads, failures: TaskFailures) -> None:
+        self._failures = failures
         self._services = services
         self._threads = threads
         self._changed = asyncio.Event()
         self._downloads = asyncio.Semaphore(MAX_DOWNLOADS)
-        self._finishing: set[JobStep] = set()
+        self._finishing: dict[JobStep, asyncio.Task[None]] = {}
 
-    async def run(self) -> None:
-        """Watch until cancelled. Each step is finished in its own task, so that a slow node delays no other."""
+    def start(self) -> asyncio.Task[None]:
         self._services.store.subscribe(partial(self._on_commit, asyncio.get_running_loop()))
-        async with asyncio.TaskGroup() as tasks:
-            while True:
-                self._changed.clear()
-                for step, verdict in await self._read_verdicts():
-                    if step not in self._finishing:
-                        self._finishing.add(step)
-                        tasks.create_task(self._finish(step, verdict))
-                await asyncio.sleep(DEBOUNCE_SECONDS)
-                await changed_within(self._changed, POLL_SECONDS)
+        task = keep_running(self._failures, "job-steps", self._run_round)
+        task.add_done_callback(self._cancel_steps)
+        return task
+
+    async def _run_round(self) -> None:
+        """Each step is finished in its own task, so that a slow node delays no other."""
+        self._changed.clear()
+        for step, verdict in await self._threads.read(_list_verdicts):
+            if step not in self._finishing:
+                self._finishing[step] = asyncio.create_task(self._finish(step, verdict))
+        await asyncio.sleep(DEBOUNCE_SECONDS)
+        await changed_within(self._changed, POLL_SECONDS)
+
+    def _cancel_steps(self, _watcher: asyncio.Task[None]) -> None:
+        for task in self._finishing.values():
+            task.cancel()
 
     def _on_commit(self, loop: asyncio.AbstractEventLoop, notifications: Sequence[object]) -> None:
         if _concerns_steps(notifications):
             with suppress(RuntimeError):  # the loop is closed
                 loop.call_soon_threadsafe(self._changed.set)
 
-    async def _read_verdicts(self) -> list[tuple[JobStep, JobVerdict]]:
-        while True:
-            try:
-                return await self._threads.read(_list_verdicts)
-            except Exception as error:  # noqa: BLE001  the steps are stored, so the next round continues
-                log.warning("cannot read the job steps; retrying", error=str(error))
-                await asyncio.sleep(RETRY_SECONDS)
-
     async def _finish(self, step: JobStep, verdict: JobVerdict) -> None:
+        task = f"job-step-{step.run_id}"
         try:
             outcome = await self._fetch(step, verdict.job) if isinstance(verdict, JobSucceeded) else verdict
             if outcome is None:
                 await asyncio.sleep(RETRY_SECONDS)
             else:
                 await self._threads.write(partial(finish, step=step, outcome=outcome))
+                self._failures.clear(task)
         except Exception as error:  # noqa: BLE001  one step must not block the others
             log.warning("cannot finish a job step; retrying", run=step.run_id, step=step.name, error=str(error))
+            self._failures.add(task, error)
             await asyncio.sleep(RETRY_SECONDS)
-        self._finishing.remove(step)
+        del self._finishing[step]
         self._changed.set()
 
     async def _fetch(self, step: JobStep, job: Job) -> bytes | JobFailed | None:

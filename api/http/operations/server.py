@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
@@ -28,6 +28,9 @@ from rmctl.store.cluster import servers
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Failed, OutcomeUnknown
 from rmctl.store.store import Store
+
+if TYPE_CHECKING:
+    from rmctl.api.certificate_authority import Authority
 
 
 class ServerRoutes(RouteGroup):
@@ -56,6 +59,7 @@ class ServerRoutes(RouteGroup):
             Route(ROOT, self.list_kinds, methods=["GET"]),
             Route(f"{ROOT}/server", self.status, methods=["GET"]),
             Route(f"{ROOT}/server/authority", self.show_authority, methods=["GET"]),
+            Route(f"{ROOT}/server/authority/extend", self.extend_authority, methods=["POST"]),
             Route(f"{ROOT}/server/stop", self.stop, methods=["POST"]),
         ]
 
@@ -121,13 +125,26 @@ class ServerRoutes(RouteGroup):
 
     async def show_authority(self, _request: Request) -> Response:
         """Return the certificate of the CA that signs the TLS listeners' certificates."""
-        authority = self._services.authority
-        if authority is None:
-            raise Problem(404, "NotFound", "this server has no TLS listener, so it has no CA")
+        authority = self._get_authority()
         pem = authority.pem.decode()
         return messages.json_response(
             {"kind": "Authority", "apiVersion": "rmctl/v1", "pem": pem, "sha256": authority.digest}
         )
+
+    async def extend_authority(self, request: Request) -> Response:
+        await messages.body(request)
+        authority = self._get_authority()
+        has_end = authority.expires_at is not None
+        if has_end:
+            by = messages.caller(request).name
+            await self._threads.write(lambda tx: audit.record_server_action(tx, "extended the CA", by=by))
+            await asyncio.to_thread(authority.extend)
+        return messages.json_response({"kind": "AuthorityExtension", "apiVersion": "rmctl/v1", "extended": has_end})
+
+    def _get_authority(self) -> Authority:
+        if self._services.authority is None:
+            raise Problem(404, "NotFound", "this server has no TLS listener, so it has no CA")
+        return self._services.authority
 
     async def stop(self, request: Request) -> Response:
         """Respond, then shut down. If the audit write fails (e.g. on a full disk), use the server log instead."""

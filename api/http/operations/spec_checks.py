@@ -6,12 +6,14 @@ go into debug bundles, so they never quote the value of a variable or parameter.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from rmctl.api.http.envelope import printable
 from rmctl.controllers.admission.gpu_selection import count_gpus, find_selection_problem
 from rmctl.controllers.cloud.instance_types import empty_patterns
+from rmctl.controllers.scheduling.placement_requests import runner_of
+from rmctl.placement import PROCESS
 from rmctl.placement.devices.matching import selects
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
@@ -20,6 +22,7 @@ from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.devices import Device
 from rmctl.resources.records.floating import address_driver, default_router_id, router_id_driver
 from rmctl.resources.records.gpu_variables import CUDA_DEVICES, GPU_UUID
+from rmctl.resources.records.messages import abridged
 from rmctl.resources.resource import USER_ANNOTATION
 from rmctl.store import catalogs, diagnosis, nodes, resources
 from rmctl.store.capacity import device_bookings, ledger
@@ -27,6 +30,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
 
 MAX_PROBLEMS_PER_CHECK = 20
+MAX_NAMES = 10
 ENDED_PHASES = ("completed", "expired", "released")
 
 
@@ -142,6 +146,31 @@ def router_id_clashes(tx: Tx) -> Iterator[str]:
             )
 
 
+def exposed_secrets(tx: Tx) -> Iterator[str]:
+    """Report nodes where a process job runs as the agent's user, beside a job that has another project's secrets."""
+    with_processes = defaultdict(set)
+    with_secrets = defaultdict(set)
+    jobs = {job.uid: job for job in resources.list_all(tx, "job")}
+    for allocation in ledger.list_allocations(tx):
+        if (job := jobs.get(allocation.uid)) is None:
+            continue
+        if runner_of(job.spec) == PROCESS:
+            with_processes[allocation.node].add(job.project)
+        if any(job.spec.secret_keys()):
+            with_secrets[allocation.node].add(job.project)
+    exposed = defaultdict(list)
+    for node, projects in sorted(with_secrets.items()):
+        for project in projects:
+            if others := with_processes[node] - {project}:
+                exposed[project, abridged(sorted(others), MAX_NAMES)].append(node)
+    for (project, readers), names in sorted(exposed.items()):
+        yield (
+            f"on {abridged(names, MAX_NAMES)}, process jobs of {readers} can read the secrets of project {project}, "
+            "and change or stop its jobs; use containers and agents with --containers-only, owner nodes "
+            "(--run-as-owner), or separate pools"
+        )
+
+
 CHECKS: Mapping[str, Callable[[Tx], Iterator[str]]] = {
     "gpus": gpu_selections,
     "gpu agents": unconfined_gpu_selections,
@@ -150,6 +179,7 @@ CHECKS: Mapping[str, Callable[[Tx], Iterator[str]]] = {
     "types": unusable_instance_types,
     "users": users_from_annotations,
     "vrrp": router_id_clashes,
+    "isolation": exposed_secrets,
 }
 
 

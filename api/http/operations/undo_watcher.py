@@ -21,6 +21,8 @@ from rmctl.api.http.problems import Problem, conflict
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads, changed_within
+from rmctl.controllers.runtime.task_failures import TaskFailures
+from rmctl.controllers.runtime.task_watch import keep_running
 from rmctl.controllers.workloads.rollout.cause import ref_of
 from rmctl.resources.canonical_json import without
 from rmctl.resources.records.event import Event
@@ -34,7 +36,6 @@ log = structlog.get_logger("rmctl.undo")
 POLL_SECONDS = 0.25
 IDLE_POLL_SECONDS = 60.0
 """Fallback poll interval, in case another server's notification about a new guard is lost."""
-ERROR_BACKOFF_SECONDS = 2.0
 SLEEP_PER_READ_SECOND = 10
 """Seconds to sleep per second spent reading, so that guards with thousands of members cannot saturate a CPU."""
 TRANSIENT_CODES = (429, 500, 503, 504)
@@ -46,31 +47,32 @@ class UndoWatcher:
     def __init__(self, services: Services, threads: Threads) -> None:
         self._services = services
         self._threads = threads
+        self._written = asyncio.Event()
 
-    async def run(self) -> None:
-        """Watch the guards until cancelled."""
-        written = asyncio.Event()
-        self._services.store.subscribe(partial(_notify_on_new_generation, asyncio.get_running_loop(), written))
-        while True:
-            written.clear()
-            try:
-                delay = await self.settle_all()
-            except Exception as error:  # noqa: BLE001  the guards are stored, so the next round continues
-                log.warning("cannot read the undo guards; retrying", error=str(error))
-                delay = ERROR_BACKOFF_SECONDS
-            await (changed_within(written, IDLE_POLL_SECONDS) if delay is None else asyncio.sleep(delay))
+    def start(self, failures: TaskFailures) -> asyncio.Task[None]:
+        self._services.store.subscribe(partial(_notify_on_new_generation, asyncio.get_running_loop(), self._written))
+        return keep_running(failures, "undo-guards", self._run_round)
+
+    async def _run_round(self) -> None:
+        self._written.clear()
+        delay = await self.settle_all()
+        await (changed_within(self._written, IDLE_POLL_SECONDS) if delay is None else asyncio.sleep(delay))
 
     async def settle_all(self) -> float | None:
         """Settle every open guard. Return the seconds until the next round, or None if no guard is open."""
         started = time.monotonic()
         verdicts = await self._threads.read(_open_verdicts)
         delay = max(POLL_SECONDS, (time.monotonic() - started) * SLEEP_PER_READ_SECOND)
+        errors = []
         for guard, verdict in verdicts:
             try:
                 await self._settle(guard, verdict)
             except Exception as error:  # noqa: BLE001  one guard must not block the others
                 log.warning("cannot resolve an undo guard; retrying", guard=guard.id, error=str(error))
-                delay = max(delay, ERROR_BACKOFF_SECONDS)
+                errors.append(error)
+        if errors:
+            await asyncio.sleep(delay)
+            raise errors[0]
         return delay if verdicts else None
 
     async def _settle(self, guard: Guard, verdict: Verdict) -> None:

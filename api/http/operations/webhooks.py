@@ -162,7 +162,7 @@ class WebhookRoutes(RouteGroup):
             received, self._received = sorted(self._received), set()
             try:
                 await self._threads.write(partial(_enqueue, due=due, received=received))
-            except StoreError as error:  # the senders get an error and retry
+            except Exception as error:  # noqa: BLE001  the senders get an error and retry
                 for stored in waiting:
                     if not stored.done():
                         stored.set_exception(error)

@@ -22,6 +22,7 @@ from typing import IO, Any, BinaryIO, NamedTuple
 from urllib.parse import urlencode
 
 from rmctl.cli import messages
+from rmctl.cli.client.transport import tls
 from rmctl.cli.client.transport.address import ServerAddress, data_directory, find_installed_server
 from rmctl.cli.errors import ApiStatusError, RejectedField, Unreachable, UsageError
 from rmctl.cli.output.terminal import safe, warn
@@ -44,9 +45,6 @@ MAX_IDLE_SECONDS = 2.0
 KEEPALIVE_SECONDS = 10.0
 KEEPALIVE_HEADER = "Rmctl-Keepalive"
 KEEPALIVE_MARK_HEADER = "Rmctl-Keepalive-Mark"
-NAME_MISMATCH = (62, 64)
-"""OpenSSL verification codes for a host name mismatch and an IP address mismatch."""
-NAME_HINT = "add {host} to the `publicNames` setting on every server, or use a name that the certificate covers"
 
 
 class ClientCredentials(NamedTuple):
@@ -367,6 +365,9 @@ class ApiClient:
             return False
 
     def _connection_lost(self, error: Exception) -> Unreachable:
+        path = self.credentials.certificate
+        if self.address.scheme == "https" and path and (problem := tls.find_date_problem(path, self._now())):
+            return Unreachable(problem, hint="an admin issues a new one with `rmctl config certificate`")
         return _ServerLost(messages.LOST.format(address=self.address, why=describe_connection_error(error)))
 
     def _connect(self) -> HTTPConnection:
@@ -416,7 +417,7 @@ class ApiClient:
         if scheme == "unix":
             connection = UnixConnection(host)
         elif scheme == "https":
-            context = self._tls_context()
+            context = self._tls_context(address)
             connection = HTTPSConnection(host.strip("[]"), port, timeout=CONNECT_TIMEOUT_SECONDS, context=context)
         else:
             connection = HTTPConnection(host.strip("[]"), port, timeout=CONNECT_TIMEOUT_SECONDS)
@@ -424,9 +425,7 @@ class ApiClient:
             connection.connect()
         except ssl.SSLCertVerificationError as error:
             text = messages.NOT_TRUSTED.format(address=address, why=error.verify_message)
-            name_mismatch = error.verify_code in NAME_MISMATCH
-            hint = NAME_HINT.format(host=host.strip("[]")) if name_mismatch else messages.AUTHORITY_HINT
-            raise Unreachable(text, hint=hint) from None
+            raise Unreachable(text, hint=tls.verification_hint(error, address)) from None
         except ssl.SSLError as error:
             text = (
                 messages.NOT_TLS.format(address=address)
@@ -444,9 +443,9 @@ class ApiClient:
             connection.sock.settimeout(RESPONSE_TIMEOUT_SECONDS)
         return connection
 
-    def _tls_context(self) -> ssl.SSLContext:
+    def _tls_context(self, address: ServerAddress) -> ssl.SSLContext:
         try:
-            context = ssl.create_default_context(cafile=self.credentials.authority)
+            context = tls.trusting(self.credentials.authority, address)
             if self.credentials.certificate:
                 context.load_cert_chain(self.credentials.certificate)
         except (OSError, ssl.SSLError) as error:

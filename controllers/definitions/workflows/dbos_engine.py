@@ -115,6 +115,9 @@ class WorkerHandle:
                 self._dispatch(message)
         except (ConnectionClosed, OSError):
             self.process.stop(now=True)
+        except Exception:  # without a reader, its runs would wait forever; the next worker resumes them
+            log.exception("cannot serve the workflow worker", pid=self.process.pid)
+            self.process.stop(now=True)
         self._ended.set()
         self.post({"do": "ping"})  # unblocks the writer thread so that it exits
         with self._lock:

@@ -22,8 +22,9 @@ from grpc import aio
 
 from rmctl.agent.errors import InvalidSettings, JoinRejected
 from rmctl.agent.server.addresses import target
-from rmctl.agent.server.identity import SERVER_NAME, TrustStore, fetch_certificate_chain
+from rmctl.agent.server.identity import TrustStore
 from rmctl.api.certificate_authority import Authority
+from rmctl.api.pinned_authority import SERVER_NAME, fetch_certificate_chain
 from tests.support.cli_runs import CliResult
 from tests.support.fleet import COMMAND, Fleet, a_fleet
 

@@ -34,6 +34,9 @@ class Simulated:
     def spawn(self, name: str, target: Callable[[], None]) -> SimTask:
         return self.scheduler.spawn(f"{self.name}/{name}", target, self)
 
+    def record_success(self, task: str) -> None:
+        """A task's first failure is a violation, so there is nothing to forget."""
+
     def random(self) -> Random:
         return self._random
 

@@ -208,3 +208,31 @@ def test_an_address_whose_nodes_disagree_about_its_router_id_is_listed(fleet):
 )
 def test_the_client_shows_whichever_checks_the_server_has(facts, expected):
     assert list(stored_specs(facts)) == expected
+
+
+SECRET_VARIABLE = {"secretEnv": {"KEY": {"secret": "bank", "key": "key"}}}
+SECRET_FILE = {"files": {"key": {"secret": "bank", "key": "key"}}}
+
+
+@pytest.mark.parametrize(
+    ("holder", "project", "neighbour", "is_exposed"),
+    [
+        (SECRET_VARIABLE, "blog", {}, True),
+        (SECRET_FILE, "blog", {}, True),
+        ({}, "blog", {}, False),
+        (SECRET_VARIABLE, "default", {}, False),
+        (SECRET_VARIABLE, "blog", {"image": "blog"}, False),
+        (SECRET_VARIABLE, "blog", {"node": "b"}, False),
+    ],
+)
+def test_a_process_job_beside_the_secrets_of_another_project_is_listed(fleet, holder, project, neighbour, is_exposed):
+    fleet.secrets["default", "bank", "key"] = "value"
+    fleet.join("a", drivers=(*DRIVERS, Driver("files")))
+    fleet.join("b")
+    fleet.apply("bundle/pay", a_bundle(a_job_entry(node="a", **holder)))
+    site = a_bundle(a_job_entry(**{"node": "a", **neighbour}))
+    fleet.write(lambda tx: resources.create(tx, ref_of("bundle/site")._replace(project=project), site))
+    assert [job.status.phase for job in fleet.list("job")] == ["running", "running"]
+    exposure = "on a, process jobs of blog can read the secrets of project default, and change or stop its jobs"
+    listed = [problem.partition(";")[0] for problem in problems(fleet).get("isolation", ())]
+    assert listed == ([exposure] if is_exposed else [])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from sqlalchemy import select
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.retention import CHORES
@@ -10,8 +11,12 @@ from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import rfc3339, timestamp
 from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
-from rmctl.store import resources
+from rmctl.store import clock_jumps, resources
+from rmctl.store.auth import api_tokens
+from rmctl.store.db import meta
+from rmctl.store.db.tables import pool_usage
 from rmctl.store.maintenance import retention
+from rmctl.store.server_problems import describe_gap
 from tests.fixtures.controller_fleets import one_node_fleet  # noqa: F401
 from tests.support.alert_stage import AlertStage
 from tests.support.builders import a_bundle, a_job_entry
@@ -201,3 +206,51 @@ def test_an_alert_is_not_silent_for_the_length_of_a_jump():
     stage.run()
     stage.problem("site")
     assert len(stage.after(-7200).run()) == 1
+
+
+def start_housekeeping(fleet):
+    fleet.retention = Retention()
+    fleet.restart_server()
+    fleet.manager.housekeeping.run_due()
+
+
+@pytest.mark.parametrize("has_mark", [True, False], ids=["own database", "restored or upgraded"])
+def test_a_start_with_a_wrong_clock_deletes_nothing_for_its_age_for_an_hour(fleet, has_mark):
+    shop_with_data(fleet, persistent=False)
+    run(fleet, "reset")
+    fleet.apply(BUNDLE, a_bundle(a_job_entry("run", runToCompletion=True), deleteAfterSeconds=86_400))
+    fleet.exit(JOB, 0)
+    fleet.write(lambda tx: api_tokens.issue(tx, "secret", "user", "ci", "viewer", ttl=WEEK))
+    start_housekeeping(fleet)
+    if not has_mark:
+        fleet.write(lambda tx: meta.remove(tx, clock_jumps.LAST_SEEN))
+
+    def remaining():
+        fleet.manager.housekeeping.run_due()
+        fleet.advance(4, step=2)
+        with fleet.store.read() as tx:
+            old = {
+                "copy": ("a", "retired") in copies(fleet),
+                "bundle": fleet.get(BUNDLE),
+                "token": api_tokens.list_with_expired(tx),
+                "usage": tx.execute(select(pool_usage).where(pool_usage.c.at < WEEK)).first(),
+            }
+        return {name for name, exists in old.items() if exists}
+
+    fleet.clock.jump(52 * WEEK)
+    start_housekeeping(fleet)
+    fleet.advance(HOUR - 30, step=HOUR)
+    assert remaining() == {"copy", "bundle", "token", "usage"}
+    assert server_problems(fleet) == [], "it may just have been down"
+    assert "or its clock is ahead" in fleet.store.write(describe_gap)
+    fleet.advance(40, step=20)
+    assert remaining() == set()
+
+
+def test_an_ordinary_restart_postpones_nothing(fleet):
+    start_housekeeping(fleet)
+    fleet.advance(HOUR, step=HOUR)
+    fleet.manager.housekeeping.run_due()
+    fleet.clock.jump(120)
+    start_housekeeping(fleet)
+    assert fleet.store.write(clock_jumps.find_in_doubt) is None

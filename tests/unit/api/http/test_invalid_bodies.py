@@ -99,6 +99,7 @@ EXAMPLES = {
 IGNORES_BODY = {
     *action("reconcile", None),
     *action("renew", None),
+    ("POST", f"{API}/server/authority/extend"),
     *(("POST", f"{API}/{path}") for path in ("queue/rebuild", "server/resume", "server/stop", "backup")),
     ("POST", roles.USER_REVIEWS),
     ("DELETE", f"{API}/server/members/{{name}}"),

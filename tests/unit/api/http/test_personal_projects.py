@@ -153,6 +153,7 @@ ROUTES = {
     "admin": """
         POST:/backup POST:/backup/kept POST:/definitions/workbench GET:/diagnosis POST:/effects/resolve
         POST:/namespaces/{project}/{plural}/{name}/exec POST:/namespaces/{project}/{plural}/{name}/removal
+        POST:/server/authority/extend
         POST:/queue/rebuild POST:/runs/control POST:/server/hold POST:/server/resume POST:/server/stop POST:/tokens
         GET,POST:/tokens/users DELETE:/tokens/users/{name} GET,POST:/ui/runs/{run}/{action} GET,POST:/ui/server/{action}
         DELETE:/server/members/{name}

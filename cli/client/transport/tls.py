@@ -1,0 +1,49 @@
+"""The client's trust in a server, and the explanations for a failed TLS handshake."""
+
+from __future__ import annotations
+
+import ssl
+from contextlib import suppress
+from pathlib import Path
+
+from rmctl.api.pinned_authority import fetch_extension
+from rmctl.cli import messages
+from rmctl.cli.client.transport.address import ServerAddress
+
+NAME_MISMATCH = (62, 64)
+"""OpenSSL verification codes for a host name mismatch and an IP address mismatch."""
+OUT_OF_DATE = (9, 10)
+"""OpenSSL verification codes for a certificate that is not yet valid, and one that has expired."""
+NAME_HINT = "add {host} to the `publicNames` setting on every server, or use a name that the certificate covers"
+DATE_HINT = (
+    "check the clocks here and on the server, and run `rmctl doctor` there; "
+    "an expired CA needs `rmctl config authority --extend`"
+)
+
+
+def trusting(authority: str | None, address: ServerAddress) -> ssl.SSLContext:
+    """Return a context that trusts the CA in this file, or else the system's CAs. Raises OSError."""
+    context = ssl.create_default_context(cafile=authority)
+    with suppress(OSError):  # the connection itself reports an unreachable server
+        if authority and (extended := fetch_extension(context, address.host.strip("[]"), address.port)):
+            return ssl.create_default_context(cadata=extended)
+    return context
+
+
+def verification_hint(error: ssl.SSLCertVerificationError, address: ServerAddress) -> str:
+    if error.verify_code in NAME_MISMATCH:
+        return NAME_HINT.format(host=address.host.strip("[]"))
+    return DATE_HINT if error.verify_code in OUT_OF_DATE else messages.AUTHORITY_HINT
+
+
+def find_date_problem(path: str, now: float) -> str | None:
+    """Check a client certificate's dates. A server that rejects it closes the connection without giving a reason."""
+    from cryptography import x509
+
+    with suppress(OSError, ValueError):
+        certificate = x509.load_pem_x509_certificate(Path(path).read_bytes())
+        if certificate.not_valid_after_utc.timestamp() < now:
+            return f"the client certificate {path} expired on {certificate.not_valid_after_utc.date()}"
+        if certificate.not_valid_before_utc.timestamp() > now:
+            return f"the client certificate {path} is not valid before {certificate.not_valid_before_utc.date()}"
+    return None
