@@ -59,8 +59,9 @@ def _of_users(tx: Tx) -> Iterator[Expiry]:
         kind = GRANT_KINDS.get(grant.purpose)
         if kind is None or grant.expires_at is None or grant.expires_at <= grant.created_at + DISPOSABLE_SECONDS:
             continue
+        issue = "`rmctl config token`" if kind == "token" else "`rmctl config certificate`"
         revoke = quoted("config revoke", grant.name)
-        remedy = f"issue a new one with `rmctl config {kind}`, or remove all of this user's access with {revoke}"
+        remedy = f"issue a new one with {issue}, or remove all of this user's access with {revoke}"
         yield Expiry(grant.expires_at, kind, f"the {kind} of {grant.name}", remedy)
 
 

@@ -17,9 +17,7 @@ groups:
           summary: "The rmctl server has a problem with its disk, database, clock or a background task: {{ $labels.reason }}"
           command: rmctl doctor
       - alert: RmctlCredentialExpiring
-        expr: >-
-          rm_expiry_time_seconds - time() < 30 * 86400
-          or rm_expiry_time_seconds{kind="authority"} - time() < 365 * 86400
+        expr: rm_expiry_seconds < 30 * 86400 or rm_expiry_seconds{kind="authority"} < 365 * 86400
         for: 1h
         labels: {severity: ticket}
         annotations:

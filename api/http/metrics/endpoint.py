@@ -104,7 +104,7 @@ class Metrics:
             lambda tx: [
                 *store_metrics(tx, self._services.status_index.read(tx)),
                 _server_problems(tx, self._services.store),
-                _earliest_expiries(list_expiries(tx, self._services.authority)),
+                _earliest_expiries(list_expiries(tx, self._services.authority), tx.now),
                 *self._usage.read(tx),
                 *request_metrics(tx),
             ]
@@ -239,11 +239,11 @@ def _server_problems(tx: Tx, store: Store) -> Metric:
     return _family("rm_server_problem", "1 if the server has this problem, otherwise 0.", ("reason",), samples)
 
 
-def _earliest_expiries(expiries: Sequence[Expiry]) -> Metric:
+def _earliest_expiries(expiries: Sequence[Expiry], now: float) -> Metric:
     """There is no series per credential, because viewers may read metrics but not the list of users."""
     kinds = sorted({expiry.kind for expiry in expiries})
-    samples = [((kind,), min(expiry.at for expiry in expiries if expiry.kind == kind)) for kind in kinds]
-    return _family("rm_expiry_time_seconds", "The earliest expiry of each kind, in Unix seconds.", ("kind",), samples)
+    samples = [((kind,), min(expiry.at - now for expiry in expiries if expiry.kind == kind)) for kind in kinds]
+    return _family("rm_expiry_seconds", "Time until the first credential of a kind expires.", ("kind",), samples)
 
 
 def _volume_metrics(tx: Tx) -> Iterator[Metric]:

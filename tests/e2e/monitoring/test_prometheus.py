@@ -23,6 +23,7 @@ from rmctl.resources.reasons import list_alerting
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.requests import RequestCounts
 from rmctl.store import effects, job_usage, resources, server_problems
+from rmctl.store.auth import api_tokens
 from rmctl.store.cluster import roster
 from rmctl.store.db.tables import effects as effects_table
 from rmctl.store.db.tables import queue as queue_table
@@ -112,6 +113,7 @@ def add_route(tx: Tx) -> None:
 
 def break_all(tx: Tx) -> None:
     server_problems.record_spent_reserve(tx, "state.db")
+    api_tokens.issue(tx, "secret", "user", "ci", "viewer", ttl=7 * 86400)
     for ref, (spec, status) in BROKEN.items():
         resource = resources.create(tx, ref, spec)
         conditions = [condition(*args) for args in status["conditions"]]

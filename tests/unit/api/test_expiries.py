@@ -19,6 +19,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.store import resources
 from rmctl.store.auth import api_tokens, credentials
+from tests.fixtures.stores import store_on_each_database  # noqa: F401
 from tests.support.dated_authority import write_dated_authority
 from tests.support.http_serving import API, serving
 
@@ -79,9 +80,9 @@ def test_the_metric_has_the_earliest_end_of_each_kind(tmp_path):
         lines = [
             line.split() for line in served.client.get("/metrics").text.splitlines() if line.startswith("rm_expiry")
         ]
-    assert {name: round((float(at) - time.time()) / DAY) for name, at in lines} == {
-        'rm_expiry_time_seconds{kind="server"}': 365,
-        'rm_expiry_time_seconds{kind="token"}': 9,
+    assert {name: round(float(left) / DAY) for name, left in lines} == {
+        'rm_expiry_seconds{kind="server"}': 365,
+        'rm_expiry_seconds{kind="token"}': 9,
     }
 
 

@@ -14,6 +14,7 @@ from rmctl.controllers.runtime.task_failures import FORGET_SECONDS, TaskFailures
 from rmctl.controllers.runtime.task_watch import TaskWatch, keep_running
 from rmctl.store import server_problems
 from rmctl.store.errors import Failed
+from tests.fixtures.stores import store_on_each_database  # noqa: F401
 
 FULL = OSError(errno.ENOSPC, "No space left on device")
 
