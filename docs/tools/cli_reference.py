@@ -13,6 +13,15 @@ from rmctl.cli.typer_app import build, required_options
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs" / "reference" / "cli.md"
 WIDTH = 100
+EXPLAINED_IN = {
+    "rmctl agent": "[Nodes](../nodes.md#join-by-hand)",
+    "rmctl cancel": "[Cancelling](../batch.md#cancelling-and-requeueing)",
+    "rmctl demo": "[Cloud setup](../cloud.md) and [A live channel](../live-channel.md)",
+    "rmctl interrupt": "[Interruptions](../cloud-failures.md#interruption-notices)",
+    "rmctl protect": "[Protect a job](../maintenance.md#protect-a-job)",
+    "rmctl volume adopt": "[Adoption](data-rules.md#adoption)",
+}
+"""The commands that another page explains in full. They get only their help's first paragraph, and this link."""
 INTRODUCTION = """\
 # The command line
 
@@ -81,7 +90,10 @@ def _alias_target(line: str) -> str:
 def _command_sections(name: str) -> str:
     command = build(name)
     subcommands = getattr(command, "commands", {})
-    return _section(f"rmctl {name}", command, "###") + "".join(
+    opening = _section(f"rmctl {name}", command, "###")
+    if subcommands and not command.invoke_without_command:
+        opening = f"\n### rmctl {name}\n"  # its help only sums up the subcommands
+    return opening + "".join(
         _section(f"rmctl {name} {subcommand_name}", subcommand, "####")
         for subcommand_name, subcommand in subcommands.items()
     )
@@ -90,6 +102,9 @@ def _command_sections(name: str) -> str:
 def _section(title: str, command: Any, heading_prefix: str) -> str:
     help_text = " ".join((command.help or "").split("\n\n")[0].split())
     rest = [" ".join(part.split()) for part in (command.help or "").split("\n\n")[1:] if part.strip()]
+    help_text = help_text.removesuffix(f" `{title} --help` lists the supported options.")
+    if title in EXPLAINED_IN:
+        rest = [f"See {EXPLAINED_IN[title]}."]
     arguments = (_argument(param) for param in command.params if param.param_type_name == "argument")
     usage = [title, *required_options(command), *arguments, *_optional_options(command)]
     # Only the spaces between the parts may become line breaks.

@@ -39,12 +39,39 @@ NOT_EXPANDED = (
     "node.spec.instance",
     "bundle.metadata.ownerReferences",
     "bundle.spec.jobs[].liveness",
+    "bundle.spec.jobs[].pulled",
     "pull-request.spec.policy",
     "reservation.spec.devices",
     "template.spec.requirements",
     "node-service.spec.job.requirements",
 )
-"""The objects whose fields are not listed, because the server writes them, or because they repeat another table."""
+"""The objects whose fields are not listed, because rmctl writes them, or because they repeat another table."""
+SHAPES = {
+    "bundle.spec.jobs[].container.login": "`{secret, key}`",
+    "alert.spec.to[].url": "`{secret, key}`",
+    "webhook.spec.secret": "`{secret, key}`",
+    "pool.spec.failurePolicies.preferSpare": "`{maxRestartsPerHour}`",
+    "pool.spec.failurePolicies.avoidSpare": "`{maxRestartsPerHour}`",
+}
+"""The small objects whose fields are named in place of their type, and get no rows."""
+GROUPS = (
+    *(f"pool.spec.{name}" for name in ("migration", "disconnect", "disruption", "interruption", "limits", "health")),
+    "volume.spec.backup",
+)
+"""The objects that get no row, because their fields' rows say everything."""
+EXPLAINED_IN = {
+    "bundle.spec.jobs[].after": "[Dependencies](../batch.md#dependencies)",
+    "bundle.spec.jobs[].migrationStrategy": "[Migration strategies](../maintenance.md#migration-strategies)",
+    "bundle.spec.jobs[].onDisconnect": "[Lost nodes](../planning-for-failure.md#lost-nodes)",
+    "bundle.spec.jobs[].requirements.afterRestartLimit": "[Retries](service-rules.md#retries)",
+    "bundle.spec.jobs[].requirements.requiredCores": "[CPU pinning](../devices.md#cpu-pinning)",
+    "bundle.spec.persistentVolumes": "[Lifetimes](../volumes.md#lifetimes)",
+    "bundle.spec.priority": "[Order](../queue.md#order)",
+    "pool.spec.disruption.improve": "[Consolidation](../cloud-scaling.md#consolidation)",
+    "volume.spec.backup.keep": "[Retention](data-rules.md#retention)",
+    "volume.spec.restoreAfterSeconds": "[Restores](data-rules.md#restores)",
+}
+"""The fields that a section explains in full. Their rows have only the first sentence, and this link."""
 WITH_USES: Mapping[str, type[Declared]] = {
     "bundle.spec": BundleSpec,
     "bundle.spec.jobs[]": JobEntry,
@@ -95,9 +122,10 @@ def ready_reasons(kind: str) -> str:
 
 def fields(path: str, like: str | None, tables: Collection[str]) -> str:
     """Render the fields under a path. `tables` has the paths of all tables on the page."""
-    inner = [other for other in (*tables, *NOT_EXPANDED) if other.startswith(f"{path}.")]
+    inner = [other for other in (*tables, *NOT_EXPANDED, *SHAPES) if other.startswith(f"{path}.")]
     elsewhere = tuple(other + separator for other in inner for separator in ".[")
     rows = [row for row in rows_under(path) if not f"{path}.{row.name}".startswith(elsewhere)]
+    rows = [row for row in rows if f"{path}.{row.name}" not in GROUPS]
     if like is None:
         return _table(path, rows)
     described = {(row.name, row.description) for row in rows_under(like)}
@@ -128,7 +156,7 @@ def models_of(kind: str) -> SchemaSet:
 
 def _table(path: str, rows: list[FieldRow]) -> str:
     header = ["field", "value", "description"]
-    cell_rows = [[f"`{row.name}`", _escaped(_describe_value(row)), _escaped(row.description)] for row in rows]
+    cell_rows = [_cells(f"{path}.{row.name}", row) for row in rows]
     if path in WITH_USES:
         header.append("[a change](#changes)")
         for row, cells in zip(rows, cell_rows, strict=True):
@@ -136,6 +164,14 @@ def _table(path: str, rows: list[FieldRow]) -> str:
     lines = [f"| {' | '.join(cells)} |\n" for cells in (header, *cell_rows)]
     lines.insert(1, f"|{'---|' * len(header)}\n")
     return "".join(lines)
+
+
+def _cells(path: str, row: FieldRow) -> list[str]:
+    value = _describe_value(row._replace(type=SHAPES.get(path, row.type)))
+    description = _escaped(row.description)
+    if path in EXPLAINED_IN:
+        description = f"{description.partition('. ')[0]}. See {EXPLAINED_IN[path]}."
+    return [f"`{row.name}`", _escaped(value), description]
 
 
 def _describe_value(row: FieldRow) -> str:

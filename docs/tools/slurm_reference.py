@@ -30,8 +30,8 @@ What rmctl does with each option and format field of [Slurm's commands](../share
 An option that is not listed is refused. See also the [rules for scripts and steps](batch-rules.md#slurm-scripts).
 """
 JOB_COMMANDS = ("sbatch", "srun", "salloc")
-SHARED_SECTIONS = (JOB_COMMANDS, ("sbatch", "salloc"))
 COMMANDS = (*JOB_COMMANDS, "squeue", "sinfo", "sacct", "scancel", "scontrol")
+SHARED_SECTIONS = (COMMANDS, JOB_COMMANDS, ("sbatch", "salloc"))
 
 
 def page() -> str:
@@ -43,7 +43,8 @@ def page() -> str:
     for commands in SHARED_SECTIONS:
         first, *others = (unlisted[command] for command in commands)
         shared = [entry for name, entry in first.items() if all(is_alike(entry, other.get(name)) for other in others)]
-        lines += [f"## {', '.join(commands[:-1])} and {commands[-1]}", "", *by_treatment(shared, dashes="--")]
+        title = "All commands" if commands == COMMANDS else f"{', '.join(commands[:-1])} and {commands[-1]}"
+        lines += [f"## {title}", "", *by_treatment(shared, dashes="--")]
         for command in commands:
             for entry in shared:
                 del unlisted[command][entry.name]
