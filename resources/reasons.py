@@ -202,6 +202,7 @@ PoolReason = (
     Annotated[Literal["HasCapacity"], HEALTHY]
     | Annotated[Literal["NodesUnavailable"], BLOCKED]
     | Annotated[Literal["NoNodes", "RolloutFailed", "UpdateBlocked"], NEEDS_OPERATOR]
+    | Annotated[Literal["AuditRefused"], Meaning("needsOperator", stays_ready=True, alert_seconds=900)]
 )
 SparePoolReason = (
     Annotated[Literal["AtTarget"], HEALTHY]
@@ -309,7 +310,7 @@ DetailType = Literal[
     "Stalled", "Complete", "Available", "CrashLooping", "Unschedulable", "Moving", "RunOverdue", "ProbeFailing",
     "ResilienceDegraded", "NoStandby", "BackupOverdue", "WritesLost", "Contested", "CertificateFailed", "NoHolder",
     "Schedulable", "Unhealthy", "DevicesUnhealthy", "GpuFailed", "Interrupted", "ImagesPrefetched", "Retained",
-    "CapacityShort", "CatalogDegraded", "ProviderDegraded", "RemediationHeld", "Survives", "Churn",
+    "CapacityShort", "CatalogDegraded", "ProviderDegraded", "RemediationHeld", "Survives", "Churn", "AuditRefused",
     "Underflow", "Flapping", "Unusable", "Abortable", "Booked", "IdleCost", "Preempted", "ServerErrors", "StaleEdge",
     "RouteFailing",
 ]

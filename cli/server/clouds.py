@@ -117,8 +117,8 @@ def _oci(settings: OciSettings) -> Cloud:
     from rmctl.controllers.providers.machines.oci import Oci as OciCompute
     from rmctl.controllers.providers.machines.oci import read_config
 
-    config = read_config(settings.config, settings.profile)
-    return OciCompute(config, compartment=settings.compartment, endpoint=settings.endpoint)
+    load_config = partial(read_config, settings.config, settings.profile)
+    return OciCompute(load_config, compartment=settings.compartment, endpoint=settings.endpoint)
 
 
 @contextmanager

@@ -30,6 +30,7 @@ PREDICATES = {
     "NotRenewed": ("needs a new certificate", "need a new certificate"),
     "ServerErrors": ("is failing most requests", "are failing most requests"),
     "Unreachable": ("is unreachable", "are unreachable"),
+    "AuditRefused": ("cannot list its cloud instances", "cannot list their cloud instances"),
     "NoNodes": ("has no nodes", "have no nodes"),
     "Waiting": ("is waiting", "are waiting"),
     "Deleting": ("is being deleted", "are being deleted"),

@@ -49,6 +49,7 @@ from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store import effects, nodes, pauses, resources, server_problems, tasks
 from rmctl.store.auth import certificates
 from rmctl.store.capacity import (
+    audit_refusals,
     device_bookings,
     fleet_capacity,
     ledger,
@@ -58,6 +59,7 @@ from rmctl.store.capacity import (
     survival,
     volumes,
 )
+from rmctl.store.capacity.audit_refusals import AuditRefusal
 from rmctl.store.capacity.survival import SurvivalVerdict
 from rmctl.store.cluster import roster, servers, streams
 from rmctl.store.db.transaction import Tx
@@ -323,6 +325,9 @@ class FleetReader(Reader):
         return sorted(
             [*problems, *of_servers, *server_problems.list_stored(self._tx)], key=lambda problem: problem.since
         )
+
+    def audit_refusals(self, pool: str) -> Sequence[AuditRefusal]:
+        return audit_refusals.list_of(self._tx, pool)
 
     def survival(self, pool: Pool) -> SurvivalVerdict | None:
         return survival.find(self._tx, pool)

@@ -44,7 +44,8 @@ from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.resources.reasons import Reason
 from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UNREACHABLE, LaunchBackoff, TierCost
 from rmctl.resources.tier_catalog import TierCatalog
-from rmctl.store.capacity import proposals, survival
+from rmctl.store.capacity import audit_refusals, proposals, survival
+from rmctl.store.capacity.audit_refusals import AuditRefusal
 from rmctl.store.capacity.machines import clear_unavailable
 from rmctl.store.capacity.survival import SurvivalVerdict
 from rmctl.store.catalogs import drop as drop_catalogs
@@ -85,6 +86,7 @@ class PoolView:
     """The tier kinds for which this server can launch instances."""
     catalogs: Mapping[str, TierCatalog] = field(default_factory=dict)
     launch_backoffs: Sequence[LaunchBackoff] = ()
+    audit_refusals: Sequence[AuditRefusal] = ()
     costs: Mapping[str, TierCost] = field(default_factory=dict)
     """Keyed by tier name."""
     spares: SparePool | None = None
@@ -101,6 +103,7 @@ class PoolView:
 
 def _drop_rows(tx: Tx, pool: Pool) -> None:
     drop_catalogs(tx, pool.name)
+    audit_refusals.ROWS.drop(tx, pool.name)
     survival.ROWS.drop(tx, pool.name)
     proposals.ROWS.drop(tx, pool.name)
 
@@ -130,6 +133,7 @@ class PoolController:
             clouds=reader.scheduling().clouds,
             catalogs=reader.catalogs(resource.name),
             launch_backoffs=reader.launch_backoffs(resource.name),
+            audit_refusals=reader.audit_refusals(resource.name),
             costs=reader.costs(resource.name),
             spares=reader.by_name(SparePool, resource.name),
             survival=reader.survival(resource),
@@ -148,6 +152,7 @@ class PoolController:
         pool_conditions = (
             *_conditions(resource, view, cap, silent, unhealthy_nodes, troubles.values()),
             *_provider_state(resource, troubles),
+            *_audit_state(view),
             *_churn(resource, reclaims, recommendations),
             *retained_volumes.pool_conditions(view.nodes),
             *catalog_conditions(resource, view.catalogs),
@@ -226,6 +231,18 @@ def _provider_state(pool: Pool, troubles: Mapping[Reason, str]) -> Iterable[Cond
         yield condition(
             "ProviderDegraded", False, "Recovered", "no provider is rejecting or delaying this pool's calls"
         )
+
+
+def _audit_state(view: PoolView) -> Iterable[Condition]:
+    """Unlike ProviderDegraded, this holds back no action, because the credentials may still allow launches."""
+    refusal = next((refusal for refusal in view.audit_refusals if refusal.provider in view.clouds), None)
+    if refusal is not None:
+        message = (
+            f"{refusal.provider} is refusing to list the instances in {refusal.region}: {refusal.message.rstrip('.')}; "
+            f"renew the credentials that the server's [{refusal.provider}] settings name, or allow them to list "
+            "instances. A key in a file is read without a restart"
+        )
+        yield condition("AuditRefused", True, "BadCredentials", message)
 
 
 def _last_refusal(pool: Pool, tier: Tier, view: PoolView, now: float) -> BackOff | None:

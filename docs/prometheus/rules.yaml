@@ -244,6 +244,13 @@ groups:
         annotations:
           summary: "Route resources that report NotAllowed: {{ $value }}"
           command: rmctl get route -A
+      - alert: RmctlPoolAuditRefused
+        expr: sum by (instance) (rm_resources{kind="pool", condition="Ready", reason="AuditRefused"}) > 0
+        for: 900s
+        labels: {severity: ticket}
+        annotations:
+          summary: "Pool resources that report AuditRefused: {{ $value }}"
+          command: rmctl get pool -A
       - alert: RmctlNodeGpuFailed
         expr: sum by (instance) (rm_resources{kind="node", condition="Ready", reason="GpuFailed"}) > 0
         for: 300s

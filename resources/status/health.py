@@ -26,6 +26,8 @@ SERVER_ERRORS: Final = "ServerErrors"
 """The condition of a route whose jobs are ready but are failing most requests, and the verdict on it."""
 GPU_FAILED: Final = "GpuFailed"
 """The condition of a node that works but has a failed or missing GPU, and the verdict on it."""
+AUDIT_REFUSED: Final = "AuditRefused"
+"""The condition of a pool whose provider is refusing to list its instances, and the verdict on it."""
 ROUTE_FAILING: Final = "RouteFailing"
 """The condition of a bundle whose jobs are ready but are not serving its route's clients, and the verdict on it."""
 STALE_EDGE: Final = "StaleEdge"
@@ -85,12 +87,12 @@ class ResourceHealth(NamedTuple):
     @property
     def is_warning(self) -> bool:
         """True for a problem of a resource that is still serving. The Ready condition itself is True."""
-        return self.kind in ("route", "node", "bundle") and self.meaning.stays_ready
+        return self.kind in ("route", "node", "bundle", "pool") and self.meaning.stays_ready
 
     @property
     def counts_as_ready(self) -> bool:
-        """True if an owner may build on the resource. A bundle's failing route must not change its owner's children."""
-        return self.status == "True" or (self.kind == "bundle" and self.is_warning)
+        """True if an owner may build on the resource, as it may despite a failing route or a refused audit."""
+        return self.status == "True" or (self.kind in ("bundle", "pool") and self.is_warning)
 
     @property
     def is_unready(self) -> bool:
@@ -136,6 +138,9 @@ def assess(
         return ResourceHealth(kind, "False", STALE_EDGE, f"is serving, but {by_type[STALE_EDGE].message}")
     if kind == "node" and GPU_FAILED in by_type and ready.reason == "Connected":
         return ResourceHealth(kind, "False", GPU_FAILED, f"is connected, but {by_type[GPU_FAILED].message}")
+    if kind == "pool" and AUDIT_REFUSED in by_type and ready.reason == "HasCapacity":
+        refusal = on_one_line(by_type[AUDIT_REFUSED].message)
+        return ResourceHealth(kind, "False", AUDIT_REFUSED, f"{message}, but {refusal}", stalled)
     return ResourceHealth(kind, ready.status, ready.reason, message, stalled)
 
 

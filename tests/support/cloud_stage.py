@@ -177,7 +177,7 @@ class Clouds:
             "region": REGIONS["oci"],
             "key_content": private_key(),
         }
-        return Oci(config, compartment="c", **options)
+        return Oci(lambda: config, compartment="c", **options)
 
 
 @contextmanager

@@ -86,6 +86,8 @@ class PoolPresenter(Presenter[Pool]):
         ]
         if jobs and isinstance(first := jobs[0][0], Link):
             return Findings(sections, (command("why", first.ref),))
+        if self.true_condition("AuditRefused") is not None:
+            return Findings(sections, (command("audit capacity"),))
         needs_node = not nodes and pool.spec.elastic_tier is None
         return Findings(sections, (command("node join NAME --pool", pool.name),) if needs_node else ())
 

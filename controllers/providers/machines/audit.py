@@ -20,7 +20,7 @@ from rmctl.controllers.cloud.effect_keys import LAUNCH_KEY, last_termination
 from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION, CloudInstance, MachineRequest, launch_effect
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.providers.machines.booting import POLL_SECONDS, BootWatch, lacks_zone, record_end, record_zone
-from rmctl.controllers.providers.machines.cloud import FLEET_TAG, POOL_TAG, TIER_TAG, CallFailed
+from rmctl.controllers.providers.machines.cloud import FLEET_TAG, LISTING_REFUSALS, POOL_TAG, TIER_TAG, CallFailed
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.controllers.runtime.retry import RetryingWriter
@@ -32,8 +32,10 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import LaunchRequest
 from rmctl.resources.resource import ManagedResource
 from rmctl.store import catalogs, effects, events, nodes, pauses, queue, resources
-from rmctl.store.capacity import machines
+from rmctl.store.capacity import audit_refusals, machines
+from rmctl.store.capacity.audit_refusals import AuditRefusal, AuditRefusals
 from rmctl.store.capacity.capacity_audit import CapacityFinding
+from rmctl.store.cluster import servers
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
 from rmctl.store.store import Store
@@ -50,6 +52,7 @@ class RegionListing:
     name: str
     machines: Sequence[CloudInstance] | None
     problem: str = ""
+    is_refused: bool = False
 
 
 @dataclass(frozen=True)
@@ -125,16 +128,22 @@ class MachineAudit:
             lack_zones = any(
                 node.spec.provider != "agent" and lacks_zone(node) for node in resources.list_all(tx, "node")
             )
-        if any(difference.kind in ("orphan", "ended") for difference in all_differences) or lack_zones:
+            has_news = lack_zones or bool(_changed_refusals(tx, listed))
+        if any(difference.kind in ("orphan", "ended") for difference in all_differences) or has_news:
             self._settle_at = -math.inf
             self._task.trigger()
         return tuple(difference.finding for difference in all_differences)
 
     def settle(self) -> tuple[CapacityFinding, ...]:
-        """Run an audit: adopt instances that have no node, and mark nodes whose instance is gone."""
+        """Run an audit: adopt instances that have no node, mark nodes whose instance is gone, and report refusals."""
         findings: list[CapacityFinding] = []
-        for region in self._list():
+        listed = self._list()
+        for region in listed:
             findings += self._writer.write(partial(_settle, region=region))
+        with self._store.read() as tx:
+            changed = _changed_refusals(tx, listed)
+        if changed:
+            self._writer.write(partial(_store_refusals, listed=listed))
         for finding in findings:
             log.warning(
                 "instance audit found a discrepancy", kind=finding.kind, node=finding.node, message=finding.message
@@ -172,7 +181,43 @@ def _listed(driver: MachineDriver, name: str) -> RegionListing:
     try:
         return RegionListing(driver, name, driver.list_fleets(name))
     except CallFailed as error:
-        return RegionListing(driver, name, None, str(error))
+        return RegionListing(driver, name, None, str(error), is_refused=error.kind in LISTING_REFUSALS)
+
+
+def _store_refusals(tx: Tx, listed: Sequence[RegionListing]) -> None:
+    for pool, refusals in _changed_refusals(tx, listed).items():
+        audit_refusals.ROWS.put(tx, pool, refusals)
+
+
+def _changed_refusals(tx: Tx, listed: Sequence[RegionListing]) -> dict[str, AuditRefusals]:
+    """Return the new refusals of the pools whose stored ones are outdated."""
+    names = {server.id: server.name for server in servers.list_live(tx)}
+    changed = {}
+    for pool in resources.list_all(tx, "pool"):
+        stored = audit_refusals.list_of(tx, pool.name)
+        own = [refusal for refusal in stored if refusal.server == tx.server]
+        current = [refusal for refusal in stored if refusal not in own and refusal.server in names]
+        for region in listed:
+            if region.machines is not None or not _uses(tx, pool, region):
+                continue
+            provider = region.driver.provider
+            if region.is_refused:
+                message = f"{region.problem} (on server {names[tx.server]})" if tx.server in names else region.problem
+                current.append(AuditRefusal(server=tx.server, provider=provider, region=region.name, message=message))
+            else:  # an outage says nothing about the credentials
+                current += [refusal for refusal in own if (refusal.provider, refusal.region) == (provider, region.name)]
+        if set(current) != set(stored):
+            changed[pool.name] = AuditRefusals(refusals=tuple(current))
+    return changed
+
+
+def _uses(tx: Tx, pool: ManagedResource[Any, Any], region: RegionListing) -> bool:
+    """Return True if the pool has a tier in the region, or a node that has outlasted its tier."""
+    driver = region.driver
+    specs = (node.spec for node in resources.list_all(tx, "node") if node.spec.pool == pool.name)
+    named = {spec.region for spec in specs if spec.provider == driver.provider}
+    named |= {tier.region for tier in pool.spec.tiers if tier.kind == driver.provider and tier.scale_out == "elastic"}
+    return region.name in {name or driver.region for name in named}
 
 
 def differences(tx: Tx, region: RegionListing) -> Iterator[Difference]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from threading import Lock
 from types import MappingProxyType
 from typing import Any
 
@@ -19,6 +19,7 @@ from botocore.parsers import ResponseParserError
 from botocore.utils import InstanceMetadataFetcher
 
 from rmctl.controllers.cloud.provider_requests import CloudInstance, MachineRequest, RejectionCode
+from rmctl.controllers.providers.machines.clients import SdkClients, SdkSession
 from rmctl.controllers.providers.machines.cloud import (
     CONNECT_SECONDS,
     EFFECT_TAG,
@@ -168,41 +169,34 @@ class Aws(Cloud):
         if metadata is not None and (profile is not None or credentials is not None):
             raise ValueError("metadata uses the instance role, and cannot be combined with profile or credentials")
         os.environ["AWS_EC2_METADATA_DISABLED"] = "true"  # stop boto3 from querying the default metadata address
-        core = botocore.session.Session(profile=profile)
-        if credentials is not None:
-            core.set_config_variable("credentials_file", str(credentials))
-        try:
-            if metadata is not None:
-                role = InstanceMetadataFetcher(CONNECT_SECONDS, ROLE_ATTEMPTS, metadata, env={})
-                core.get_component("credential_provider").providers = [InstanceMetadataProvider(role)]
-            self._session = boto3.Session(botocore_session=core)
-        except exceptions.BotoCoreError as error:
-            raise ValueError(str(error)) from None
-        self.region = region or self._session.region_name or ""
-        self._endpoint = endpoint
+        first = _read_files(profile, credentials, metadata)
+        config = Config(retries={"total_max_attempts": 1}, connect_timeout=CONNECT_SECONDS, read_timeout=read_seconds)
+
+        def open_session() -> SdkSession:
+            core = _read_files(profile, credentials, metadata)
+            core.register_component("data_loader", first.get_component("data_loader"))  # API models are slow to load
+            return SdkSession(core.full_config, partial(core.create_client, endpoint_url=endpoint, config=config))
+
+        self.region = region or first.get_config_variable("region") or ""
         self._page = page
-        self._config = Config(
-            retries={"total_max_attempts": 1}, connect_timeout=CONNECT_SECONDS, read_timeout=read_seconds
-        )
-        self._lock = Lock()
-        self._clients: dict[tuple[str, str], Any] = {}
+        self._clients = SdkClients(open_session)
         self._templates: dict[tuple[str, str, int], Template] = {}
         self._root_devices: dict[tuple[str, str], str] = {}
 
     def launch(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> CloudInstance:
-        with _lookups():
+        with _lookups(), self._call():
             template = self._template(request)
             image = request.image or template.get("ImageId")
             if not image and request.launch_template is not None:
                 raise template_error(request, "has no image; set one there, or set machine.image")
             root_device = None if request.root_volume is None else self._root_device(request.region, image or "")
         parameters = run_parameters(request, tags, template, root_device)
-        with classify_reservation_errors(request, self._reservation), _translate_errors():
+        with classify_reservation_errors(request, self._reservation), self._call():
             response = self._client(request.region).run_instances(ClientToken=token, **parameters)
             return self._machine(request.region, response["Instances"][0])
 
     def terminate(self, region: str, machine: str) -> None:
-        with _translate_errors():
+        with self._call():
             self._client(region).terminate_instances(InstanceIds=[machine])
 
     def find(self, region: str, machine: str) -> CloudInstance | None:
@@ -212,7 +206,7 @@ class Aws(Cloud):
         return self._list(region, {f"tag:{key}": value for key, value in tags.items()})
 
     def console_output(self, region: str, machine: str) -> str:
-        with _translate_errors():
+        with self._call():
             client = self._client(region)
             try:
                 response = client.get_console_output(InstanceId=machine, Latest=True)
@@ -224,7 +218,7 @@ class Aws(Cloud):
 
     def _list(self, region: str, criteria: Mapping[str, str]) -> tuple[CloudInstance, ...]:
         filters = [{"Name": name, "Values": [value]} for name, value in criteria.items()]
-        with _translate_errors():
+        with self._call():
             pages = self._client(region).get_paginator("describe_instances")
             responses = pages.paginate(Filters=filters, PaginationConfig={"PageSize": self._page})
             return tuple(
@@ -237,19 +231,16 @@ class Aws(Cloud):
     @contextmanager
     def calling(self, service: str, region: str) -> Iterator[Any]:
         """Yield a client for any AWS service, with the same credentials and endpoint. Errors become CallFailed."""
-        with _translate_errors():
+        with self._call():
             yield self._client(region, service)
 
+    @contextmanager
+    def _call(self) -> Iterator[None]:
+        with self._clients.renewing(), _translate_errors():
+            yield
+
     def _client(self, region: str, service: str = "ec2") -> Any:
-        """Return a cached client. Clients are thread-safe, but the session that creates them is not."""
-        with self._lock:
-            client = self._clients.get((region, service))
-            if client is None:
-                client = self._session.client(
-                    service, region_name=region, endpoint_url=self._endpoint, config=self._config
-                )
-                self._clients[region, service] = client
-            return client
+        return self._clients.get(service, region)
 
     def _template(self, request: MachineRequest) -> Template:
         """Return the launch template data. Template versions are immutable, so they are cached indefinitely."""
@@ -292,7 +283,7 @@ class Aws(Cloud):
         """Look up a capacity reservation. Returns None for a resource group, whose members are not looked up."""
         if name.startswith("arn:"):
             return None
-        with _translate_errors():
+        with self._call():
             response = self._client(region).describe_capacity_reservations(CapacityReservationIds=[name])
             reservation = response["CapacityReservations"][0]
             state, available = reservation["State"], reservation["AvailableInstanceCount"]
@@ -318,12 +309,27 @@ class Aws(Cloud):
         )
 
 
+def _read_files(profile: str | None, credentials: Path | None, metadata: str | None) -> Any:
+    """Return a new botocore session. Raises ValueError."""
+    core = botocore.session.Session(profile=profile)
+    if credentials is not None:
+        core.set_config_variable("credentials_file", str(credentials))
+    try:
+        if metadata is not None:
+            role = InstanceMetadataFetcher(CONNECT_SECONDS, ROLE_ATTEMPTS, metadata, env={})
+            core.get_component("credential_provider").providers = [InstanceMetadataProvider(role)]
+        boto3.Session(botocore_session=core)  # sets the user agent
+        core.get_scoped_config()  # fails if the files are invalid, or lack the profile
+    except exceptions.BotoCoreError as error:
+        raise ValueError(str(error)) from None
+    return core
+
+
 @contextmanager
 def _lookups() -> Iterator[None]:
     """Wrap the lookups that precede a launch. If they fail, it is certain that no instance was launched."""
     try:
-        with _translate_errors():
-            yield
+        yield
     except CallFailed as error:
         raise CallFailed("LATER" if error.kind == "UNKNOWN" else error.kind, str(error)) from None
 

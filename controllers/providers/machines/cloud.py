@@ -25,6 +25,8 @@ FailureKind = RejectionCode | Literal["NOT_FOUND", "MISMATCH", "LATER", "THROTTL
 - THROTTLED: like LATER, but applies to all calls to the region.
 - UNKNOWN: the call may have taken effect.
 """
+LISTING_REFUSALS: tuple[FailureKind, ...] = ("CREDENTIALS", "NOT_FOUND")
+"""How `list_all` fails for lack of access. OCI reports a compartment that the user may not read as not found."""
 
 
 class CallFailed(Exception):

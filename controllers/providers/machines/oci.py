@@ -7,7 +7,6 @@ import configparser
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from threading import Lock
 from types import MappingProxyType
 from typing import Any
 
@@ -17,9 +16,11 @@ from oci.core import ComputeClient, models
 from oci.work_requests import WorkRequestClient
 
 from rmctl.controllers.cloud.provider_requests import CloudInstance, MachineRequest, RejectionCode
+from rmctl.controllers.providers.machines.clients import SdkClients, SdkSession
 from rmctl.controllers.providers.machines.cloud import (
     CONNECT_SECONDS,
     EFFECT_TAG,
+    LISTING_REFUSALS,
     MAX_CONSOLE_CHARS,
     NODE_TAG,
     READ_SECONDS,
@@ -85,7 +86,7 @@ class Oci(Cloud):
 
     def __init__(
         self,
-        config: Mapping[str, Any],
+        load_config: Callable[[], Mapping[str, Any]],
         *,
         compartment: str,
         endpoint: str | None = None,
@@ -95,8 +96,8 @@ class Oci(Cloud):
     ) -> None:
         """`endpoint` overrides the endpoint for all regions."""
         oci.regions.skip_instance_metadata_service()
-        self._config = {**config, "log_requests": False}  # request logs would contain join tokens
-        self.region = str(config["region"])
+        self._load_config = load_config
+        self.region = str(load_config()["region"])
         self._compartment = compartment
         self._page = page
         self._capture_seconds = capture_seconds
@@ -106,20 +107,19 @@ class Oci(Cloud):
             "circuit_breaker_strategy": oci.circuit_breaker.NoCircuitBreakerStrategy(),
             **({} if endpoint is None else {"service_endpoint": endpoint}),
         }
-        self._lock = Lock()
-        self._clients: dict[tuple[type, str], Any] = {}
+        self._clients = SdkClients(self._open_session)
         self._reasons: dict[str, EndReason] = {}
 
     def launch(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> CloudInstance:
         details = self._details(request, tags)
-        with classify_reservation_errors(request, self._reservation), _translate_errors():
-            compute = self._client(ComputeClient, request.region)
+        with classify_reservation_errors(request, self._reservation), self._call():
+            compute = self._clients.get(ComputeClient, request.region)
             return self._machines(request.region, [compute.launch_instance(details, opc_retry_token=token).data])[0]
 
     def terminate(self, region: str, machine: str) -> None:
-        with _translate_errors():
+        with self._call():
             try:
-                self._client(ComputeClient, region).terminate_instance(machine)
+                self._clients.get(ComputeClient, region).terminate_instance(machine)
             except exceptions.ServiceError as error:
                 if error.code == "Conflict":  # another operation on the instance is in progress
                     raise CallFailed("LATER", f"{error.code}: {error.message}") from None
@@ -127,8 +127,8 @@ class Oci(Cloud):
 
     def find(self, region: str, machine: str) -> CloudInstance | None:
         try:
-            with _translate_errors():
-                return self._machines(region, [self._client(ComputeClient, region).get_instance(machine).data])[0]
+            with self._call():
+                return self._machines(region, [self._clients.get(ComputeClient, region).get_instance(machine).data])[0]
         except CallFailed as error:
             if error.kind == "NOT_FOUND":
                 return None
@@ -137,21 +137,21 @@ class Oci(Cloud):
     def list_all(self, region: str, tags: Mapping[str, str]) -> tuple[CloudInstance, ...]:
         """List instances. OCI cannot filter by tag, but can filter by display name, which is the effect id."""
         name_filter = {"display_name": tags[EFFECT_TAG]} if EFFECT_TAG in tags else {}
-        with _translate_errors():
-            compute = self._client(ComputeClient, region)
+        with self._clients.renewing(LISTING_REFUSALS), _translate_errors():
+            compute = self._clients.get(ComputeClient, region)
             instances = self._paginate(compute.list_instances, limit=self._page, **name_filter)
             return self._machines(region, (item for item in instances if has_tags(item.freeform_tags or {}, tags)))
 
     def console_output(self, region: str, machine: str) -> str:
         """Return the tail of the console output. OCI provides it through a temporary "console history" resource."""
-        with _translate_errors():
-            compute = self._client(ComputeClient, region)
+        with self._call():
+            compute = self._clients.get(ComputeClient, region)
             history = compute.capture_console_history(models.CaptureConsoleHistoryDetails(instance_id=machine)).data.id
             try:
                 self._await_capture(compute, history)
                 content = compute.get_console_history_content(history, length=CONSOLE_HISTORY_BYTES).data
             finally:
-                with suppress(CallFailed), _translate_errors():
+                with suppress(CallFailed), self._call():
                     compute.delete_console_history(history)
             return bytes(content).decode(errors="replace")[-MAX_CONSOLE_CHARS:]
 
@@ -174,8 +174,10 @@ class Oci(Cloud):
     @contextmanager
     def listing(self, operation: str, region: str, **filters: str) -> Iterator[list[Any]]:
         """Yield all items from a Compute list operation. Errors, including those in the block, become CallFailed."""
-        with _translate_errors():
-            yield self._paginate(getattr(self._client(ComputeClient, region), operation), limit=self._page, **filters)
+        with self._call():
+            yield self._paginate(
+                getattr(self._clients.get(ComputeClient, region), operation), limit=self._page, **filters
+            )
 
     def _paginate(self, call: Callable[..., Any], **options: Any) -> list[Any]:
         """Return the items from all pages. The SDK's own pagination is avoided because it retries for minutes."""
@@ -186,12 +188,14 @@ class Oci(Cloud):
             items += response.data
         return items
 
-    def _client(self, kind: type, region: str) -> Any:
-        with self._lock:
-            client = self._clients.get((kind, region))
-            if client is None:
-                client = self._clients[kind, region] = kind({**self._config, "region": region}, **self._options)
-            return client
+    @contextmanager
+    def _call(self) -> Iterator[None]:
+        with self._clients.renewing(), _translate_errors():
+            yield
+
+    def _open_session(self) -> SdkSession:
+        config = {**self._load_config(), "log_requests": False}  # request logs would contain join tokens
+        return SdkSession(config, lambda service, region: service({**config, "region": region}, **self._options))
 
     def _details(self, request: MachineRequest, tags: Mapping[str, str]) -> Any:
         for field, value in (("zone", request.zone), ("subnet", request.subnet)):
@@ -231,8 +235,8 @@ class Oci(Cloud):
         )
 
     def _reservation(self, region: str, name: str) -> CapacityReservation:
-        with _translate_errors():
-            reservation = self._client(ComputeClient, region).get_compute_capacity_reservation(name).data
+        with self._call():
+            reservation = self._clients.get(ComputeClient, region).get_compute_capacity_reservation(name).data
             available: Counter[str] = Counter()
             for config in reservation.instance_reservation_configs or ():
                 available[config.instance_shape] += config.reserved_count - config.used_count
@@ -258,8 +262,8 @@ class Oci(Cloud):
 
         The reason comes from the launch's work request, and is cached once that request has finished.
         """
-        with _translate_errors():
-            client = self._client(WorkRequestClient, region)
+        with self._call():
+            client = self._clients.get(WorkRequestClient, region)
             requests = self._paginate(client.list_work_requests, resource_id=machine)
             launch = next((request for request in requests if request.operation_type == "LaunchInstance"), None)
             status = "SUCCEEDED" if launch is None else launch.status

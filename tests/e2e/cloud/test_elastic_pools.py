@@ -15,7 +15,7 @@ import pytest
 from rmctl.controllers.runtime.environment import Threads
 from tests.simulation.model.cloud import Fault
 from tests.support.cloud_servers import boot, launches, server_of
-from tests.support.cloud_sites import Ec2
+from tests.support.cloud_sites import Ec2, ec2_error
 from tests.support.elastic_pool import FLEET, get
 from tests.support.waiting import until
 
@@ -189,6 +189,21 @@ def test_a_type_with_overstated_capacity_is_not_launched_repeatedly(cloud):
     for command in (("describe", "pool/cloud"), ("why", "web/primary/app"), ("why", "web/primary/log")):
         until(lambda command=command: reason in " ".join(fleet.rmctl(*command).out.split()))
     assert len(launches(site)) <= 3
+
+
+@pytest.mark.night
+def test_a_refused_audit_is_listed_as_a_problem_until_an_audit_succeeds(cloud):
+    fleet, site = cloud
+    site.errors["DescribeInstances"] = ec2_error(403, "UnauthorizedOperation", "denied")
+    assert fleet.rmctl("apply", "-f", "-", stdin=FLEET).code == 0
+    fleet.rmctl("audit", "capacity")
+    until(lambda: "AuditRefused" in fleet.rmctl("get", "resources", "--problems").out)
+    assert "allow them to list instances" in " ".join(fleet.rmctl("why", "pool/cloud").out.split())
+    assert fleet.rmctl("wait", "pool/cloud", "--for=condition=Ready").code == 0
+    until(lambda: site.world.live_instances)
+    site.errors.clear()
+    fleet.rmctl("audit", "capacity")
+    until(lambda: "AuditRefused" not in fleet.rmctl("get", "resources", "--problems").out)
 
 
 def test_a_pool_reports_rejected_credentials_until_they_work_again(cloud):

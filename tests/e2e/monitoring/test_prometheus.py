@@ -65,6 +65,7 @@ SPECS = {
     "job": a_job_spec(),
     "route": {"listen": "7000/tcp", "bundle": "shop", "job": "web"},
     "edge": {"nodes": ""},
+    "pool": a_pool(),
     "node": {"pool": "local", "provider": "agent"},
     "address": {"ip": "192.0.2.10"},
 }
