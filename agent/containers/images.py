@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from collections.abc import Callable, Collection, Mapping
@@ -18,7 +19,7 @@ from anyio.abc import TaskGroup, TaskStatus
 from rmctl.agent.containers.digests import ImageDigests
 from rmctl.agent.containers.engine import Engine, EngineError, EngineUnreachable, Image
 from rmctl.agent.containers.logins import find_login
-from rmctl.agent.containers.pulls import PullProgress, explain, is_permanent, is_unreachable
+from rmctl.agent.containers.pulls import PullProgress, explain, is_permanent, is_unreachable, lacks_space
 from rmctl.agent.containers.removal import PulledImages, is_disk_nearly_full, references_of
 from rmctl.agent.errors import InvalidSettings
 from rmctl.agent.start_request import Applied, CommandDeferred
@@ -40,6 +41,8 @@ BACKOFF_SECONDS = (5.0, 10.0, 20.0, 40.0, 60.0)
 """Retry delays after transient failures, by consecutive failure count. The last value repeats."""
 MAX_UNREACHABLE_ATTEMPTS = 4
 """A registry that stays unreachable, for at least 35 seconds, is reported like one that refuses the pull."""
+CLEANUP_TIMEOUT_SECONDS = 30.0
+"""How long a pull that lacks space waits for a cleanup to begin. The server says nothing if it needs every image."""
 MAX_CONCURRENT_PULLS = 2
 PULL_FAILED = "PULL_FAILED"
 NO_ENGINE = "this node has no container engine: install Docker or Podman, and enable its socket"
@@ -87,6 +90,7 @@ class Pull:
     retry_at: float = 0.0
     permanent: bool = False
     unreachable: bool = False
+    lacks_space: bool = False
 
     @property
     def is_refused(self) -> bool:
@@ -123,6 +127,10 @@ class ImageManager:
         self._digests = ImageDigests(None if record is None else record.with_name("image-digests.json"))
         self.removable: tuple[str, ...] = ()
         """References of images that could be removed to free disk space. The server decides which are still needed."""
+        self._full_until = -math.inf
+        """After a pull has lacked space, the disk counts as full until this time or the next cleanup."""
+        self._cleanup_started = anyio.Event()
+        self._cleanup_lock = anyio.Lock()
         self._last_pulled_for: dict[str, str] = {}
         """For each image, the caller that it was last pulled for."""
         self._pull_slots: anyio.Semaphore | None = None
@@ -182,8 +190,7 @@ class ImageManager:
             while True:
                 await anyio.sleep(LIST_INTERVAL_SECONDS)
                 await self._list()
-                removable = await self._find_removable()
-                self.removable = tuple(sorted({name for image in removable for name in self._references_of(image)}))
+                await self._offer_removable()
 
     async def refresh(self) -> None:
         """Refresh the image list before relying on it, in case images were removed or replaced externally."""
@@ -232,14 +239,35 @@ class ImageManager:
             self._tasks.start_soon(supervised, self._remove, unneeded)
 
     async def _remove(self, unneeded: Collection[str]) -> None:
-        for image in await self._find_removable():
-            if self._references_of(image) <= {*unneeded} and await self._is_full():
-                log.info("removing an image because the disk is nearly full", image=min(self._references_of(image)))
-                try:
-                    await self.call(partial(Engine.remove_image, image=image.id))
-                except EngineError as error:
-                    log.warning("cannot remove an image", reason=str(error))
-        await self._list()
+        async with self._cleanup_lock:
+            self._cleanup_started.set()
+            self._cleanup_started = anyio.Event()
+            for image in await self._find_removable():
+                references = self._references_of(image)
+                if references <= {*unneeded} and await self._is_full():
+                    log.info("removing an image because the disk is nearly full", image=min(references))
+                    try:
+                        await self.call(partial(Engine.remove_image, image=image.id))
+                    except EngineError as error:
+                        log.warning("cannot remove an image", reason=str(error))
+            self._full_until = -math.inf
+            await self._list()
+
+    async def _free_space(self) -> None:
+        """Have all unneeded images removed, because the engine does not say how much space a pull needs."""
+        async with self._cleanup_lock:
+            self._full_until = self._now() + PERMANENT_FAILURE_RETRY_SECONDS
+            started = self._cleanup_started
+            await self._offer_removable()
+        if self.removable:
+            with anyio.move_on_after(CLEANUP_TIMEOUT_SECONDS):
+                await started.wait()
+        async with self._cleanup_lock:  # waits for the cleanup to end
+            return
+
+    async def _offer_removable(self) -> None:
+        removable = await self._find_removable()
+        self.removable = tuple(sorted({name for image in removable for name in self._references_of(image)}))
 
     def _references_of(self, image: Image) -> frozenset[str]:
         return references_of(image, self._digests.of(image))
@@ -254,6 +282,8 @@ class ImageManager:
             return ()
 
     async def _is_full(self) -> bool:
+        if self._now() < self._full_until:
+            return True
         try:
             return await self.call(is_disk_nearly_full)
         except EngineError:  # retried at the next check
@@ -266,7 +296,12 @@ class ImageManager:
         assert self._pull_slots is not None
         async with self._pull_slots:
             pull.queued = False
+            before = {image.id for image in self._images}
             problem = await self._attempt_pull(reference, pull)
+            if pull.lacks_space:  # not reported yet, since that would halt a rollout
+                await self._free_space()
+                if before - {image.id for image in self._images}:
+                    problem = await self._attempt_pull(reference, pull)
         if problem:
             log.warning("cannot pull an image", image=reference, reason=problem)
             pull.failures += 1
@@ -300,6 +335,7 @@ class ImageManager:
             await _call(Engine(path), pull)
         except EngineError as error:
             state.permanent, state.unreachable = is_permanent(str(error)), is_unreachable(str(error))
+            state.lacks_space = lacks_space(str(error))
             return explain(reference, str(error), has_login=bool(state.request.login), helper_problem=login.problem)
         await self._list()
         pulled = self._find(reference)

@@ -9,7 +9,7 @@ from typing import Any
 from rmctl.resources.records.images import registry_of
 
 MB = 1_000_000
-NO_SPACE = re.compile("no space left on device")
+NO_SPACE = re.compile("no space left on device|disk quota exceeded", re.IGNORECASE)
 NO_ACCESS = re.compile(
     r"unauthorized|access denied|requested access|authentication required|no basic auth|(^|: )denied(:|$| - )"
     r"|\b403 \(?forbidden",
@@ -52,6 +52,10 @@ class PullProgress:
 
 def is_permanent(error: str) -> bool:
     return any(pattern.search(error) for pattern in PERMANENT_ERRORS)
+
+
+def lacks_space(error: str) -> bool:
+    return NO_SPACE.search(error) is not None
 
 
 def is_unreachable(error: str) -> bool:

@@ -173,15 +173,14 @@ class Site:
             self._registry.process.send_signal(signal.SIGCONT)
 
     @contextmanager
-    def on_small_disk(self, directory: Path) -> Iterator[Path]:
-        """Start a second engine with 10 MB of image storage, and yield its socket."""
+    def on_small_disk(self, directory: Path, size: str = "10m") -> Iterator[Path]:
+        """Start a second engine with little image storage, and yield its socket."""
         directory.mkdir()
         socket_path = directory.with_suffix(".sock")
         storage = self._file("small.conf", STORAGE.format(directory=directory))
         environment = {**self.environment, "CONTAINERS_STORAGE_CONF": storage, "TMPDIR": str(directory)}
-        mount = (
-            f"mount -t tmpfs -o size=10m tmpfs {directory} && exec podman system service --time 0 unix://{socket_path}"
-        )
+        serve = f"podman system service --time 0 unix://{socket_path}"
+        mount = f"mount -t tmpfs -o size={size} tmpfs {directory} && exec {serve}"
         with running_process(
             ["unshare", "-m", "sh", "-c", mount], environment, self.directory / "small.log"
         ) as process:

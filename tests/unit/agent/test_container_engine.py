@@ -104,6 +104,7 @@ def test_progress_adds_up_the_layers():
         ("failed to resolve reference docker.io/library/nginx:1.72: not found", "image not found in the registry"),
         ("Get https://registry-1.docker.io/v2/: dial tcp: no such host", None),
         (DENIED, NEEDS_LOGIN),
+        ("write /home/ana/.local/x: disk quota exceeded", "the container engine's disk is full"),
         ("write /var/lib/docker/tmp/x: no space left on device", "the container engine's disk is full"),
         ("open /var/lib/x: permission denied", None),
     ],

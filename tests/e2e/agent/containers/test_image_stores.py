@@ -115,3 +115,43 @@ def test_an_undo_runs_the_old_image_or_fails(app, socket, as_list):
         fleet.rmctl("exec", "shop/web", "--", "/bin/busybox", "kill", "1")
         restarted = until(status, lambda now: now.get("instanceId") != instance and now["phase"] == "running")
         assert restarted["imageDigest"] == new.digest
+
+
+@pytest.mark.night
+@pytest.mark.timeout(300)
+def test_a_pull_that_lacks_space_removes_the_unused_images_and_the_deploy_proceeds(site):
+    def publish(name, megabytes):
+        repository = Repository(site.registry, name)
+        repository.publish(name.ljust(megabytes * 2**20), as_list=False)
+        return f"{repository.name}:latest"
+
+    def apply(kind, spec, *flags):
+        manifest = {"apiVersion": "rmctl/v1", "kind": kind, "metadata": {"name": "shop"}, "spec": spec}
+        return fleet.rmctl("apply", "-f", "-", *flags, stdin=json.dumps(manifest))
+
+    def deploy(image):
+        job = {"jobName": "web", "image": image, "command": SERVE, "container": {"network": "host"}}
+        return apply("bundle", {"jobs": [job]}, "--wait")
+
+    def stored():
+        with Engine(socket) as engine:
+            return {tag for image in engine.list_images() for tag in image.tags}
+
+    by_hand, named, running = (publish(name, 0) for name in ("by-hand", "named", "running"))
+    unused = [publish(name, 8) for name in ("old", "older")]
+    large, too_large = publish("large", 15), publish("too-large", 30)
+    with a_fleet() as fleet, site.on_small_disk(site.directory / "crowded", "50m") as socket:
+        with Engine(socket) as engine:
+            list(engine.pull(by_hand))
+        fleet.server()
+        fleet.agent("docked", "--engine", f"unix:{socket}", "--capacity", "2")
+        try:
+            assert apply("template", {"images": [named]}).code == 0
+            for image in (named, *unused, running, large):
+                result = deploy(image)
+                assert result.code == 0, result.err
+            assert stored() == {by_hand, named, running, large}
+            assert "the container engine's disk is full" in deploy(too_large).err
+            assert stored() == {by_hand, named, large}
+        finally:
+            fleet.rmctl("delete", "bundle/shop", "--yes", "--wait")
