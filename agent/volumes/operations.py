@@ -260,7 +260,10 @@ class CopyOperations:
         match request.action:
             case "history" if request.repository:
                 async with self._open_repository(request.repository) as helper:
-                    for snapshot in await restic.list_snapshots(helper, incomplete=request.incomplete):
+                    snapshots = await restic.list_snapshots(helper, incomplete=request.incomplete)
+                    if not snapshots:
+                        await restic.check_readable(helper)
+                    for snapshot in snapshots:
                         await stream.send(f"{snapshot.encode()}\n".encode())
             case "export" if request.repository:
                 async with self._open_repository(request.repository) as helper:

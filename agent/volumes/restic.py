@@ -77,6 +77,11 @@ wait $!
 LIST_LOCKS = r"""
 for id in $(restic list locks --no-lock -q); do restic cat lock --no-lock -q "$id" | tr -d '\n'; echo; done
 """
+READ_SNAPSHOT = """
+for id in $(restic list snapshots --no-lock -q); do
+    if [[ $id = "$1"* ]]; then restic cat snapshot --no-lock "$id" >/dev/null; break; fi
+done
+"""
 TRY_OLD_KEY = "RESTIC_PASSWORD=$OLD_PASSWORD restic cat config --no-lock >/dev/null 2>&1 && echo opened || :"
 REPLACE_KEY = 'restic key passwd --new-password-file <(printf %s "$NEW_PASSWORD")'
 PERCENTAGE = re.compile(rb"^\[[\d:]+\] ([\d.]+)%", re.MULTILINE)
@@ -107,6 +112,10 @@ Note = Callable[[int], None]
 FindOmission = Callable[[], Awaitable[completeness.Omission]]
 
 log = structlog.get_logger()
+
+
+class ReadFailed(OperationFailed):
+    """restic has opened the repository, but has then failed to read it."""
 
 
 @asynccontextmanager
@@ -145,9 +154,26 @@ async def open_repository(
             if "already locked" in detail:
                 unlock = f"`restic -r {shlex.quote(url)} unlock --remove-all`"
                 detail += f"; once no restic is using the repository, run {unlock}, or wait 30 minutes"
-            if restic_errors.DAMAGE.search(failure.errors):
-                raise JobRejected(REPOSITORY_DAMAGED, f"{detail}; {restic_errors.describe_damage(url)}") from None
+            detail = join_clauses(detail, _advise(failure, url))
+            if restic_errors.proves_damage(failure.errors, url):
+                raise JobRejected(REPOSITORY_DAMAGED, detail) from None
             raise OperationFailed(detail) from None
+
+
+def _advise(failure: OperationFailed, url: str) -> str:
+    if isinstance(failure, ReadFailed) or restic_errors.proves_damage(failure.errors, url):
+        return restic_errors.advise_on_read(failure.errors, url)
+    return ""
+
+
+async def _read(helper: Helper, action: str, script: str, *arguments: str, output: Write | None = None) -> None:
+    """Run a script that reads from a repository which an earlier command has opened."""
+    try:
+        await helper.run(action, script, *arguments, output=output)
+    except OperationFailed as failure:
+        if not failure.errors:  # it was killed, or the receiver of its output has stalled
+            raise
+        raise ReadFailed(failure.detail, failure.status, failure.errors) from None
 
 
 async def _connect_to_s3(helper: Helper, region: str) -> str | None:
@@ -275,11 +301,10 @@ async def tidy(helper: Helper, request: BackUp, snapshot: Snapshot, now: datetim
             snapshot = replace(snapshot, expired=await _remove_expired(helper, request, now))
         if request.maintain:
             snapshot = replace(snapshot, discarded=await _remove_incomplete(helper, now))
-            await helper.run("prune the repository", "restic prune -q")
-            await helper.run("check the repository", "restic check --quiet --read-data-subset=10%")
+            await _read(helper, "prune the repository", "restic prune -q")
+            await _read(helper, "check the repository", "restic check --quiet --read-data-subset=10%")
     except OperationFailed as failure:
-        is_damaged = restic_errors.DAMAGE.search(failure.errors)
-        advice = restic_errors.describe_damage(request.repository.url) if is_damaged else ""
+        advice = _advise(failure, request.repository.url)
         snapshot = replace(snapshot, warning=join_clauses(snapshot.warning, failure.detail, advice))
     return snapshot if request.trigger else replace(snapshot, expired=(), discarded=0)
 
@@ -416,6 +441,11 @@ async def list_snapshots(helper: Helper, *, incomplete: bool = False) -> list[Sn
     return sorted(map(_snapshot, documents), key=lambda snapshot: snapshot.at)
 
 
+async def check_readable(helper: Helper, prefix: str = "") -> None:
+    """Fail if the first snapshot with this ID prefix is unreadable, because a listing silently omits it."""
+    await _read(helper, "read the repository", READ_SNAPSHOT, prefix)
+
+
 async def _list_documents(helper: Helper) -> list[dict[str, Any]]:
     listed = await helper.run("read the repository", "restic snapshots --no-lock --json", stall_seconds=OPEN_SECONDS)
     return json.loads(listed) or []
@@ -476,6 +506,8 @@ async def get_snapshot(helper: Helper, wanted: str, own: Collection[str]) -> Sna
     if wanted == "latest" and (latest := find_latest(snapshots, own)) is not None:
         return latest
     matches = [each for each in snapshots if each.id.startswith(wanted)]
+    if not matches:
+        await check_readable(helper, "" if wanted == "latest" else wanted)
     if len(matches) != 1:
         raise OperationFailed(
             f'{len(matches) or "no"} good backups match "{wanted}"; list them with `rmctl volume history`'
@@ -493,7 +525,7 @@ async def restore(helper: Helper, snapshot: Snapshot, directory: str = "") -> No
     await helper.require_space(snapshot.size_bytes, SPACE_REMEDY)
     unpack = f'{archives.UNPACK}\nrestic dump --no-lock "$1" /dump | unpack "$2"'
     script = f"find /data/volume -mindepth 1 -delete\n{RESTORE_FILES if snapshot.kind == 'files' else unpack}"
-    await helper.run(f"restore backup {snapshot.id[:8]}", script, snapshot.id, directory)
+    await _read(helper, f"restore backup {snapshot.id[:8]}", script, snapshot.id, directory)
 
 
 async def export(helper: Helper, snapshot: Snapshot, output: Write) -> None:
@@ -506,4 +538,4 @@ async def export(helper: Helper, snapshot: Snapshot, output: Write) -> None:
         await archives.pack(helper, output)
     else:
         script = 'restic dump --no-lock "$1" /dump >/io/out'
-        await helper.run(f"export backup {snapshot.id[:8]}", script, snapshot.id, output=output)
+        await _read(helper, f"export backup {snapshot.id[:8]}", script, snapshot.id, output=output)

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from rmctl.agent.volumes import lost_config
 from rmctl.resources.records import locks, restic_errors
 from rmctl.resources.records.copies import GOOD_TAG
+from rmctl.resources.records.messages import join_clauses
 from rmctl.store.errors import Refused
 from rmctl.store.maintenance.epochs import Epoch
 
@@ -24,6 +25,12 @@ TIMEOUT_SECONDS = 1800
 RETRY_SECONDS, OPEN_SECONDS = 10, 40
 """How long restic may retry an S3 server's refusal, and how long it may wait for the first response."""
 MAX_ERROR_LINES = 3
+READ_REMEDIES = {
+    "restore": "try an older backup with --snapshot",
+    "check": "set backup.to to a new location",
+    "prune": "set backup.to to a new location",
+}
+"""The commands that read the data of a repository which an earlier command has opened."""
 S3_KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 
 
@@ -133,8 +140,10 @@ class Repository:
                 process.kill()
                 raise Refused(f"restic {command} on {self.url} timed out after {TIMEOUT_SECONDS} s") from None
         if process.returncode:
-            lines = restic_errors.list_lines(errors)
-            raise Refused(f"restic {command} on {self.url} failed: {'; '.join(lines[-MAX_ERROR_LINES:])}")
+            lines = restic_errors.list_lines(errors)[-MAX_ERROR_LINES:]
+            if command in READ_REMEDIES:
+                lines.append(restic_errors.advise_on_read(errors, self.url, READ_REMEDIES[command]))
+            raise Refused(f"restic {command} on {self.url} failed: {join_clauses(*lines)}")
         return output
 
     def _start(

@@ -83,7 +83,10 @@ def damage_packs(path: Path, min_bytes: int = 0) -> None:
 
 @contextmanager
 def an_s3_server(port: int = 0) -> Iterator[str]:
-    """Yield the URL of a moto server. It refuses the access key `wrong`, and `*-abroad` outside eu-west-1."""
+    """Yield the URL of a moto server. It refuses the access key `wrong`, and `*-abroad` outside eu-west-1.
+
+    With the key `cut-off`, the connection ends partway through every large download.
+    """
     from moto.moto_server.werkzeug_app import create_backend_app
     from werkzeug.serving import make_server
 
@@ -95,6 +98,8 @@ def an_s3_server(port: int = 0) -> Iterator[str]:
             code, message = "InvalidAccessKeyId", "The access key is unknown"
         elif ("/eu-west-1/" if bucket.endswith("-abroad") else "/us-east-1/") not in signature:
             code, message = "SignatureDoesNotMatch", "The region must be specified"
+        elif "Credential=cut-off/" in signature:
+            return [b"".join(moto(request, start_response))[:10_000]]
         else:
             return moto(request, start_response)
         start_response("403 Forbidden", [])

@@ -98,6 +98,7 @@ def test_a_failed_restore_changes_nothing_and_a_replaced_server_is_kept(fleet: F
         ((*restore, "--snapshot", "0123abcd"), 2, "has no good snapshot 0123abcd\nhint: the latest are "),
         ((*restore[:-1], str(tmp_path / "server.toml"), "--replace"), 5, "wrong password"),
         ((*restore, "--from", str(tmp_path / "damaged"), "--replace"), 5, "restic restore on "),
+        ((*restore, "--from", str(tmp_path / "damaged"), "--verify-only"), 5, "try an older backup with --snapshot"),
         ((*restore, "state.db"), 2, "either FILE or --from"),
         (restore[:3], 2, "--from needs --password-file"),
     ):

@@ -140,6 +140,31 @@ def test_a_damaged_repository_is_replaced(site: DatabaseSite) -> None:
 
 
 @night
+@pytest.mark.parametrize("directory", ["data", "index", "snapshots"])
+def test_a_repository_with_truncated_files_is_damaged(site: DatabaseSite, directory: str) -> None:
+    deploy(site, {"/data": "pg"}, first="echo 1 >/data/rows")
+    repository = protect(site, verify=PASSES)
+    for file in filter(Path.is_file, (repository / directory).rglob("*")):
+        file.chmod(0o600)
+        file.write_bytes(file.read_bytes()[:10])
+    assert f"{repository} is damaged, and later backups can share the damage" in fail(site, *DRILL)
+    if directory != "snapshots":  # without a backup to choose, no drill begins
+        assert site.status("volume/shop/pg")["repository"]["damaged"]
+
+
+@night
+@pytest.mark.needs("root")
+def test_downloads_that_are_cut_off_get_the_remedy_but_are_not_recorded_as_damage(site: DatabaseSite) -> None:
+    deploy(site, {"/data": "pg"}, first="busybox head -c99999 /dev/urandom >/data/rows")
+    protect(site, to=site.serve_storage("s3"), verify=PASSES)
+    site.ok("secret", "set", "backups", "accessKey", stdin="cut-off")
+    assert re.search("if this recurs while .* set backup.to to a new location", fail(site, *DRILL))
+    assert not site.status("volume/shop/pg")["repository"].get("damaged")
+    site.ok("secret", "set", "backups", "accessKey", stdin="working")
+    assert "warning" not in site.ok(*BACK_UP) + site.ok(*DRILL)
+
+
+@night
 def test_a_dump_is_checked_without_touching_the_volume(site: DatabaseSite) -> None:
     deploy(site, {"/data": "pg"})
     protect(site, dump={"job": "db", "command": ["/bin/busybox", "echo", "rows"]})

@@ -81,7 +81,9 @@ class Shell:
         create_repository(repository)
         self.repository = repository
 
-    async def run(self, action: str, script: str, *arguments: str, stall_seconds: float = 0) -> bytes:
+    async def run(
+        self, action: str, script: str, *arguments: str, stall_seconds: float = 0, output: None = None
+    ) -> bytes:
         return self.call(action, script, *arguments)
 
     def call(self, action: str, script: str, *arguments: str) -> bytes:
