@@ -272,12 +272,22 @@ class AgentFacts:
                 self._forget_needed_images()
         for deleted in notifications_of(notifications, ResourceDeleted):
             ref = deleted.resource.ref
+            if isinstance(deleted.resource, Node):
+                self._forget_node(ref.name)
             if _images_of(deleted.resource):
                 self._forget_needed_images()
             for node in self._job_directories.remove(deleted.resource.uid):
                 had_volumes = isinstance(deleted.resource, Job) and deleted.resource.status.volumes
                 if not (had_volumes and node in self._old_nodes):
                     self._forget(node, JobDirectory(ref.project, ref.name, deleted.resource.uid))
+
+    def _forget_node(self, node: str) -> None:
+        """If the node joins again, its hello reports all of this anew."""
+        self._job_directories.remove_node(node)
+        self._duplicates.remove_node(node)
+        self._unresponsive.discard(node)
+        self._old_nodes.discard(node)
+        self._strays.pop(node, None)
 
     def _forget_needed_images(self) -> None:
         self._image_changes += 1
@@ -439,6 +449,9 @@ class DuplicateAgents:
     def disconnected(self, node: str) -> None:
         self._open.discard(node)
 
+    def remove_node(self, node: str) -> None:
+        self._takeovers.pop(node, None)
+
 
 class JobDirectories:
     """Tracks which nodes have a directory for each job. Thread-safe, since reports and deletions use other threads."""
@@ -456,3 +469,8 @@ class JobDirectories:
         """Forget a deleted job, and return the nodes that had a directory for it."""
         with self._lock:
             return frozenset(self._nodes.pop(uid, ()))
+
+    def remove_node(self, node: str) -> None:
+        with self._lock:
+            for names in self._nodes.values():
+                names.discard(node)

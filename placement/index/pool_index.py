@@ -21,6 +21,8 @@ from rmctl.resources.ports import is_range, overlaps
 from rmctl.resources.selectors import Expression
 
 MAX_BUCKET_INDEXES = 16
+MAX_REQUESTED = 4096
+"""How many requested labels and images the index remembers. Every deploy may name a new image."""
 MAX_CLASSES = 1024
 PORT_INDEX_THRESHOLD = 16
 """A set of ports gets its own bucket index once it has caused this many skips per node in the pool."""
@@ -83,7 +85,8 @@ class PoolIndex:
 
     def bucket_index(self, request: Request) -> BucketIndex:
         """Return the bucket index that serves this kind of request, building it if necessary."""
-        if len(self._classes) > MAX_CLASSES + 4 * len(self.members):
+        remembered = len(self._labels) + len(self._images)
+        if len(self._classes) > MAX_CLASSES + 4 * len(self.members) or remembered > MAX_REQUESTED:
             self._reset()
         self._track_requirements(request)
         requested = request.asked

@@ -57,12 +57,12 @@ class AppUser(ApiUser):
         self.body: Callable[[Context, Any], object] = follow_spec
         runners = ThreadRunners(an_app(lambda *arguments: self.body(*arguments)), fleet.clock)
         write_path = ApiWritePath(fleet.store, secret_files)
-        self._reconciler = DefinitionReconciler(fleet.store, fleet.clock, runners, runners, write_path=write_path)
+        self.reconciler = DefinitionReconciler(fleet.store, fleet.clock, runners, runners, write_path=write_path)
 
     def advance(self, seconds: int) -> None:
         for _ in range(seconds):
-            while claims := self.fleet.store.write(lambda tx: self._reconciler.claim_keys(tx, 1)):
-                self._reconciler.run(claims[0])
+            while claims := self.fleet.store.write(lambda tx: self.reconciler.claim_keys(tx, 1)):
+                self.reconciler.run(claims[0])
             self.fleet.advance(1)
 
     def _write(self, work: Callable[[Any], Any]) -> Any:

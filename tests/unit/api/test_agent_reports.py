@@ -29,6 +29,7 @@ from rmctl.store import effects, events, nodes, pauses, resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
+from rmctl.store.maintenance import removal
 from rmctl.store.maintenance.epochs import Epoch
 from rmctl.store.notifications import KeyDue
 from rmctl.store.store import Store, notifications_of
@@ -570,6 +571,16 @@ def test_nodes_that_ran_a_job_are_notified_of_its_deletion(store: Store):
     facts.report("node-a", 2, an_instance(uid, "exited"))
     store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, JOB)))
     assert notified == [("node-a", JobDirectory("default", JOB.name, uid))]
+
+
+def test_a_deleted_node_is_not_notified_of_a_jobs_deletion(store: Store):
+    notified: list[str] = []
+    facts = UnbatchedFacts(store, lambda node, _directory: notified.append(node))
+    facts.hello(a_hello())
+    facts.report("node-a", 1, an_instance(a_job(store), "exited"))
+    store.write(lambda tx: removal.remove(tx, resources.get(tx, NODE)))
+    store.write(lambda tx: resources.request_deletion(tx, resources.get(tx, JOB)))
+    assert notified == []
 
 
 def test_a_report_about_a_deleted_job_is_not_tracked(store: Store):
