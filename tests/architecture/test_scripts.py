@@ -21,7 +21,7 @@ def test_the_readme_mentions_the_demo_and_test_commands() -> None:
 
 
 def test_the_readme_stays_short() -> None:
-    assert len(text("README.md").split()) <= 1300
+    assert len(text("README.md").split()) <= 1400
 
 
 def test_ci_runs_the_dev_commands() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from dataclasses import dataclass
 from typing import Any
 
@@ -125,7 +126,9 @@ def a_no_show(lab: Lab) -> None:
 
 
 def using(lab: Lab) -> None:
+    submitted = time.monotonic()
     lab.start("ana", "fit", "--gpus 2 --time 30m")
+    print(f"the holder had the borrowed GPUs back after {time.monotonic() - submitted:.1f} s")
     lab.run("ben", "rmctl delete bundle/spot")
     lab.run("ana", "sbatch --wait --gpus=1 --time=5 --wrap true; salloc --gpus=1 --time=5 true")
 

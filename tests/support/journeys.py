@@ -43,10 +43,9 @@ rmctl() {{ if [ "$1" = setup ]; then set -- "$@" --yes --wheels {WHEELS}; fi; co
 """
 INSTALL_CLIENT = f"""set -e
 pip=$(echo {WHEELS}/pip-*.whl)
-python3 -m venv --without-pip /opt/client
-/opt/client/bin/python $pip/pip install -q --no-compile --no-index -f {WHEELS} /srv/shared/rmctl_fleet-*
-chown -R ops /opt/client
-ln -s /opt/client/bin/rmctl /usr/local/bin/rmctl
+python3 -m venv --without-pip /opt/$name
+/opt/$name/bin/python $pip/pip install -q --no-compile --no-index -f {WHEELS} /srv/shared/$name/rmctl_fleet-*
+chown -R ops /opt/$name
 """
 
 
@@ -96,10 +95,24 @@ def a_journey(*machines: str) -> Iterator[Journey]:
             install_client(site)
         else:
             shutil.copytree(ensure_locked_wheels(), site.shared / "wheels")
-            build = (sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", site.shared)
-            subprocess.run(build, cwd=ROOT, check=True)
-            site["laptop"].ok("root", INSTALL_CLIENT, timeout=BLOCK_TIMEOUT_SECONDS)
+            site["laptop"].ok("root", f"ln -s {_install_from(site, ROOT, 'client')}/rmctl /usr/local/bin/rmctl")
         yield Journey(site)
+
+
+def install_released_client(site: Site, commit: str) -> str:
+    """Install a second client on the laptop, and return the directory of its programs."""
+    with tempfile.TemporaryDirectory() as source:
+        archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
+        subprocess.run(["tar", "-x", "-C", source], input=archive, check=True)
+        shutil.copytree(ensure_locked_wheels(Path(source)), site.shared / "wheels", dirs_exist_ok=True)
+        return _install_from(site, Path(source), "released")
+
+
+def _install_from(site: Site, source: Path, name: str) -> str:
+    build = (sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", site.shared / name)
+    subprocess.run(build, cwd=source, check=True)
+    site["laptop"].ok("root", f"name={name}; {INSTALL_CLIENT}", timeout=BLOCK_TIMEOUT_SECONDS)
+    return f"/opt/{name}/bin"
 
 
 def read_section(page: str, heading: str) -> str:
@@ -109,9 +122,9 @@ def read_section(page: str, heading: str) -> str:
     return match[1]
 
 
-def ensure_locked_wheels() -> Path:
+def ensure_locked_wheels(source: Path = ROOT) -> Path:
     """Download the dependencies for the machines' Python, once per lock file."""
-    lock = ROOT / "requirements.lock"
+    lock = source / "requirements.lock"
     cached = ROOT / ".wheels" / hashlib.sha256(lock.read_bytes()).hexdigest()[:12]
     if not cached.exists():
         pip = next(Path("/usr/share/python-wheels").glob("pip-*.whl"))

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.testing import Trial
 from tests.architecture.tree import ROOT
 from tests.support.demo import Demo, a_demo, normalized
 
@@ -63,9 +64,19 @@ def test_the_readme_shows_the_bundle_that_it_applies() -> None:
     assert f"```json\n{bundle}```" in sections(README)["Take a tour"]
 
 
+def test_the_controller_in_the_readme_keeps_one_bundle_per_branch(tmp_path: Path) -> None:
+    path = tmp_path / "preview.resource_manager.py"
+    path.write_text(sections(README)["Write a controller"].split("```")[1].removeprefix("python"))
+    with Trial(path) as trial:
+        for branches in (["main", "cart"], ["main"]):
+            trial.apply("shop", {"image": "shop", "branches": branches})
+            trial.run()
+            assert set(trial.children("shop")) == {f"bundle/shop-{branch}" for branch in branches}
+
+
 def test_no_other_section_of_the_readme_has_commands() -> None:
     with_commands = [heading for heading, text in sections(README).items() if "```" in text]
-    assert with_commands == ["Take a tour", "Use your own machines"]
+    assert with_commands == ["Take a tour", "Write a controller", "Use your own machines"]
 
 
 @pytest.mark.needs("nginx", "curl")
