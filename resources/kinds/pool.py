@@ -273,8 +273,8 @@ class Disconnect(Frozen):
     """The time without a heartbeat after which a node is declared lost and its jobs' `onDisconnect` policy applies.
     Must be greater than `silentSeconds`."""
     give_up_seconds: Annotated[Number, Field(gt=0, le=365 * 86_400)] | None = None
-    """The time without a heartbeat after which a batch job, task or cron run that would not run again is marked as
-    failed. At least `lostSeconds`. Defaults to 1800, or to `lostSeconds` if that is not 60."""
+    """The time without a heartbeat after which a batch job, task, cron run or protected service that would not run
+    again is marked as failed. At least `lostSeconds`. Defaults to 1800, or to `lostSeconds` if that is not 60."""
 
     @model_validator(mode="after")
     def _ordered(self) -> Disconnect:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.kinds.job.core import exits, queue_fields
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.core.life import RELEASABLE
 from rmctl.controllers.kinds.job.gang import attempts as gang
 from rmctl.controllers.kinds.job.gang import placement as gang_placement
 from rmctl.controllers.kinds.job.gate import gate
@@ -45,7 +44,7 @@ def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
         if life != "ended":
             return running.reconcile_running(_release_abandoned_allocations(builder), allocation, state)
         builder = gang.after_end(cron.after_end(exits.after_end(builder, allocation, state)))
-    builder = _with_ended_allocations(builder)
+    builder = builder.with_ended_allocations()
     live = stopping.live_allocations(builder)
     if live and exits.has_succeeded(builder):  # during a move, whose new instance is still being stopped
         return placement.reconcile_unplaced(stopping.await_exits(builder, live))
@@ -66,20 +65,13 @@ def _as_if_ended(builder: DecisionBuilder, allocation: Allocation) -> DecisionBu
     peers = format_peers(builder.job.spec.peers)
     at_loss = changed(builder, now=min(builder.view.node(allocation.node).lost_at or builder.now, builder.now))
     recovered = cron.after_end(exits.after_end(at_loss, allocation, builder.states[allocation.instance]))
-    return _with_ended_allocations(changed(recovered, now=builder.now).with_status(peers=peers))
+    return changed(recovered, now=builder.now).with_status(peers=peers).with_ended_allocations()
 
 
 def _release_abandoned_allocations(builder: DecisionBuilder) -> DecisionBuilder:
     """Release the allocations of ended instances that are no longer needed after a move."""
     keep = builder.protected_instances
-    ended = _with_ended_allocations(builder).ended_allocations
+    ended = builder.with_ended_allocations().ended_allocations
     return builder.adding(
         ledger_changes=tuple(Release(allocation.id) for allocation in ended if allocation.instance not in keep)
     )
-
-
-def _with_ended_allocations(builder: DecisionBuilder) -> DecisionBuilder:
-    """Set `ended_allocations` to those whose instances have ended or never started, except a move's target."""
-    allocations = (allocation for allocation in builder.view.allocations if allocation.instance != builder.move_target)
-    ended = tuple(allocation for allocation in allocations if builder.life(allocation.instance) in RELEASABLE)
-    return changed(builder, ended_allocations=ended)

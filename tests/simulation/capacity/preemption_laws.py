@@ -18,7 +18,7 @@ from rmctl.resources.quantities import milli
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.store.notifications import Released, Reserved, ResourceWritten
 from tests.simulation.batch.queue_laws import EXEMPT_PRIORITY, nomination_of
-from tests.simulation.disruptions.stop_laws import is_protected
+from tests.simulation.jobs.loss_laws import is_protected
 from tests.simulation.lab.lab_api import OWNERS
 from tests.simulation.laws import Grace, Laws
 from tests.simulation.promises import WrongStop

@@ -23,7 +23,7 @@ from rmctl.store.notifications import Reserved, ResourceDeleted, ResourceWritten
 from rmctl.store.pauses import PAUSED
 from tests.simulation.batch.queue_laws import nomination_of, vcpu_of
 from tests.simulation.capacity.reservation_features import HELD, HOLDER, TEAM
-from tests.simulation.disruptions.stop_laws import is_protected
+from tests.simulation.jobs.loss_laws import is_protected
 from tests.simulation.laws import Grace, Laws
 from tests.simulation.promises import LimitPassed
 

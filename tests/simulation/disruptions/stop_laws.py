@@ -14,15 +14,13 @@ from typing import TYPE_CHECKING
 from rmctl.controllers.kinds.job.core.instances import wanted
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.job_fields.protection import protection_of
 from rmctl.resources.kinds.job_fields.references import changed_peers
 from rmctl.resources.names import job_display_name
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.store.notifications import ResourceWritten
-from tests.simulation.disruptions.disruption_laws import ROUNDING_SECONDS
 from tests.simulation.health.readiness_laws import ready_instance
-from tests.simulation.jobs.loss_laws import LostNodes
+from tests.simulation.jobs.loss_laws import LostNodes, is_protected
 from tests.simulation.model.machine import Process, lacks_image_or_secret
 from tests.simulation.promises import WrongStop
 
@@ -32,13 +30,6 @@ if TYPE_CHECKING:
 
 LAST_PHASES = ("cutover", "stoppingSource")
 """A move that has entered one of these may be past its point of no return."""
-
-
-def is_protected(world: World, job: Job) -> bool:
-    """Reads the annotations that the user has set, not the job's status."""
-    holders = (job, world.watcher.owners.get(job.owner or ""))
-    protections = (protection_of(holder) for holder in holders if holder is not None)
-    return any(each is not None and each.until > world.scheduler.now + ROUNDING_SECONDS for each in protections)
 
 
 class StopLaws(LostNodes):

@@ -1,7 +1,7 @@
 """An instance on a lost node may be alive, or may have succeeded.
 
 1. It is not given up for a replacement that has nowhere to run.
-2. Work that would not run again is not called failed before its deadline.
+2. Finite or protected work that would not run again is not called failed before `giveUpSeconds`.
 3. Once it has been given up, nothing is placed beside it during its grace period.
 """
 
@@ -11,10 +11,13 @@ from typing import TYPE_CHECKING
 
 from rmctl.controllers.kinds.job.core.instances import wanted
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_fields.protection import protection_of
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.model import updated
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.status.health import health_of
+from rmctl.resources.values import changed
 from rmctl.store import resources
 from rmctl.store.notifications import Reserved, ResourceDeleted, ResourceWritten
 from tests.simulation.disruptions.disruption_laws import ROUNDING_SECONDS
@@ -24,6 +27,13 @@ from tests.simulation.promises import LimitPassed, WrongStop
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
+
+
+def is_protected(world: World, job: Job) -> bool:
+    """Reads the annotations that the user has set, not the job's status."""
+    holders = (job, world.watcher.owners.get(job.owner or ""))
+    protections = (protection_of(holder) for holder in holders if holder is not None)
+    return any(each is not None and each.until > world.scheduler.now + ROUNDING_SECONDS for each in protections)
 
 
 class LostNodes(Laws):
@@ -73,23 +83,27 @@ class LossLaws(LostNodes):
         status, node = job.status, process.facts.node
         has_succeeded = not process.alive and (process.facts.cause, process.facts.code) == ("exited", 0)
         self._given_up.append(process)
-        if self.world.watcher.disruptions.waives_every_rule(before):
+        # `overlap: replace` asks for the next run, so it is no reason to be left with neither.
+        unscheduled = changed(
+            before, spec=updated(before.spec, schedule=None, run_to_completion=before.spec.runs_to_completion)
+        )
+        if self.world.watcher.disruptions.waives_every_rule(unscheduled):
             return
         self.world.counts["lost instances given up"] += 1
         has_no_place = status.phase == "backoff" or health_of(job).reason in ("NoFit", "WaitingForVolume")
-        if process.alive and has_no_place and job.spec.gang_size is None:
+        is_run_over = job.spec.is_cron and self._is_overdue(job, process)
+        if process.alive and has_no_place and job.spec.gang_size is None and not is_run_over:
             self.world.fail(WrongStop(f"{job.ref} gives up its instance on {node}, although nothing replaces it"))
         is_called_lost = status.verdict and status.last_exit and status.last_exit.cause == "nodeLost"
         is_sound = process.alive or has_succeeded
-        if job.spec.runs_to_completion and is_called_lost and is_sound and not self._is_overdue(job, process):
+        is_awaited = job.spec.runs_to_completion or (is_protected(self.world, job) and status.retry is None)
+        if is_awaited and is_called_lost and is_sound and not self._is_overdue(job, process):
             self.world.fail(WrongStop(f"{job.ref} is called failed before its deadline, but has not failed on {node}"))
 
     def _is_overdue(self, job: Job, process: Process) -> bool:
         with self.world.committed() as tx:
             timeouts = resources.by_name(tx, Pool, job.spec.pool).spec.disconnect
         now, lost_at = self.world.scheduler.now + ROUNDING_SECONDS, self.lost[process.facts.node].status.lost_at
-        if process.limit and now >= (process.facts.started_at or 0) + process.limit:
-            return True
         return now >= lost_at + timeouts.give_up_after_seconds - timeouts.lost_seconds
 
     def _check_neighbors(self, allocation: Allocation) -> None:

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from functools import partial
 
+import pytest
+
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from rmctl.resources.names import Ref
+from rmctl.store import resources
 from tests.simulation.profiles import Profile
 from tests.simulation.stories import put, until, write
 from tests.simulation.world import World
@@ -30,5 +36,32 @@ def test_a_run_is_given_up_at_its_deadline_and_stops_before_the_next_one_starts(
         submit("second", node.name)
         node.link.restore()
         until(world, 90, lambda: phases() == ["dropped", "running"])
+
+    world.play(story)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        pytest.param({}, id="protected"),
+        pytest.param({"timeLimitSeconds": 40, "stopGraceSeconds": 1}, id="limited"),
+        pytest.param({"schedule": {"cron": "* * * * *"}}, id="cron"),
+        pytest.param({"schedule": {"cron": "* * * * *", "overlap": "replace"}}, id="replace", marks=pytest.mark.night),
+    ],
+)
+def test_work_that_nothing_replaces_is_awaited(fields: Document) -> None:
+    world = World(1, Profile("loss", limits=((8, 30),), give_up_seconds=900.0, drift=0.0))
+
+    def story() -> None:
+        node = world.nodes[0]
+        bundle = a_bundle(a_job_entry(node=node.name, requirements={"onRuntimeFailure": "drop"}, **fields))
+        annotations = {} if fields else {PROTECTED_UNTIL: rfc3339(int(world.scheduler.now) + 3600)}
+        write(world, lambda tx: resources.create(tx, Ref("bundle", "b", "default"), bundle, annotations=annotations))
+        until(world, 90, lambda: any(process.is_known_ready for process in world.processes()))
+        node.link.cut()
+        if "timeLimitSeconds" in fields:
+            node.machine.end(*world.processes(), "exited", code=0)
+        world.scheduler.sleep(70)
+        assert [job.status.phase for job in world.watcher.jobs.values()] == ["running"]
 
     world.play(story)

@@ -16,8 +16,8 @@ from rmctl.resources.names import job_display_name
 from rmctl.store.notifications import ResourceWritten
 from rmctl.store.pauses import PAUSED
 from tests.simulation.disruptions.drain_laws import ROUNDING_SECONDS
-from tests.simulation.disruptions.stop_laws import is_protected
 from tests.simulation.health.readiness_laws import ready_instance
+from tests.simulation.jobs.loss_laws import is_protected
 from tests.simulation.laws import Laws
 from tests.simulation.rollouts.rollout_laws import version_of
 from tests.simulation.rollouts.versions import can_expand

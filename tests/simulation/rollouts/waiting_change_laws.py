@@ -14,7 +14,7 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.store.notifications import ResourceWritten
 from tests.simulation.disruptions.disruption_laws import same_group
-from tests.simulation.disruptions.stop_laws import is_protected
+from tests.simulation.jobs.loss_laws import is_protected
 from tests.simulation.laws import Laws
 from tests.simulation.model.machine import Process
 from tests.simulation.promises import WrongStop

@@ -15,8 +15,8 @@ from rmctl.resources.kinds.job_fields.references import reference_of
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceWritten
 from tests.simulation.disruptions.drain_laws import ROUNDING_SECONDS
-from tests.simulation.disruptions.stop_laws import is_protected
 from tests.simulation.health.readiness_laws import ready_instance
+from tests.simulation.jobs.loss_laws import is_protected
 from tests.simulation.laws import Laws
 from tests.simulation.model.machine import STATE_FILE, Process
 from tests.simulation.promises import Harm, NotServing, RanTwice, WrongStop

@@ -7,12 +7,10 @@ from collections.abc import Sequence
 
 from rmctl.controllers.kinds.job.array import endings, placement
 from rmctl.controllers.kinds.job.array.state import ArrayState
-from rmctl.controllers.kinds.job.core import give_up
 from rmctl.controllers.kinds.job.core.instances import find_loss
 from rmctl.controllers.kinds.job.core.life import Life, life_of
 from rmctl.controllers.kinds.job.core.view import NodeState
 from rmctl.controllers.messages import counted
-from rmctl.resources.instants import earliest
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.task_rows import Slot
@@ -35,8 +33,8 @@ def keep_or_give_up(array: ArrayState) -> None:
         elif is_assigning and array.ledger.would_retry_lost(slot):
             replaceable.append(slot)
             array.builder = array.builder.requeue_at(node.awaited_until)
-        elif (deadline := _find_deadline(array, slot, node)) is not None and array.builder.now < deadline:
-            array.give_up_at[node.name] = max(deadline, array.give_up_at.get(node.name, deadline))
+        elif (deadline := node.give_up_at) is not None and array.builder.now < deadline:
+            array.give_up_at[node.name] = deadline
             array.builder = array.builder.waiting("Instance", Ref("pool", array.job.spec.pool), until=deadline)
         else:
             ended.append(slot)
@@ -48,12 +46,6 @@ def _life(array: ArrayState, slot: Slot, node: NodeState) -> Life:
         return "ended"
     loss = find_loss(node, array.job.spec, array.builder.now, is_fenced=slot.fenced)
     return "unheard" if loss is None else life_of(loss, is_silent=True)
-
-
-def _find_deadline(array: ArrayState, slot: Slot, node: NodeState) -> float | None:
-    """A slot does not record when it got its batch, but that was before its node went silent."""
-    time_limit = give_up.end_of_time_limit(array.job, node.silent_since or array.builder.now, len(slot.attempts))
-    return earliest((node.give_up_at, time_limit))
 
 
 def _list_replaced(array: ArrayState, lost: Sequence[Slot]) -> Sequence[Slot]:

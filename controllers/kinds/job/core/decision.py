@@ -10,7 +10,7 @@ from rmctl.controllers.fleet.changes import AddNode, Release, Reserve
 from rmctl.controllers.kinds.job.core import give_up, instances, queue_fields, restart_fields
 from rmctl.controllers.kinds.job.core.instance_fields import without_instance
 from rmctl.controllers.kinds.job.core.instances import InstanceState, NodeLost
-from rmctl.controllers.kinds.job.core.life import HEARD, Life, life_of
+from rmctl.controllers.kinds.job.core.life import HEARD, RELEASABLE, Life, life_of
 from rmctl.controllers.kinds.job.core.restart_policy import recent_restarts, restart_limit
 from rmctl.controllers.kinds.job.core.view import JobView, Sibling
 from rmctl.controllers.messages import fix_and_restart
@@ -251,6 +251,12 @@ class DecisionBuilder(Builder[JobStatus]):
         """Clear the status fields that describe a placed instance."""
         return changed(self, status=without_instance(self.status))
 
+    def with_ended_allocations(self) -> DecisionBuilder:
+        """Set `ended_allocations` to those whose instances have ended or never started, except a move's target."""
+        allocations = (allocation for allocation in self.view.allocations if allocation.instance != self.move_target)
+        ended = tuple(allocation for allocation in allocations if self.life(allocation.instance) in RELEASABLE)
+        return changed(self, ended_allocations=ended)
+
     def releasing_allocations(self) -> DecisionBuilder:
         """Release the claims of instances that have ended."""
         released = tuple(Release(allocation.id) for allocation in self.ended_allocations)
@@ -331,7 +337,8 @@ def _with_deadline(builder: DecisionBuilder, allocation: Allocation) -> Decision
     view = builder.view
     instance = allocation.instance
     has_left = give_up.has_replica_left(job, view, allocation.node)
-    deadline = builder.now if has_left else give_up.find_deadline(job, view, allocation)
+    is_protected = builder.status.protection is not None
+    deadline = builder.now if has_left else give_up.find_deadline(job, view, allocation, is_protected=is_protected)
     if deadline is None and job.spec.gang_size is None:
         return builder
     state: InstanceState = NodeLost(may_return=False)

@@ -1,4 +1,4 @@
-"""The deadline of finite work that is on a lost node, and would not run again."""
+"""The deadline of finite or protected work that is on a lost node, and would not run again."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from rmctl.controllers.kinds.job.core import instances
 from rmctl.controllers.kinds.job.core.restart_policy import recent_restarts, restart_limit
 from rmctl.controllers.kinds.job.core.view import JobView
 from rmctl.controllers.workloads.disruption.policy import co_located, is_same_group
-from rmctl.resources.instants import earliest
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.allocation import Allocation
 
 
-def find_deadline(job: Job, view: JobView, allocation: Allocation) -> float | None:
-    """Return when to give up an instance on a lost node, or None if it is not the last attempt of finite work."""
+def find_deadline(job: Job, view: JobView, allocation: Allocation, *, is_protected: bool) -> float | None:
+    """Return when to give up an instance on a lost node, or None if it is not the last attempt of such work."""
     spec = job.spec
     status = job.status
     node = view.node(allocation.node)
-    if not spec.runs_to_completion or job.deleting or allocation.instance != instances.wanted(job.uid, status):
+    is_awaited = spec.runs_to_completion or (is_protected and not (spec.node_service or view.keeps_trying))
+    if not is_awaited or job.deleting or allocation.instance != instances.wanted(job.uid, status):
         return None
     if node.lost_at is None or _would_run_again(job, view, node.lost_at):
         return None
@@ -25,12 +25,7 @@ def find_deadline(job: Job, view: JobView, allocation: Allocation) -> float | No
         start = view.effects.get(instances.parse_id(allocation.instance).begin_key)
     if start is None or not start.attempts:
         return None
-    row = view.instance(allocation.instance)
-    started_at = node.lost_at
-    if row is not None and row.started_at is not None:
-        started_at = max(row.started_at, start.created_at)  # the node's clock may be behind
-    next_run_at = None if status.schedule is None else status.schedule.next_run_time
-    return earliest((node.give_up_at, end_of_time_limit(job, started_at), next_run_at))
+    return node.give_up_at
 
 
 def _would_run_again(job: Job, view: JobView, lost_at: float) -> bool:
@@ -38,6 +33,8 @@ def _would_run_again(job: Job, view: JobView, lost_at: float) -> bool:
         return False
     gang = [other for other in view.sibling_jobs if job.spec.gang_size is not None and is_same_group(job, other)]
     restarts = sum(len(recent_restarts(member.status, lost_at)) for member in (job, *gang))
+    if job.status.schedule is not None and (run := job.status.schedule.run) is not None:
+        restarts = max(restarts, run.failures)  # a run's failures count for longer than an hour
     return restarts < (restart_limit(job.spec, view.pool) or 0)
 
 
@@ -45,12 +42,3 @@ def has_replica_left(job: Job, view: JobView, node: str) -> bool:
     """Return True if a job that shares a network or volume has another node, and cannot start before this one ends."""
     partners = co_located(job, view.sibling_jobs) if job.spec.shares_replica else ()
     return any(partner.status.node not in (None, node) for partner in partners)
-
-
-def end_of_time_limit(job: Job, started_at: float, tasks: int = 1) -> float | None:
-    """Return when the shim has killed the process at the latest. A change of the limit may not have reached it."""
-    wanted = job.spec.time_limit_seconds
-    in_force = job.status.time_limit_seconds
-    if wanted is None or in_force is None:
-        return None
-    return started_at + tasks * (max(wanted, in_force) + job.spec.stop_grace_seconds)

@@ -10,12 +10,13 @@ from __future__ import annotations
 from typing import Any, Literal
 
 from rmctl.controllers.kinds.job.core import messages, restart_fields, served_times
-from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core.decision import RETRY_SECONDS, DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import InstanceId, NodeLost
 from rmctl.controllers.kinds.job.core.life import MAY_BE_RUNNING
 from rmctl.controllers.kinds.job.core.restart_policy import NO_EXCLUSION, restart_limit
 from rmctl.controllers.kinds.job.core.transitions import to_pending, to_pending_without_backoff
 from rmctl.controllers.kinds.job.gate import gate
+from rmctl.controllers.kinds.job.place.placement import reconcile_unplaced
 from rmctl.controllers.kinds.job.start.cron_report import last_handled, open_run
 from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
@@ -180,6 +181,13 @@ def _open_due_run(builder: DecisionBuilder, schedule: Schedule, *, is_running: b
     time = due_time(schedule, last_handled(builder.job.spec, _cron_status(builder)), builder.now, lead)
     if time is None or builder.job.spec.is_over(time):
         return builder
+    replaces = schedule.overlap == "replace"
+    is_lost = builder.give_up_at is not None or (replaces and builder.wanted_life == "presumedLost")
+    if run is not None and is_lost and builder.now - time < schedule.start_within_seconds:
+        if (replaced := _replace_lost_run(builder, schedule)) is not None:
+            return replaced
+        if replaces:
+            return builder.requeue_at(builder.now + RETRY_SECONDS)
     builder = _update_cron_status(builder, since=time)
     if served_times.find_end(_cron_status(builder), time) is not None:
         return builder
@@ -204,6 +212,16 @@ def _open_due_run(builder: DecisionBuilder, schedule: Schedule, *, is_running: b
             detail = f"lost with {allocation.node}"
         builder = _new_attempt(_close_run(builder, "failed" if failed else "missed", detail))
     return _begin_run(builder, Run(time=time))
+
+
+def _replace_lost_run(builder: DecisionBuilder, schedule: Schedule) -> DecisionBuilder | None:
+    """Give up the run on a lost node for the run that is due. Return None if that one would get no node."""
+    states = {**builder.states, builder.wanted: NodeLost(may_return=False)}
+    ended = changed(builder, states=states, lives={**builder.lives, builder.wanted: "ended"}, give_up_at=None)
+    replaced = _open_due_run(ended, schedule, is_running=False)
+    if replaced.wanted == builder.wanted or not reconcile_unplaced(replaced.with_ended_allocations()).reserved:
+        return None
+    return replaced
 
 
 def _begin_run(builder: DecisionBuilder, run: Run) -> DecisionBuilder:

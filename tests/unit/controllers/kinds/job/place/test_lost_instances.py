@@ -160,7 +160,7 @@ def test_a_run_is_adopted_and_its_real_exit_counts(fleet, entry):
     ("disconnect", "entry", "seconds"),
     ({}, {}, 1800),
     ({"giveUpSeconds": 300}, {}, 300),
-    ({}, {"timeLimitSeconds": 200, "stopGraceSeconds": 30}, 229),
+    ({}, {"timeLimitSeconds": 200, "stopGraceSeconds": 30}, 1800),
 )
 def test_a_run_fails_for_good_at_the_deadline_that_it_states(fleet, disconnect, entry, seconds):
     fleet.apply("pool/local", {"disconnect": disconnect})
@@ -223,9 +223,10 @@ def test_work_that_runs_again_is_replaced_once_the_node_is_lost(fleet, entry):
     assert len(fleet.agents["b"].starts) == 1
 
 
-def test_a_cron_run_is_given_up_when_the_next_one_is_due(fleet):
+@variants("overlap", "skip", "replace")
+def test_a_cron_run_is_given_up_when_the_next_one_has_a_node(fleet, overlap):
     fleet.advance(601 - fleet.clock.time % 600, step=600)
-    start(fleet, schedule={"cron": "*/10 * * * *"}, requirements=DROP)
+    start(fleet, schedule={"cron": "*/10 * * * *", "overlap": overlap}, requirements=DROP)
     fleet.join("b")
     lose(fleet)
     assert fleet.get(JOB).status.schedule.runs == ()
@@ -234,8 +235,55 @@ def test_a_cron_run_is_given_up_when_the_next_one_is_due(fleet):
     assert len(fleet.agents["b"].starts) == 1
 
 
-def test_a_cron_run_that_fits_nowhere_else_outlasts_its_next_time(fleet):
-    start(fleet, schedule={"cron": "* * * * *"})
+@variants("requirements", DROP, {})
+def test_a_cron_run_is_replaced_only_once_its_successor_fits(fleet, requirements):
+    fleet.advance(601 - fleet.clock.time % 600, step=600)
+    start(fleet, schedule={"cron": "*/10 * * * *", "overlap": "replace"}, requirements=requirements)
+    lose(fleet)
+    fleet.advance(530, step=530)
+    assert fleet.get(JOB).status.schedule.runs == ()
+    fleet.join("b")
+    fleet.advance(30, step=30)
+    assert len(fleet.get(JOB).status.schedule.runs) == 1
+    assert len(fleet.agents["b"].starts) == 1
+
+
+@variants("entry", {}, {"tasks": 1})
+def test_a_success_within_the_time_limit_counts_after_that_limit(fleet, entry):
+    start(fleet, timeLimitSeconds=40, requirements=DROP, **entry)
+    agent = lose(fleet)
+    fleet.advance(400, step=100)
+    if entry:
+        agent.run(*agent.slots.values(), 0)
+    else:
+        agent.report(*agent.instances, state="exited", code=0, cause="exited")
+    come_back(fleet, agent)
+    assert phase(fleet) == "completed"
+
+
+@variants(
+    ("requirements", "protected_seconds", "absent_seconds", "expected"),
+    (DROP, 9999, 1700, "running"),
+    (DROP, 9999, 1730, "dropped"),
+    (DROP, 300, 400, "dropped"),
+    (DROP, None, 1, "dropped"),
+    ({"maxRestartsPerHour": 0}, 9999, 1700, "running"),
+)
+def test_a_service_without_restarts_is_awaited_while_it_is_protected(
+    fleet, requirements, protected_seconds, absent_seconds, expected
+):
+    start(fleet, requirements=requirements)
+    protect(fleet, JOB, protected_seconds)
+    agent = lose(fleet)
+    fleet.advance(absent_seconds, step=600)
+    come_back(fleet, agent)
+    assert phase(fleet) == expected
+    assert len(agent.starts) == 1
+
+
+@pytest.mark.parametrize("requirements", [DROP, {}])
+def test_a_cron_run_that_fits_nowhere_else_outlasts_its_next_time(fleet, requirements):
+    start(fleet, schedule={"cron": "* * * * *"}, requirements=requirements)
     before, agent = alive(fleet), lose(fleet)
     fleet.advance(60, step=30)
     come_back(fleet, agent)
