@@ -171,6 +171,8 @@ class StartRequest:
     """Checked before the start, and not stored."""
     after: tuple[str, ...] = ()
     """The jobs of its replica that a shutdown stops after it. Stored separately, so that older agents can adopt it."""
+    stamp: str = ""
+    """Opaque, and returned to the server in each Hello. Stored separately too."""
 
     @property
     def key(self) -> JobKey:
@@ -209,7 +211,7 @@ class StartRequest:
         return {
             name: _field_to_document(value)
             for name, value in vars(self).items()
-            if name not in ("after", "required_paths") and (name not in unused or value != unused[name])
+            if name not in ("after", "stamp", "required_paths") and (name not in unused or value != unused[name])
         }
 
 
@@ -304,6 +306,7 @@ def from_wire(start: wire.Start) -> StartRequest:
         liveness=probe_from_wire(start.liveness) if start.HasField("liveness") else None,
         stop_grace_seconds=start.stop_grace_seconds,
         after=tuple(start.after),
+        stamp=start.stamp,
         on_disconnect=start.on_disconnect or "replace",
         takes_over=start.takes_over,
         container=Container(

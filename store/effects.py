@@ -155,7 +155,30 @@ def record(tx: Tx, owner: ManagedResource[Any, Any], effect: Effect) -> EffectRe
 
     Raises EffectMismatch if the key was recorded with a different request.
     """
-    new = EffectRecord(
+    new = _as_pending(tx, owner, effect)
+    if EFFECTS.insert(tx, _insert, row_of(new), new):
+        tx.notify(EffectDue(effect.provider, tx.now))
+        if effect.kind not in ROUTINE_KINDS:
+            events.add_new(tx, owner.ref, owner.uid, Event("EffectPending", new.description))
+        return new
+    existing = find(tx, owner.uid, effect.key)
+    assert existing is not None
+    if existing.kind != effect.kind or existing.fingerprint != effect.fingerprint:
+        stored, requested = (
+            {"kind": source.kind, "target": source.target, "request": source.request} for source in (existing, effect)
+        )
+        raise EffectMismatch(effect.key, stored, requested)
+    return existing
+
+
+def record_applied(tx: Tx, owner: ManagedResource[Any, Any], effect: Effect, at: float) -> None:
+    """Record an effect that was applied at the Unix time `at`, but whose record a restore has lost."""
+    values: dict[str, Any] = {"state": "applied", "attempts": 1, "created_at": at, "completed_at": tx.now}
+    tx.write(insert(table).values(row_of(_as_pending(tx, owner, effect)) | values))
+
+
+def _as_pending(tx: Tx, owner: ManagedResource[Any, Any], effect: Effect) -> EffectRecord:
+    return EffectRecord(
         uid=owner.uid,
         key=effect.key,
         owner=owner.ref,
@@ -170,19 +193,6 @@ def record(tx: Tx, owner: ManagedResource[Any, Any], effect: Effect) -> EffectRe
         created_at=tx.now,
         available_at=tx.now,
     )
-    if EFFECTS.insert(tx, _insert, row_of(new), new):
-        tx.notify(EffectDue(effect.provider, tx.now))
-        if effect.kind not in ROUTINE_KINDS:
-            events.add_new(tx, owner.ref, owner.uid, Event("EffectPending", new.description))
-        return new
-    existing = find(tx, owner.uid, effect.key)
-    assert existing is not None
-    if existing.kind != effect.kind or existing.fingerprint != effect.fingerprint:
-        stored, requested = (
-            {"kind": source.kind, "target": source.target, "request": source.request} for source in (existing, effect)
-        )
-        raise EffectMismatch(effect.key, stored, requested)
-    return existing
 
 
 def find(tx: Tx, uid: str, key: str) -> EffectRecord | None:

@@ -102,6 +102,13 @@ class InstanceDirectory:
     def dependencies(self) -> tuple[str, ...]:
         return tuple((read_json(self._file("after.json")) or {}).get("jobs", ()))
 
+    def set_stamp(self, stamp: str) -> None:
+        if stamp:
+            replace_json(self._file("stamp.json"), {"stamp": stamp}, sync="none")
+
+    def stamp(self) -> str:
+        return str((read_json(self._file("stamp.json")) or {}).get("stamp", ""))
+
     def shim(self) -> ShimFile | None:
         record = read_json(self._file("shim.json"))
         return None if record is None else ShimFile(**record)

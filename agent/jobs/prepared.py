@@ -45,6 +45,7 @@ class PreparedFiles:
         document = {
             "order": request.to_document(),
             "after": request.after,
+            "stamp": request.stamp,
             "env": prepared.env,
             "secrets": dict(prepared.secrets),
             "files": [asdict(file) for file in prepared.files],
@@ -59,7 +60,9 @@ class PreparedFiles:
         documents = await to_thread.run_sync(lambda: [read_json(path / FILE) for path in self._memory.list_all()])
         return [
             (
-                replace(from_document(saved["order"]), after=tuple(saved.get("after", ()))),
+                replace(
+                    from_document(saved["order"]), after=tuple(saved.get("after", ())), stamp=saved.get("stamp", "")
+                ),
                 Prepared(saved["env"], saved["secrets"], tuple(JobFile(**file) for file in saved["files"])),
             )
             for saved in documents

@@ -683,6 +683,7 @@ class Supervisor:
                 raise JobRejected(PORT_TAKEN, problem)  # noqa: TRY301 - the handler only closes the descriptor
             instance.directory.create(request.to_document())
             instance.directory.set_dependencies(request.after)
+            instance.directory.set_stamp(request.stamp)
             masking.save_digests(instance.directory.path, prepared.secrets_to_mask(request), self._key)
             if isinstance(instance, SlotInstance):
                 instance.create_files(prepared.batch)

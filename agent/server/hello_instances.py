@@ -27,8 +27,11 @@ def list_instances(supervisor: Supervisor, send: Send) -> HelloListing:
     instances, exits, result_bytes = [], [], 0
     for facts in supervisor.list_reportable():
         message = instance_to_wire(facts)
-        if isinstance(slot := supervisor.find(facts.id), SlotInstance):
-            progress = slot.report_in_hello()
+        instance = supervisor.find(facts.id)
+        if instance is not None and facts.alive:
+            message.stamp = instance.request.stamp
+        if isinstance(instance, SlotInstance):
+            progress = instance.report_in_hello()
             result_bytes += progress.ByteSize()
             is_postponed = result_bytes > MAX_RESULT_BYTES and bool(progress.results)
             if is_postponed and facts.alive:

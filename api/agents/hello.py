@@ -11,7 +11,7 @@ from rmctl.api.agents.messages import Hello, JobDirectory
 from rmctl.api.agents.old_agents import retry_refused_jobs
 from rmctl.api.agents.volumes import enqueue_new_volumes, forgets_volumes, store_copies
 from rmctl.controllers.cloud.instance_description import permission_labels
-from rmctl.controllers.fleet import refused_agents, restart_audit
+from rmctl.controllers.fleet import refused_agents, restart_audit, survivors
 from rmctl.controllers.fleet.proxy_targets import surviving_strays
 from rmctl.controllers.fleet.traffic import enqueue_addresses, enqueue_routes
 from rmctl.controllers.providers import slot_reports
@@ -148,6 +148,9 @@ def accept_hello(
     missing = NODE_RESTARTED if restarted else FORGOTTEN
     if before is not None and before.epoch != epoch.number:
         missing = ENDED_SINCE_BACKUP
+    if epoch.number and (before is None or before.epoch != epoch.number):
+        for instance in hello.instances:
+            survivors.record(tx, instance, hello.stamps.get(instance.id, ""))
     superseded = _store_instances(tx, hello, allocations, missing)
     retry_refused_jobs(tx, hello, before)
     enqueue_new_volumes(tx, hello, allocations)
@@ -324,7 +327,8 @@ def _store_instances(
             is_ours = instance.alive and ownership.ours and ownership.claimed
             is_wanted = is_ours and (key in current or _is_wanted(tx, instance))
         if instance.alive and not is_wanted:
-            if not _may_stop_gracefully(tx, instance, ownership):
+            is_survivor = ownership.ours and survivors.is_survivor(tx, instance)
+            if not (is_survivor or _may_stop_gracefully(tx, instance, ownership)):
                 superseded.append(instance.id)
             enqueue_job(tx, instance.uid)
         elif known is not None and known.alive and not instance.alive:

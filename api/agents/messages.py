@@ -120,6 +120,8 @@ class Hello:
     """The progress of the instances that are slots, keyed by instance ID."""
     copies: tuple[CopyReport, ...] | None = None
     """All copies of volumes on the node. None if the agent is too old to list them, or its engine is down."""
+    stamps: Mapping[str, str] = field(default_factory=dict)
+    """The stamps of the live instances' start commands, keyed by instance ID. Agents before 0.6.0 send none."""
     ranks: tuple[Rank, ...] = ()
 
 
@@ -171,6 +173,7 @@ def hello_of(message: wire.Hello, now: float) -> Hello:
             epoch=Epoch(message.epoch.store_id, message.epoch.number) if message.HasField("epoch") else None,
             copies=copies_from_wire(message.copies) if message.HasField("copies") else None,
             ranks=parse_ranks(message.ranks),
+            stamps={instance.instance_id: instance.stamp for instance in message.instances if instance.stamp},
             progress={
                 instance.instance_id: progress_from_wire(instance.progress, now=now)
                 for instance in message.instances
@@ -401,6 +404,7 @@ def _start(command: StartJob) -> wire.Start:
         liveness=None if spec.liveness is None else _probe(spec.liveness),
         stop_grace_seconds=spec.stop_grace_seconds,
         after=command.after,
+        stamp=command.stamp,
         on_disconnect=spec.on_disconnect,
         run_as=spec.run_as or "",
         gpu_index=command.gpu_index,

@@ -17,6 +17,7 @@ from rmctl.api.agents.volumes import store_copies
 from rmctl.controllers.fleet import edge_responses, interruptions
 from rmctl.controllers.fleet.liveness.overdue import WatchedNodes, note_gaps
 from rmctl.controllers.fleet.proxy_targets import forget_stray
+from rmctl.controllers.fleet.survivors import is_survivor
 from rmctl.controllers.fleet.traffic import enqueue_addresses, enqueue_routes
 from rmctl.controllers.providers import slot_reports
 from rmctl.controllers.providers.agent_commands import StopJob
@@ -355,7 +356,7 @@ def _store_report(tx: Tx, report: SequencedReport) -> StopJob | None:
         put_newer(tx, instance, ownership.known, report.progress)
     elif not instance.alive:
         forget_stray(tx, instance)
-    may_run = not instance.alive or (ownership.ours and ownership.claimed)
+    may_run = not instance.alive or (ownership.ours and (ownership.claimed or is_survivor(tx, instance)))
     return None if may_run or pauses.find_hold(tx) is not None else stop_stray(instance.id)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable
 from typing import Annotated, Any
 
@@ -18,6 +19,7 @@ from rmctl.cli.client.patching import patch, patch_resource, print_changed
 from rmctl.cli.client.restarts import list_idle_jobs, restart_requests, would_only_stop
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, parse_bundle_name
+from rmctl.cli.client.volumes import confirm
 from rmctl.cli.client.waiting import (
     COMPLETED,
     DEFAULT_TIMEOUT,
@@ -298,11 +300,25 @@ def pause(
 
 
 def resume(context: typer.Context, what: Resources) -> int:
-    """Resume reconciling from the current state."""
+    """Resume reconciling from the current state.
+
+    On a terminal, `rmctl resume server` asks before it downgrades a job after a restore.
+    """
     session: Session = context.obj
     if what == [SERVER]:
+        if sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty():
+            _confirm_downgrades(session)
         return _control_server(session, paths.RESUME, {}, "resumed: effects will start again", "")
     return _set_paused(session, what, None, "resumed")
+
+
+def _confirm_downgrades(session: Session) -> None:
+    findings = session.client.get(paths.AUDIT).get("findings") or ()
+    downgrades = [finding for finding in findings if finding.get("downgrade")]
+    for finding in downgrades:
+        warn(safe(finding["message"]))
+    if downgrades:
+        confirm("An older version may not work with the data that a newer one has written.", yes=False)
 
 
 def _set_paused(session: Session, what: list[str], reason: str | None, done: str) -> int:

@@ -27,6 +27,7 @@ from rmctl.resources.kinds.job_fields.control import Cancellation, Control
 from rmctl.resources.kinds.job_fields.probe_trial import ProbeTrial
 from rmctl.resources.kinds.job_fields.protection import Protection
 from rmctl.resources.kinds.job_fields.startup import Startup
+from rmctl.resources.kinds.job_fields.survivor import Survivor
 from rmctl.resources.values import changed
 
 
@@ -40,6 +41,7 @@ class JobSummary(NamedTuple):
     run_fingerprint: str
     run_generation: int
     attempt: int
+    survivor: Survivor | None
     image_digest: str | None
     restarted_at: float | None
     node: str | None

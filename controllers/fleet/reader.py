@@ -136,13 +136,16 @@ class FleetReader(Reader):
     def epoch(self) -> int:
         return epochs.get_number(self._tx)
 
+    def awaits_resume(self) -> bool:
+        return pauses.find_restore_time(self._tx) is not None
+
     def listening_since(self, *nodes: NodeFacts | None) -> float:
         """Return when these nodes' silence begins to count.
 
         Until a restored server is resumed, an agent that has not connected may still be using the old one's address.
         """
         epochs_seen = [facts.epoch for facts in nodes if facts is not None and not facts.connected]
-        if epochs_seen and pauses.find_restore_time(self._tx) is not None and min(epochs_seen) < self.epoch():
+        if epochs_seen and self.awaits_resume() and min(epochs_seen) < self.epoch():
             return self.now
         return self.server_started_at
 

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 
-from rmctl.controllers.fleet import refused_agents
+from rmctl.controllers.fleet import refused_agents, survivors
 from rmctl.controllers.messages import counted
+from rmctl.controllers.workloads.rollout.inputs import is_survivor_version
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.kinds.failover import other_role
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.task_rows import SLOT_KEY
 from rmctl.resources.records.workflow_run import ACTIVE
 from rmctl.store import effects, nodes, pauses, resource_rows, resources, tasks, workflow_runs
+from rmctl.store.capacity import ledger
 from rmctl.store.capacity.capacity_audit import CapacityFinding, list_running
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
@@ -39,6 +42,7 @@ def audit(tx: Tx, strays: Sequence[Instance] = ()) -> tuple[CapacityFinding, ...
         *_missing_nodes(tx),
         *starts,
         *_stops(tx, strays),
+        *_survivors(tx),
         *_removals(tx, unconnected),
         *_active_replicas(tx, since),
     )
@@ -71,6 +75,8 @@ def _starts(
     succeeded = {instance.id for instance in instances if instance.code == 0 and instance.cause in (None, "exited")}
     moved = {instance.uid: instance.node for instance in strays}
     targets = effects.list_open_targets(tx, "StartJob")
+    allocated = {allocation.instance for allocation in ledger.list_allocations(tx)}
+    running |= {instance.uid: instance.node for instance in instances if instance.alive and instance.id in allocated}
     for job in resources.list_all(tx, "job"):
         waiting = job.uid in targets or (job.spec.active and job.status.phase in WAITING_PHASES)
         # A completed job may still have an open start effect.
@@ -99,13 +105,45 @@ def _starts(
 def _stops(tx: Tx, strays: Sequence[Instance]) -> Iterator[CapacityFinding]:
     """A stray whose job does not exist is listed among the removals."""
     pending = effects.list_open_targets(tx, "StopJob")
-    running = {(instance.uid, instance.node) for instance in list_running(tx, nodes.list_instances(tx))}
-    problems = dict.fromkeys(running & pending.items(), "has a pending stop; resuming stops it")
+    running = list_running(tx, nodes.list_instances(tx))
+    stopping = [instance for instance in running if instance.uid in pending and _has_open_stop(tx, instance)]
+    problems = {(instance.uid, instance.node): "has a pending stop; resuming stops it" for instance in stopping}
     unknown = "has an instance that is not in the backup; resuming stops it, even if it is protected"
     problems |= {(instance.uid, instance.node): unknown for instance in strays}
+    newer = {(each.uid, each.node) for each in (*strays, *stopping) if _has_unknown_generation(tx, each)}
+    advice = ". It may be running a newer spec: to avoid a downgrade, first apply its latest manifest"
     for (uid, node), problem in sorted(problems.items()):
         if (job := resources.by_uid(tx, uid)) is not None:
-            yield CapacityFinding("stop", node, f"{_name(job.ref)} {problem}")
+            may_downgrade = (uid, node) in newer
+            message = f"{_name(job.ref)} {problem}{advice if may_downgrade else ''}"
+            yield CapacityFinding("stop", node, message, downgrade=may_downgrade)
+
+
+def _has_open_stop(tx: Tx, instance: Instance) -> bool:
+    stops = (effect for effect in effects.list_open(tx, instance.uid) if effect.kind == "StopJob")
+    return any(stop.request["instance"] == instance.id for stop in stops)
+
+
+def _has_unknown_generation(tx: Tx, instance: Instance) -> bool:
+    """A generation is only a hint, for an instance that cannot be adopted."""
+    run = instance.id.rpartition(".")[0]
+    known = (str(effect.request.get("instance")) for effect in effects.list_of(tx, instance.uid) if effect.attempts)
+    return instance.key != SLOT_KEY and all(other.rpartition(".")[0] != run for other in known)
+
+
+def _survivors(tx: Tx) -> Iterator[CapacityFinding]:
+    """The spec is compared here too, because a job may be paused, or may not have been reconciled yet."""
+    for job in resources.list_all(tx, "job"):
+        if not isinstance(job, Job) or (survivor := job.status.survivor) is None:
+            continue
+        if (instance := nodes.find_instance(tx, job.uid, survivor.instance)) is None:
+            continue
+        obstacle = survivor.obstacle
+        if obstacle is None and not is_survivor_version(job, job.spec):
+            obstacle = "NewerSpec"
+        if obstacle is not None:
+            message = f"{_name(job.ref)} {survivors.describe(job, obstacle)}"
+            yield CapacityFinding("stop", instance.node, message, downgrade=obstacle == "NewerSpec")
 
 
 def _runs(tx: Tx, since: float) -> Iterator[CapacityFinding]:

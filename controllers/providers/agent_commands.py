@@ -90,6 +90,8 @@ class StartRequest:
     """For a job with `requiredPaths`: its earlier attempts never ran, because nodes have rejected them."""
     owner_generation: int = 0
     """The release that the instance runs, for logs and reports. It is not sent to the agent."""
+    stamp: str = ""
+    """A `StartStamp` in JSON."""
 
     @property
     def image(self) -> str:

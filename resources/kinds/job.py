@@ -31,6 +31,7 @@ from rmctl.resources.kinds.job_fields.probe_trial import ProbeTrial
 from rmctl.resources.kinds.job_fields.protection import Protection
 from rmctl.resources.kinds.job_fields.references import READY, Place
 from rmctl.resources.kinds.job_fields.startup import Startup
+from rmctl.resources.kinds.job_fields.survivor import Survivor
 from rmctl.resources.kinds.job_fields.tasks import MAX_SLOTS, TaskProgress, Tasks
 from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Number, Text, Timestamp
@@ -801,6 +802,8 @@ class JobStatus(Status):
     """The spec generation that the current run started with."""
     restored_generation: int = 0
     """The generation that the last restore of the server gave the job. Later starts use it as their `runGeneration`."""
+    survivor: Survivor | None = None
+    """After a restore of the server, a running instance that is not in the backup and has not been adopted yet."""
     run_fingerprint: str = ""
     """A digest of the spec fields that trigger a restart when changed, as they were when the instance started."""
     attempt: int = 0

@@ -42,9 +42,14 @@ class CapacityFinding:
     kind: str
     node: str
     message: str
+    downgrade: bool = False
+    """For `stop`: the job would, or may, start again with an older spec."""
 
     def document(self) -> Document:
-        return {"kind": self.kind, "node": self.node, "message": self.message}
+        document: Document = {"kind": self.kind, "node": self.node, "message": self.message}
+        if self.downgrade:
+            document["downgrade"] = True
+        return document
 
 
 def audit(tx: Tx, strays: Iterable[Instance] = ()) -> tuple[CapacityFinding, ...]:

@@ -342,6 +342,7 @@ class ElasticFleet:
         credential = f"the-credential-of-{agent.name}-which-is-long-enough{agent.rejoins or ''}"
         instances = tuple(instance for instance in agent.instances.values() if instance.alive)
         hello = Hello(agent.name, "boot", agent.inventory, instances, credential, agent.token, report_seq=agent.reports)
+        hello = replace(hello, stamps={start.instance: start.stamp for start in agent.starts})
         welcome = self.facts.hello(replace(hello, copies=None if agent.is_old else agent.copies.reports()))
         assert isinstance(welcome, Welcomed), welcome
         self.agents[agent.name] = agent

@@ -84,8 +84,12 @@ async def _control(request: Request, target: ActionTarget, form: Form, body: dic
     return f"The run {outcome}."
 
 
-async def _confirm_resume(_request: Request, _target: ActionTarget) -> Confirmation:
-    return Confirmation("The server will start and stop jobs again, and immediately process any pending work.")
+async def _confirm_resume(request: Request, _target: ActionTarget) -> Confirmation:
+    audit = await call(request, "GET", f"{ROOT}/audit/capacity")
+    return Confirmation(
+        "The server will start and stop jobs again, and immediately process any pending work.",
+        warnings=tuple(finding["message"] for finding in audit.body["findings"] if finding.get("downgrade")),
+    )
 
 
 async def _resume(request: Request, _target: ActionTarget, _form: Form) -> str:

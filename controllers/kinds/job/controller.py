@@ -22,6 +22,7 @@ from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.moves import progress as moves
 from rmctl.controllers.kinds.job.place import launches, member_turns, queueing, tenure
 from rmctl.controllers.kinds.job.replace import (
+    adoption,
     control,
     cron,
     end_time,
@@ -198,6 +199,8 @@ class JobController:
         if isinstance(view, ArrayView):
             return array_controller.decide(resource, view, facts)
         builder = DecisionBuilder.of(resource, view, facts)
+        if resource.status.survivor is not None:
+            return adoption.decide(builder, resource.status.survivor).decision()
         if (amendment := tenure.amend(builder, tenure.list_in_use(builder))) is not None:
             return amendment
         builder = _run(ACCEPT, builder)

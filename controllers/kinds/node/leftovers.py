@@ -13,12 +13,13 @@ STOP_MARGIN_SECONDS = 15.0
 
 
 def observe(node: Node, allocations: Sequence[Allocation], reader: FleetReader) -> list[Job]:
-    """Return the jobs that have a live instance without an allocation."""
+    """Return the jobs that have a live instance without an allocation, and are not about to adopt it."""
     if not any(row.reason in (UNREACHABLE, STOPPING) for row in node.status.no_schedule):
         return []
     allocated = {allocation.instance for allocation in allocations}
     uids = {row.uid for row in reader.instances(node=node.name) if row.alive and row.id not in allocated}
-    return [job for uid in sorted(uids) if isinstance(job := reader.by_uid(uid), Job)]
+    jobs = (reader.by_uid(uid) for uid in sorted(uids))
+    return [job for job in jobs if isinstance(job, Job) and job.status.survivor is None]
 
 
 def find_deadline(node: Node, jobs: Sequence[Job], now: float) -> float | None:

@@ -56,6 +56,21 @@ def spec_version(spec: JobSpec) -> str:
     return fingerprint({"run": run, "files": {path: file.content for path, file in spec.files.items()}})
 
 
+def timeless_version(spec: JobSpec) -> str:
+    """Return the run fingerprint without the times of a restart and a pull, which no second apply would reproduce."""
+    if spec.restarted_at is not None:
+        spec = updated(spec, restarted_at=None)
+    if spec.pulled is not None:
+        spec = updated(spec, pulled=updated(spec.pulled, at=0.0))
+    return run_fingerprint(spec)
+
+
+def is_survivor_version(job: Job, spec: JobSpec) -> bool:
+    """Return True if a restored server has found the job running this spec."""
+    survivor = job.status.survivor
+    return survivor is not None and survivor.stamp.version == timeless_version(spec)
+
+
 def policy_of(owner: Bundle | NodeService, change: RolloutOrigin, specs: Iterable[tuple[JobSpec, JobSpec]]) -> Policy:
     """Build the rollout policy. Plain restarts skip the canary, and so do the entries that an undo rolls back.
 
@@ -158,6 +173,7 @@ def with_pending_change(
         member,
         protected=member.serving and protection_in_force(job, Budget.of(owner), now, jump) is not None,
         untried=awaits_reload or job.status.run_fingerprint != run_fingerprint(job.spec),
+        runs_version=is_survivor_version(job, desired) and not is_survivor_version(job, job.spec),
         only_restarts=is_later and owner.status.rollout.is_active and is_restart(job.spec, desired),
     )
 

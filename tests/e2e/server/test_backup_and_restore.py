@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
+import signal
 import sqlite3
 import subprocess
 import threading
@@ -16,6 +18,7 @@ from rmctl.cli.client.transport.address import parse_address
 from rmctl.cli.client.transport.http import ApiClient
 from rmctl.cli.errors import ApiStatusError
 from tests.support.fleet import SLEEPER, Fleet, Process, a_fleet
+from tests.support.job_streams import Terminal
 from tests.support.waiting import until
 
 
@@ -105,6 +108,71 @@ def test_a_reapplied_lost_change_runs_on_its_first_attempt(site: Site, tmp_path:
     assert site.rmctl("resume", "server").code == 0
     assert site.rmctl("apply", "-f", "-", "--wait", stdin=changed).code == 0
     assert site.rmctl("get", "job/shop/primary/main", "-o", "jsonpath={.status.attempt}").out == "1\n"
+
+
+def restore(site: Site, file: Path) -> None:
+    site.stop()
+    assert site.rmctl("restore", str(file), "--replace").code == 0
+    site.start()
+
+
+def assert_resumes_with(site: Site, pids: set[str]) -> None:
+    """The new job starts only after the agent has reconnected, and has been told what to stop."""
+    assert site.rmctl("resume", "server").code == 0
+    site.run("after")
+    assert pids < site.pids()
+    assert all(Path(f"/proc/{pid}").exists() for pid in pids)
+    assert json.loads(site.rmctl("audit", "capacity", "-o", "json").out)["findings"] == []
+
+
+def test_resume_asks_before_a_downgrade_and_keeps_a_reapplied_spec_running(site: Site, tmp_path: Path) -> None:
+    file, changed = tmp_path / "backup.db", SLEEPER.replace("NAME", "shop").replace("1000", "2000")
+    site.run("shop")
+    site.run("restarted")
+    assert site.rmctl("backup", str(file)).code == 0
+    assert site.rmctl("apply", "-f", "-", "--wait", stdin=changed).code == 0
+    assert site.rmctl("restart", "restarted").code == 0
+    before = site.pids()
+    restore(site, file)
+    until(lambda: site.rmctl("audit", "capacity").out, lambda audit: "resuming downgrades it" in audit)
+    with Terminal(site.fleet, "resume", "server") as terminal:
+        assert "job/shop/primary/main is running a newer spec" in terminal.expect("Continue?")
+        terminal.type("n\n")
+        terminal.expect("nothing was changed")
+    assert site.rmctl("apply", "-f", "-", "--wait", stdin=changed).code == 0
+    assert_resumes_with(site, before)
+
+
+@pytest.mark.night
+def test_a_node_that_connects_after_the_resume_keeps_its_protected_job(site: Site, tmp_path: Path) -> None:
+    file = tmp_path / "backup.db"
+    site.run("shop")
+    assert site.rmctl("protect", "bundle/shop", "--for", "1h").code == 0
+    assert site.rmctl("backup", str(file)).code == 0
+    (first,) = site.pids()
+    os.kill(int(first), signal.SIGKILL)
+    before = until(site.pids, lambda pids: pids and first not in pids)
+    site.fleet.agents["mybox"].popen.kill()
+    restore(site, file)
+    assert site.rmctl("resume", "server").code == 0
+    site.fleet.restart_agent("mybox", "--capacity", "4")
+    assert_resumes_with(site, before)
+
+
+@pytest.mark.night
+def test_a_rollout_that_was_in_progress_in_the_backup_restarts_nothing(site: Site, tmp_path: Path) -> None:
+    file = tmp_path / "backup.db"
+    manifest = SLEEPER.replace("NAME", "shop") + "      count: 3\n  update: {canary: 1}\n"
+    for text in (manifest, manifest.replace("1000", "2000")):
+        assert site.rmctl("apply", "-f", "-", "--wait", stdin=text).code == 0
+    assert site.rmctl("backup", str(file)).code == 0
+    recorded = site.pids()
+    assert site.rmctl("promote", "bundle/shop").code == site.rmctl("wait", "bundle/shop").code == 0
+    before = site.pids()
+    assert len(before - recorded) == 2
+    restore(site, file)
+    assert_resumes_with(site, before)
+    assert site.rmctl("wait", "bundle/shop").code == 0
 
 
 def test_a_watch_from_before_the_restore_must_relist(site: Site, tmp_path: Path) -> None:

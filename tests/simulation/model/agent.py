@@ -288,6 +288,7 @@ class SimAgent:
             report_seq=self._last,
             copies=self.machine.volumes.reports(),
             ranks=self.ranks.reports,
+            stamps={name: process.command.stamp for name, process in self.machine.processes.items() if process.alive},
             uptime=1 + self.world.scheduler.monotonic,
             progress={facts.id: progress for facts in instances if (progress := self._progress_of(facts))},
         )

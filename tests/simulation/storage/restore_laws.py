@@ -5,6 +5,7 @@
 3. A volume with a policy is never offered only a reset.
 4. A job runs twice only if the audit has said that it starts.
 5. A machine that returns late stops no job whose data the operator has chosen.
+6. A job without data keeps its process if its node has connected before the server is resumed.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from tests.support.copies import FakeCopy
 
 if TYPE_CHECKING:
     from tests.simulation.model.agent import SimAgent
+    from tests.simulation.model.machine import Process
     from tests.simulation.world import World
 
 
@@ -49,6 +51,7 @@ class RestoreLaws(Laws):
         super().__init__(world)
         self.announced = ""
         self.is_data_chosen = False
+        self.kept: list[Process] = []
         self._survivor = survivor
         self._acceptable = self._list_latest_backups(snapshot_at) if survivor is None else [survivor.writes]
 
@@ -62,6 +65,9 @@ class RestoreLaws(Laws):
     def committed(self, notes: Sequence[object]) -> None:
         if self._survivor is not None and self._survivor.state == "retired":
             self.world.fail(DataLost(f"the copy of {self._survivor.ref.volume} that was in use has been retired"))
+        for process in self.kept:
+            if process.facts.cause == "stopped":
+                self.world.fail(WrongStop(f"{process.facts.job} was stopped, although it ran the recorded spec"))
         for note in notes:
             if isinstance(note, ResourceWritten) and isinstance(volume := note.resource, Volume):
                 message = volume.status.conditions[0].message

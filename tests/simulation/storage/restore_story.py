@@ -111,6 +111,8 @@ class RestoreStory:
         def resume(tx: Tx) -> None:
             findings = restart_audit.audit(tx, world.server.facts.strays())
             laws.announced = " ".join(finding.message for finding in findings if finding.kind == "start")
+            heard = {facts.node for facts in nodes.all_facts(tx) if facts.epoch}
+            laws.kept = [each for each in world.processes() if each.facts.node in heard and not each.command.mounts]
             pauses.resume_effects(tx)
 
         self._sleep(self._pick((0.5, 6.0)))

@@ -44,6 +44,7 @@ from rmctl.resources.kinds.job_fields.probe_trial import ProbeTrial
 from rmctl.resources.kinds.job_fields.protection import Protection
 from rmctl.resources.kinds.job_fields.references import Place
 from rmctl.resources.kinds.job_fields.startup import Startup
+from rmctl.resources.kinds.job_fields.survivor import StartStamp, Survivor
 from rmctl.resources.kinds.job_fields.tasks import TaskProgress
 from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.names import Ref
@@ -64,6 +65,7 @@ CHANGED_VALUES: dict[str, Any] = {
     "instance_id": "i",
     "run_generation": 7,
     "restored_generation": 7,
+    "survivor": Survivor(instance="i", stamp=StartStamp(version="other")),
     "run_fingerprint": "other",
     "pending_fingerprint": "other",
     "attempt": 7,

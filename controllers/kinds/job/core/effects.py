@@ -50,6 +50,7 @@ def start(
     table: Document | None = None,
     after: tuple[str, ...] = (),
     owner_generation: int = 0,
+    stamp: str = "",
 ) -> Effect:
     """Build a StartJob effect. `key` is the instance key and defaults to the job's role.
 
@@ -77,6 +78,7 @@ def start(
         leader_port=None if leader is None else leader.port,
         after=after,
         owner_generation=owner_generation,
+        stamp=stamp,
         is_first_run=is_first_run and instance.attempt > 1,
     )
     document = request.to_document() | filled_values(job.spec) | ready_lists.request_fields(job.spec)

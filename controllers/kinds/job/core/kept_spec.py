@@ -115,6 +115,9 @@ def _can_restart(kept: DecisionBuilder) -> bool:
     assert kept.stored is not None
     if kept.outdated or not is_service(kept.stored.job.spec) or kept.view.missing_secret is not None:
         return False
+    is_reapplied = kept.view.awaits_resume and _is_kept_since_restore(kept.stored)
+    if is_reapplied and kept.wanted_life in (None, "allocated", "unsent", "ended"):
+        return False  # the change may have run since the backup, so the kept spec would be a downgrade
     for mount, name in job.spec.volumes.items():
         volume = kept.view.volumes.get(name)
         if volume is None or volume.deleting or not volume.is_for(job.claim_on(mount)):
@@ -124,6 +127,11 @@ def _can_restart(kept: DecisionBuilder) -> bool:
     if allocation is not None and kept.wanted_life in ("ended", "presumedLost"):
         kept = exits.after_end(kept, allocation, kept.states[allocation.instance])
     return kept.status.verdict is None and kept.status.phase != "completed"
+
+
+def _is_kept_since_restore(builder: DecisionBuilder) -> bool:
+    kept = builder.view.kept
+    return kept is not None and kept.generation >= builder.status.restored_generation
 
 
 def is_reload_held(builder: DecisionBuilder) -> bool:

@@ -28,6 +28,8 @@ WRITE = "WriteFiles"
 KEY_PREFIX = "lists/"
 KEPT_SUFFIX = "/kept"
 """Ends the key of a write of the kept spec's files, which the same generation's own files may follow."""
+ADOPTED = "adopted"
+"""Marks a start that was recorded after a restore. The files that its instance has now are unknown."""
 FIELD = "readyLists"
 """The field of a start or write request that holds each ready list's addresses, keyed by entry."""
 REPLICA = "replica"
@@ -131,7 +133,8 @@ def _write(builder: DecisionBuilder, sent: Sequence[EffectRecord]) -> DecisionBu
     lists = {entry: _current(job.spec, entry) or old for entry, old in request.get(FIELD, {}).items()}
     fields = {FIELD: lists, TABLE: table, **_replica_field(job.spec)}
     fields = {name: value for name, value in fields.items() if name in request}
-    if all(record.request.get(name) == value for record in sent for name, value in fields.items()):
+    is_sent = all(record.request.get(name) == value for record in sent for name, value in fields.items())
+    if is_sent and not (fields and ADOPTED in request):
         return builder
     if any(not write.final for write in writes):
         return builder

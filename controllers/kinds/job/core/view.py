@@ -166,6 +166,8 @@ class JobView:
     new_routes: Sequence[Route] = ()
     """For a job of the edge, the host routes that were created recently."""
     server_started_at: float = 0.0
+    awaits_resume: bool = False
+    """The server has been restored, and is still paused. Read only if the job has a survivor or a kept spec."""
     budget: Budget = DEFAULT_BUDGET
     owner_restarted_at: float | None = None
     kept: KeptSpec | None = None
@@ -310,6 +312,8 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
         if allocation.reserved_until is not None:
             own = changed(own, rivals=reader.rivals(job))
             break
+    if job.status.survivor is not None or (has_kept_spec and job.status.restored_generation):
+        own = changed(own, awaits_resume=reader.awaits_resume())
     essentials = _essentials(siblings)
     vacated = _vacated_nodes(job, own) if essentials else ()
     migrations = reader.migrations(job)

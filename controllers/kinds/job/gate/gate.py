@@ -81,6 +81,12 @@ def skip_restored_ids(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.with_status(run_generation=builder.status.next_run_generation)
 
 
+def adopt(builder: DecisionBuilder, survivor: InstanceId) -> DecisionBuilder:
+    """Desire the instance with which a lost database has already replaced the desired one."""
+    issued = max(builder.status.issued, builder.status.attempt)
+    return builder.with_status(run_generation=survivor.generation, attempt=survivor.attempt, issued=issued)
+
+
 def attempt_of(builder: DecisionBuilder, number: int) -> InstanceId:
     """Return the instance with this attempt number in the current run."""
     return InstanceId(builder.job.uid, builder.status.run_generation, number)

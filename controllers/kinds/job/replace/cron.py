@@ -82,6 +82,14 @@ def suspend(builder: DecisionBuilder, detail: str) -> DecisionBuilder:
     return _update_cron_status(_close_run(builder, "stopped", detail), suspended=True, next_run_time=None)
 
 
+def adopt_run(builder: DecisionBuilder, time: float) -> DecisionBuilder:
+    """Open a run that began after the server's backup. Like the runs in between, the backup's own leaves no record."""
+    cron_status = builder.status.schedule or Clock(since=time, served=(), restarted_at=builder.job.spec.restarted_at)
+    if cron_status.run is not None and cron_status.run.time == time:
+        return builder
+    return builder.with_status(schedule=updated(cron_status, run=Run(time=time), since=max(cron_status.since, time)))
+
+
 def close_failed_run(builder: DecisionBuilder) -> DecisionBuilder:
     """End the current cron run if an earlier step marked the job as failed."""
     return after_end(builder) if builder.status.verdict else builder

@@ -133,4 +133,7 @@ def _last_sent(builder: DecisionBuilder, instance: InstanceId) -> tuple[Document
         if write.state == "applied" or (write.attempts and not ready_lists.is_list_write(write)):
             return _files_in(write), write.state == "applied"
     start = instances.start_of(builder.view, str(instance))
-    return (NO_FILES, False) if start is None else (_files_in(start), True)
+    if start is None:
+        return NO_FILES, False
+    files = _files_in(start)
+    return files, not (files and ready_lists.ADOPTED in start.request)

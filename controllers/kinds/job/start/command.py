@@ -8,8 +8,14 @@ from rmctl.controllers.kinds.job.core import effects, ready_lists
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import InstanceId
 from rmctl.controllers.kinds.job.start import image_volumes, ranks, volumes
+from rmctl.controllers.kinds.job.start.cron_report import open_run
 from rmctl.controllers.workloads.disruption.stop_chain import dependency_names
+from rmctl.controllers.workloads.peers import restarting_references
+from rmctl.controllers.workloads.rollout.inputs import timeless_version
+from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.kinds.job import Job, JobStatus, Move
+from rmctl.resources.kinds.job_fields.references import format_peers
+from rmctl.resources.kinds.job_fields.survivor import StartStamp
 from rmctl.resources.records.effect import Effect
 
 
@@ -33,6 +39,7 @@ def build_start(
         status=status,
         owner_generation=job.spec.owner_generation,
         after=dependency_names(job, view.sibling_jobs),
+        stamp=stamp_of(builder, devices, status).model_dump_json(by_alias=True, exclude_defaults=True),
     )
     if move is not None:
         return start(move.gpu_index, key=target_key(job, move), takes_over=move.strategy == "handover")
@@ -44,6 +51,24 @@ def build_start(
         table=view.table and ready_lists.table_for_start(builder),
     )
     return effect if leader is None else effects.prepare(effect, instance)  # a gang's members begin together
+
+
+def stamp_of(builder: DecisionBuilder, devices: tuple[str, ...], status: JobStatus) -> StartStamp:
+    spec = builder.job.spec
+    run = open_run(status)
+    addresses = format_peers(spec.peers)
+    peers = {key: addresses[key] for key in restarting_references(spec, list(addresses))}
+    copies = {name: mount["name"] for name, mount in volumes.mounts(builder).items()}
+    return StartStamp(
+        version=timeless_version(spec),
+        restarted_at=spec.restarted_at,
+        peers=fingerprint(peers) if peers else "",
+        copies=fingerprint(copies) if copies else "",
+        devices=devices,
+        on_disconnect=spec.on_disconnect,
+        time_limit_seconds=spec.time_limit_seconds,
+        run_time=None if run is None else run.time,
+    )
 
 
 def target_key(job: Job, move: Move) -> str:

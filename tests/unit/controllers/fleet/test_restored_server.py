@@ -127,6 +127,7 @@ def test_the_audit_says_that_a_job_which_has_moved_will_run_twice(fleet, tmp_pat
     back_up(tmp_path)
     migrate(fleet)
     fleet.advance(5)
+    fleet.agents["b"].starts.clear()  # like an older agent, it reports no stamp
 
     restore_server(fleet, tmp_path, resume=False)
     fleet.advance(2)
