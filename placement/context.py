@@ -20,7 +20,7 @@ class PlanContext(NamedTuple):
     """Nodes that host a member of the co-located group, or None if no member has been placed yet."""
     group_reason: str
     zones: tuple[tuple[str, frozenset[str]], ...]
-    """Each peer job that has already been placed, paired with the zones that it is running in."""
+    """If `sameAz` is hard, each peer job that has been placed, paired with the zones that it is running in."""
     peer_zones: frozenset[str]
     """The zones in which peer jobs are running, excluding the unknown zone ""."""
     plugins: PluginRun | None = None
@@ -40,8 +40,9 @@ def context_of(request: Request, fleet: FleetView, tier: TierPolicy, plugins: Se
             group_reason = f"the job must run with {spoken(owner)} on {nodes[0]}"
         group.update(nodes)
     peers = request.peers - {request.owner} if request.same_zone != "off" else ()
-    zones = [(owner, peer_zones) for owner in sorted(peers) if (peer_zones := fleet.zones_of(owner))]
-    near = frozenset({zone for _, peer_zones in zones for zone in peer_zones if zone})
+    binding = sorted(peers) if request.same_zone == "hard" else ()
+    zones = [(owner, peer_zones) for owner in binding if (peer_zones := fleet.zones_of(owner))]
+    near = frozenset({node.zone for node in map(fleet.node, fleet.nodes_of_any(peers)) if node and node.zone})
     members = sorted(request.members - {request.owner}) if request.spreads_zones else ()
     return PlanContext(
         tier,

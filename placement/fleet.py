@@ -186,6 +186,10 @@ class FleetView:
         nodes = filter(None, map(self.node, self._owners.get(owner, _NO_NODES)))
         return frozenset({node.zone for node in nodes})
 
+    def nodes_of_any(self, owners: Iterable[str]) -> frozenset[str]:
+        """Return the names of the nodes on which at least one of these owners has a claim."""
+        return frozenset({name for owner in owners for name in self._owners.get(owner, _NO_NODES)})
+
     def claims_of(self, owner: str) -> list[Claim]:
         """Return the owner's claims, by node."""
         held = (self._claims_by_node.get(name, _NO_CLAIMS) for name in self.nodes_of(owner))

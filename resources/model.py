@@ -82,12 +82,18 @@ F = TypeVar("F", bound=Frozen)
 
 
 def updated(value: F, /, **fields: Any) -> F:
-    """Return a copy with these fields changed, without validating their values. Raises TypeError for other names."""
-    declared = type(value).model_fields
-    for name in fields:
-        if name not in declared:
+    """Return the model with these fields changed, without validating their values. Raises TypeError for other names.
+
+    Most steps of a reconcile change nothing. They get the same model back, so its `model_fields_set` does not grow.
+    """
+    current = vars(value)
+    differs = False
+    for name, new in fields.items():
+        if name not in current:
             raise TypeError(f"{type(value).__name__} has no field {name}")
-    return value.model_copy(update=fields)
+        if new is not current[name]:
+            differs = True
+    return value.model_copy(update=fields) if differs else value
 
 
 def duplicates(names: Iterable[str]) -> list[str]:

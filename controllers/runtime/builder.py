@@ -38,7 +38,8 @@ class Builder(Generic[S]):
     remove: bool = False
 
     def with_status(self, **fields: Any) -> Self:
-        return changed(self, status=updated(self.status, **fields))
+        status = updated(self.status, **fields)
+        return self if status is self.status else changed(self, status=status)
 
     def requeue_at(self, *times: float | None) -> Self:
         """Request another reconcile no later than the earliest of these Unix times."""

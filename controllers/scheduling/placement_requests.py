@@ -107,7 +107,8 @@ def request_for(
 
     The first job of a co-located group to be placed requests capacity, ports and labels for the whole group.
     """
-    replica, entry = [sibling for sibling in siblings if sibling.spec.role == spec.role], spec.entry
+    entry = spec.entry
+    replica, other_replica = _split_by_role(siblings, spec.role)
     group = [sibling for sibling in replica if spec.is_colocated_with(sibling.spec)] if spec.co_locate_with else []
     first = not any(fleet.nodes_of(sibling.owner) for sibling in group)
     unplaced = [sibling for sibling in group if not sibling.has_completed] if first else []
@@ -164,7 +165,7 @@ def request_for(
         separate=_owners(ref, spec, spec.separate_from),
         members=frozenset({sibling.owner for sibling in replica if sibling.entry == entry}),
         spreads_zones=spec.same_az == "off" and not spec.runs_to_completion,
-        forbid=_forbid(spec, siblings, fleet),
+        forbid=_forbid(spec, other_replica, fleet),
         same_zone=spec.same_az,
         peers=frozenset({sibling.owner for sibling in replica}),
         images=frozenset(map(short_reference, spec.images)),
@@ -183,6 +184,17 @@ def request_for(
     if fleet.proxy_targets and (stale := stale_ports.exclusions(request, fleet)):
         return replace(request, excluded={**request.excluded, **stale}, second_chance=second_chance.difference(stale))
     return request
+
+
+def _split_by_role(siblings: Sequence[SiblingSpec], role: str) -> tuple[list[SiblingSpec], list[SiblingSpec]]:
+    same = []
+    others = []
+    for sibling in siblings:
+        if sibling.spec.role == role:
+            same.append(sibling)
+        else:
+            others.append(sibling)
+    return same, others
 
 
 def _named_bookings(ref: Ref, spec: JobSpec, fleet: FleetView) -> list[Claim]:
@@ -342,17 +354,16 @@ def _owners(ref: Ref, spec: JobSpec, names: Sequence[str]) -> frozenset[str]:
     return frozenset(f"{ref.project}/{JobKey(spec.bundle, spec.role, name).wire}" for name in names)
 
 
-def _forbid(spec: JobSpec, siblings: Sequence[SiblingSpec], fleet: FleetView) -> Forbid:
+def _forbid(spec: JobSpec, others: Sequence[SiblingSpec], fleet: FleetView) -> Forbid:
     """Return the other replica's nodes, zones and clouds that the job must avoid. Only backups carry the rules."""
-    others = [sibling for sibling in siblings if sibling.spec.role != spec.role]
     if not others:
         return NO_FORBID
-    names = {name for other in others for name in fleet.nodes_of(other.owner)}
+    names = fleet.nodes_of_any(other.owner for other in others)
     nodes = [node for name in sorted(names) if (node := fleet.node(name)) is not None]
     flags = spec.forbid if spec.role == "backup" else others[0].spec.forbid
     zoned = nodes if flags.same_az == "forbid" else []
     return Forbid(
-        nodes=frozenset(names) if flags.same_node == "forbid" else frozenset(),
+        nodes=names if flags.same_node == "forbid" else frozenset(),
         zones=frozenset(node.zone for node in zoned),
         zone_clouds=frozenset(node.cloud for node in zoned),
         clouds=frozenset(node.cloud for node in nodes if node.cloud) if flags.same_cloud == "forbid" else frozenset(),

@@ -315,7 +315,7 @@ def node_to_add(request: Request, fleet: FleetView, tier: TierPolicy) -> NodeVie
         pool=request.pool,
         tier=tier.name,
         cloud=tier.kind,
-        zone=peer_zones[0] if peer_zones and request.same_zone == "hard" else "",
+        zone=peer_zones[0] if peer_zones else "",
         capacity=Amounts(size * 1000, size, requested.memory_mib, requested.counted),
         labels={key: ("" if value == ANY_VALUE else value, "system") for key, value in request.labels.items()}
         | _labels_for(request.selector),

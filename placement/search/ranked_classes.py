@@ -71,6 +71,7 @@ def ranked_classes(request: Request, context: PlanContext, ranking: Ranking, ind
         request.forbid[1:],
         request.same_zone,
         frozenset({zones for _, zones in context.zones}),
+        context.peer_zones,
         request.want is not None,
         request.lease,
     )

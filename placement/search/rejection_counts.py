@@ -46,7 +46,7 @@ class BucketReasons:
             tuple(request.labels.items()),
             request.selector_in_force,
             (request.tenant, request.template, request.override_reservation, request.lease, request.exclusive),
-            context.zones if request.same_zone == "hard" else None,
+            context.zones,
             None if context.group is None else context.group_reason,
             self._known,
             self.tiers,

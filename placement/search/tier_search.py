@@ -43,7 +43,7 @@ class TierSearch:
         self._ranked: dict[tuple[str, frozenset[str]], list[Ranked]] = {}
         bucket_index = self.index.bucket_index(request)
         self.special = _special_nodes(request, fleet, self.index)
-        with_siblings = frozenset(chain.from_iterable(map(fleet.nodes_of, request.members)))
+        with_siblings = fleet.nodes_of_any(request.members)
         if not _siblings_only_lower_the_rank(request, policy, self.context):
             self.special |= with_siblings
         self.crowded = with_siblings - self.special
@@ -145,8 +145,7 @@ def _exclusion(
     context: PlanContext,
 ) -> ExclusionCheck | None:
     """Build the exclusion check for bucketed nodes, or return None if no node can be excluded."""
-    avoided = (name for owner in request.separate for name in fleet.nodes_of(owner))
-    skip = special.union(request.excluded, avoided)
+    skip = special.union(request.excluded, fleet.nodes_of_any(request.separate))
     if not (skip or ports or context.plugins is not None):
         return None
     return ExclusionCheck(request, skip, map(index.nodes_using, ports), index.members, context.plugins)

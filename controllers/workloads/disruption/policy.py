@@ -541,7 +541,7 @@ def peers_of(job: Job, siblings: Sequence[Job], *, with_stopped: bool) -> list[J
     return [
         other
         for other in siblings
-        if is_same_group(job, other) and not other.deleting
+        if not other.deleting and is_same_group(job, other)
         if other.status.phase != "completed" and other.spec.schedule is None and other.spec.gang_size is None
         if with_stopped or other.spec.active or is_serving(other)
     ]

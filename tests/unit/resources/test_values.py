@@ -73,6 +73,13 @@ def test_updated_rejects_what_is_not_a_field(name: str) -> None:
         updated(JobStatus(), attempt=2, **{name: 5})
 
 
+def test_updated_copies_only_if_a_field_gets_another_object() -> None:
+    status = JobStatus(attempt=1)
+    assert updated(status, attempt=1, node=None) is status
+    assert updated(status, attempt=1, node="a") == JobStatus(attempt=1, node="a")
+    assert updated(status, attempt=True).attempt is True
+
+
 def test_model_copy_of_a_users_model_accepts_any_name() -> None:
     class SiteSpec(Spec):
         size: int = 1

@@ -6,6 +6,7 @@ from collections import Counter
 from contextlib import ExitStack, closing
 from functools import partial
 from itertools import count
+from unittest.mock import patch
 
 import pytest
 
@@ -13,6 +14,7 @@ from benchmarks.one_thread import SingleThreadedServer
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.kinds.drain.controller import DrainController
 from rmctl.controllers.registry import CONTROLLERS
+from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.pauses import PAUSED
@@ -100,6 +102,28 @@ def test_function_calls_stay_below_their_ceilings(a_server):
 def test_a_member_of_a_large_bundle_costs_little_more_than_one_of_a_small_bundle(a_server, nodes):
     small, large = start_members(a_server(nodes), 8, bundles=2), start_members(a_server(nodes), 64)
     assert large.calls <= 1.3 * small.calls
+
+
+def test_each_sibling_adds_few_calls_to_the_start_and_the_deletion_of_a_member(a_server):
+    def calls(members):
+        server = a_server(10)
+        start = start_members(server, members, bundles=64 // members)
+        server.wait(1.0)
+        with work_per_job(server, 64) as deletion:
+            server.delete()
+        return start.calls, deletion.calls
+
+    start, deletion = ((large - small) / 32 for small, large in zip(calls(32), calls(64), strict=True))
+    assert start < 3.5
+    assert deletion < 2.5
+
+
+def test_a_step_that_changes_nothing_does_not_copy_the_status(a_server):
+    server = a_server(10)
+    with patch.object(JobStatus, "model_copy", autospec=True, side_effect=JobStatus.model_copy) as copy:
+        server.run(1)
+        server.delete()
+    assert copy.call_count <= 30
 
 
 @pytest.mark.parametrize("jobs", [100, pytest.param(400, marks=[pytest.mark.night, pytest.mark.timeout(900)])])

@@ -7,6 +7,8 @@ from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import Exited, InstanceState, NodeLost, StartRefused
 from rmctl.controllers.kinds.job.core.life import REPLACEABLE
 from rmctl.controllers.kinds.job.core.restart_policy import InstanceEnd, Recovery
+from rmctl.controllers.kinds.job.core.view import essentials
+from rmctl.controllers.workloads.retry_rules import find_final_failure
 from rmctl.resources.kinds.job import Job, LastExit
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
@@ -59,10 +61,10 @@ def find_breaking_job(builder: DecisionBuilder) -> Job | None:
     spec = builder.job.spec
     if spec.schedule is not None or "ended" in spec.after.values() or builder.status.retry is not None:
         return None
-    siblings = (DecisionBuilder.of(job, view, builder.facts) for job, view in builder.view.essential_peers)
-    return builder.view.failed_essential or next(
-        (sibling.job for sibling in siblings if _is_about_to_fail(sibling)), None
-    )
+    siblings = () if spec.node_service else builder.view.sibling_jobs
+    failed = essentials(other for other in siblings if other.status.verdict)
+    peers = (DecisionBuilder.of(job, view, builder.facts) for job, view in builder.view.essential_peers)
+    return find_final_failure(failed, siblings) or next((peer.job for peer in peers if _is_about_to_fail(peer)), None)
 
 
 def _is_about_to_fail(builder: DecisionBuilder) -> bool:

@@ -22,7 +22,7 @@ class InstanceId(NamedTuple):
     attempt: int
 
     def __str__(self) -> str:
-        return f"{self.uid}.{self.generation}.{self.attempt}"
+        return _format_id(self.uid, self.generation, self.attempt)
 
     @property
     def start_key(self) -> str:
@@ -54,7 +54,11 @@ def parse_id(text: str) -> InstanceId:
 
 def wanted(uid: str, status: JobStatus) -> str:
     """Return the ID of the job's desired instance."""
-    return str(InstanceId(uid, status.run_generation, status.attempt))
+    return _format_id(uid, status.run_generation, status.attempt)
+
+
+def _format_id(uid: str, generation: int, attempt: int) -> str:
+    return f"{uid}.{generation}.{attempt}"
 
 
 class NotStarted(NamedTuple):

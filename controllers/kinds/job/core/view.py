@@ -27,7 +27,7 @@ from rmctl.controllers.workloads.dependencies import (
     replica_dependencies,
 )
 from rmctl.controllers.workloads.disruption.policy import Budget, co_located, is_same_group, is_serving
-from rmctl.controllers.workloads.retry_rules import Proof, find_final_failure, find_proof, keeps_trying
+from rmctl.controllers.workloads.retry_rules import Proof, find_proof, keeps_trying
 from rmctl.controllers.workloads.rollout.inputs import latest_restart
 from rmctl.controllers.workloads.start_needs import find_missing_secret
 from rmctl.placement import FleetView
@@ -150,6 +150,7 @@ class JobView:
     effects: Mapping[str, EffectRecord] = field(default_factory=dict)
     nodes: Mapping[str, NodeState] = field(default_factory=dict)
     siblings: Sequence[Sibling] = ()
+    """For placing, starting and moving the job. Not read if it is being deleted and has no move."""
     sibling_jobs: Sequence[Job] = ()
     """The other jobs of the same owner, for `may_disrupt`. For a node service, read only when a permit is needed."""
     address_users: Sequence[Job] = ()
@@ -254,8 +255,6 @@ class JobView:
     """The restart limit is not final for this job. Read only once it has been restarted."""
     proof: Proof | None = None
     """Which version of its entry has been ready for a minute. Read only if it keeps trying."""
-    failed_essential: Job | None = None
-    """An essential job in its bundle that has failed permanently. The bundle may not have observed that yet."""
     essential_peers: Sequence[tuple[Job, JobView]] = ()
     """The bundle's essential jobs on the node where this job's instance ended, each paired with its own view.
 
@@ -314,8 +313,6 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
             break
     if job.status.survivor is not None or (has_kept_spec and job.status.restored_generation):
         own = changed(own, awaits_resume=reader.awaits_resume())
-    essentials = _essentials(siblings)
-    vacated = _vacated_nodes(job, own) if essentials else ()
     migrations = reader.migrations(job)
     moves = bool(migrations) or job.status.move is not None
     if postponed := [record for record in own.effects.values() if record.error and not record.final]:
@@ -328,7 +325,7 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
         sibling_jobs=_siblings(job, reader) if _service_needs_permit(job, own) else siblings,
         address_users=(*siblings, *_users_in_other_bundles(job, own, reader)),
         server_started_at=reader.server_started_at,
-        siblings=_summarize(siblings, reader, is_moving=moves),
+        siblings=_summarize(siblings, reader, is_moving=moves) if moves or not job.deleting else (),
         supply=Supply.of(reader, job.spec.pool) if reader.scheduling().clouds else NO_SUPPLY,
         ended_launches=frozenset(
             launch.node for launch in job.status.launches if has_machine_ended(reader.by_name(Node, launch.node))
@@ -348,10 +345,7 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
         dependencies=read_dependencies(job, reader) if job.spec.after else (),
         replica_dependencies=[(other, _ready_on(other, reader)) for other in replica_dependencies(job, siblings)],
         is_placed_early=bool(job.spec.after) and _is_placed_early(job, siblings, reader),
-        failed_essential=find_final_failure([other for other in essentials if other.status.verdict], siblings),
-        essential_peers=tuple(
-            (other, _observe_instances(other, reader)) for other in essentials if other.status.node in vacated
-        ),
+        essential_peers=_observe_essential_peers(job, own, siblings, reader),
     )
 
 
@@ -547,7 +541,16 @@ def _users_in_other_bundles(job: Job, view: JobView, reader: FleetReader) -> lis
     return [user for user in users if user.spec.bundle != job.spec.bundle]
 
 
-def _essentials(siblings: Sequence[Job]) -> list[Job]:
+def _observe_essential_peers(
+    job: Job, view: JobView, siblings: Sequence[Job], reader: FleetReader
+) -> tuple[tuple[Job, JobView], ...]:
+    if job.deleting or not siblings or not (vacated := _vacated_nodes(job, view)):
+        return ()
+    peers = essentials(other for other in siblings if other.status.node in vacated)
+    return tuple((other, _observe_instances(other, reader)) for other in peers)
+
+
+def essentials(siblings: Iterable[Job]) -> list[Job]:
     """Return the essential siblings whose status is up to date with the bundle's last change or restart.
 
     A change or restart clears failures, so an older status may show a failure that no longer applies.

@@ -34,6 +34,8 @@ def join_moved_partner(builder: DecisionBuilder) -> DecisionBuilder:
     The restart does not count against the restart limit. A job that shares the replica's network or volumes does not
     wait for the other job to become ready, because that job starts only once this one has stopped.
     """
+    if not builder.colocated:
+        return builder
     state = builder.wanted_state
     if builder.status.move is not None or not isinstance(state, Running) or shared_node.data_node(builder):
         return builder

@@ -137,10 +137,12 @@ def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
 def report(builder: DecisionBuilder) -> DecisionBuilder:
     """Add the move to the conditions, and reconcile again when its phase times out."""
     move = builder.status.move
-    if move is None or move.is_finished:  # an update's move has no migration to enqueue the job for cleanup
-        if move is not None and move.is_replacement and _is_next_migration_due(builder, move):
+    if move is None:
+        return builder
+    if move.is_finished:  # an update's move has no migration to enqueue the job for cleanup
+        if move.is_replacement and _is_next_migration_due(builder, move):
             return builder.requeue_at(builder.now)
-        closes_at = move.steps[-1].started_at + CLOSE_SECONDS if move is not None and move.is_replacement else None
+        closes_at = move.steps[-1].started_at + CLOSE_SECONDS if move.is_replacement else None
         return builder.requeue_at(next_after(builder.now, [closes_at, _retained_until(builder)]))
     destination = f" to {move.target_node}" if move.target_node else ""
     detail = f": {move.reason}" if move.reason else ""

@@ -539,8 +539,8 @@ def _jobs_to_enqueue(builder: DecisionBuilder, *, only_untried: bool = False) ->
     return tuple(
         other.ref
         for other in builder.view.siblings
-        if spec.is_colocated_with(other.job.spec) or (spec.role, other.job.spec.role) == ("primary", "backup")
         if other.is_pending and (other.untried or not only_untried)
+        if spec.is_colocated_with(other.job.spec) or (spec.role, other.job.spec.role) == ("primary", "backup")
     )
 
 

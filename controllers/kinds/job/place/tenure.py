@@ -63,6 +63,8 @@ def amend(builder: DecisionBuilder, allocations: Sequence[Allocation]) -> Decisi
 
 def notify_reservations(builder: DecisionBuilder) -> DecisionBuilder:
     """Enqueue the job's reservations if they may have to follow it."""
+    if not builder.view.reservations:
+        return builder
     before = builder.job.status
     after = builder.status
     fields = ("observed_generation", "phase", "instance_id", "migration", "protection", "blocker", "queue", "wait")

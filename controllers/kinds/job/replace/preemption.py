@@ -64,8 +64,10 @@ def report_loans(builder: DecisionBuilder) -> DecisionBuilder:
 def report_loans_among(builder: DecisionBuilder, allocations: Iterable[Allocation]) -> DecisionBuilder:
     """Say when the job next gives way to a reservation, and have it reconciled then."""
     loans = {due: each for each in allocations if (due := gives_way_at(builder.job.spec, each)) and due > builder.now}
-    due = min(loans, default=None)
-    if due is None or builder.status.phase not in ("starting", "running"):
+    if not loans:
+        return builder
+    due = min(loans)
+    if builder.status.phase not in ("starting", "running"):
         return builder.requeue_at(due)
     if loans[due].inside is not None:
         return builder.adding_clause("it is borrowing from a reservation, until the holder needs it").requeue_at(due)

@@ -90,8 +90,7 @@ def stop_for_data(builder: DecisionBuilder) -> DecisionBuilder:
     """Replace the desired instance, without counting a restart, if a volume is held or has another copy now."""
     if builder.stored is not None:  # `track` has seen the new spec's volumes
         builder = builder.with_status(data_node=next(iter(_homes(builder)), builder.status.data_node))
-    allocation = builder.wanted_allocation
-    if not _has_volumes(builder) or allocation is None or builder.job.deleting:
+    if builder.job.deleting or not _has_volumes(builder) or (allocation := builder.wanted_allocation) is None:
         return builder
     reason = "" if builder.wanted_life in ("allocated", "ended") else _reason_to_stop(builder, allocation.node)
     if not reason:

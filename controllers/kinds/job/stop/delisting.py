@@ -38,8 +38,7 @@ def hold_stops(builder: DecisionBuilder) -> DecisionBuilder:
     """Set `status.pendingStops` to the obsolete instances that must not be stopped yet."""
     before = {stop.instance: stop for stop in builder.status.pending_stops}
     view = builder.view
-    listers = [user for user in view.address_users if user.status.ready_lists]
-    if not (before or view.routes or view.address or listers):
+    if not (before or view.routes or view.address or _may_be_in_ready_list(builder)):
         return builder
     delisted = {instance for instance, stop in before.items() if stop.dependents}  # see `stop_order`
     keep = builder.protected_instances | delisted
@@ -51,6 +50,11 @@ def hold_stops(builder: DecisionBuilder) -> DecisionBuilder:
             if stop is not None:
                 pending.append(updated(stop, drains=open_requests.may_drain(builder, stop.instance)))
     return builder.with_status(pending_stops=tuple(pending))
+
+
+def _may_be_in_ready_list(builder: DecisionBuilder) -> bool:
+    has_ports = any(row.ports for row in builder.view.instances)
+    return has_ports and any(user.status.ready_lists for user in builder.view.address_users)
 
 
 def _may_wait(builder: DecisionBuilder, allocation: Allocation, row: Instance) -> bool:
@@ -158,10 +162,9 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     """
     job = builder.job
     status = builder.status
-    stopping = (other for other in builder.view.sibling_jobs if other.status.pending_stops)
-    waiting = tuple(other.ref for other in stopping if other.spec.entry == job.spec.entry)
-    if waiting and is_serving(job) and not is_listed_as_ready(changed(job, status=status)):
-        builder = builder.adding(enqueue=waiting)
+    if builder.view.sibling_jobs and is_serving(job) and not is_listed_as_ready(changed(job, status=status)):
+        stopping = (other for other in builder.view.sibling_jobs if other.status.pending_stops)
+        builder = builder.adding(enqueue=(other.ref for other in stopping if other.spec.entry == job.spec.entry))
     if not status.pending_stops:
         return builder
     return builder.adding_clause(explain(status.pending_stops[0]))

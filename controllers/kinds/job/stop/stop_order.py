@@ -32,7 +32,8 @@ def hold_stops(builder: DecisionBuilder) -> DecisionBuilder:
     """Add the instances that are waiting for dependents to `status.pendingStops`, which `delisting` has just set."""
     before = {stop.instance: stop for stop in builder.job.status.pending_stops}
     ordered = builder.ordered | {instance for instance, stop in before.items() if stop.ordered}
-    if not (ordered and builder.view.allocations) or not any(other.spec.after for other in builder.view.sibling_jobs):
+    is_running = any(isinstance(builder.states.get(instance), Running) for instance in ordered)
+    if not is_running or not any(other.spec.after for other in builder.view.sibling_jobs):
         return builder
     pending = {stop.instance: stop for stop in builder.status.pending_stops}
     for allocation in builder.view.allocations:
