@@ -37,7 +37,7 @@ SUITES = (
     "throughput",
     "cost",
 )
-PARTS = ("cost_split", "schedulers.against_nomad", "schedulers.sbatch")
+PARTS = ("cost_split", "schedulers.against_nomad", "schedulers.against_release", "schedulers.sbatch")
 """Parts of a suite that can also run alone."""
 
 

@@ -55,8 +55,8 @@ class Rmctl(Scheduler):
     def create_request(self, name: str, command: Sequence[str]) -> HttpRequest:
         return HttpRequest("POST", f"{PROJECT}/bundles", _bundle(name, command))
 
-    def submit(self, names: Sequence[str], command: Sequence[str]) -> None:
-        documents = [_bundle(name, command) for name in names]
+    def submit(self, names: Sequence[str], command: Sequence[str], **fields: object) -> None:
+        documents = [_bundle(name, command, **fields) for name in names]
         self.send(HttpRequest("POST", f"{API}/batch", {"documents": documents, "fieldManager": "bench"}))
 
     def submit_array(self, name: str, command: Sequence[str], tasks: int, slots: int) -> None:

@@ -21,14 +21,17 @@ LOG_TAIL_CHARACTERS = 2000
 
 
 def run_isolated(
-    scenario: str, system: str, scale: float = 1, module: str = "benchmarks.schedulers.scenarios"
+    scenario: str, system: str, scale: float = 1, module: str = "benchmarks.schedulers.scenarios", tree: Path = ROOT
 ) -> dict[str, float]:
-    """Return the scenario's measurements. Prints the system's logs and raises CalledProcessError if it fails."""
+    """Return the scenario's measurements. Prints the system's logs and raises CalledProcessError if it fails.
+
+    `tree` has the source of the rmctl to measure. The scenario always comes from this checkout.
+    """
     unshare = ("unshare", "--net", "--pid", "--mount-proc", "--kill-child")
     command = (*unshare, sys.executable, "-m", module, scenario, system, str(scale))
     with tempfile.TemporaryDirectory(prefix="bench", dir=SCRATCH) as directory:
         try:
-            output = subprocess.check_output(command, cwd=directory, env=_environment(directory), text=True)
+            output = subprocess.check_output(command, cwd=directory, env=_environment(directory, tree), text=True)
         except subprocess.CalledProcessError:
             for log in Path(directory).glob("*.log"):
                 print(f"{log.name}:\n{log.read_text()[-LOG_TAIL_CHARACTERS:]}", file=sys.stderr)
@@ -36,12 +39,12 @@ def run_isolated(
     return json.loads(output.splitlines()[-1])
 
 
-def _environment(home: str) -> dict[str, str]:
+def _environment(home: str, tree: Path) -> dict[str, str]:
     """Return an environment that refers to none of the user's servers, credentials or container engines."""
     peers = [str(Path(os.environ["RMCTL_PEER_PROGRAMS"]).resolve())] if "RMCTL_PEER_PROGRAMS" in os.environ else []
     return {
         "PATH": os.pathsep.join((str(Path(sys.executable).parent), *peers, "/usr/bin", "/usr/sbin")),
-        "PYTHONPATH": str(ROOT),
+        "PYTHONPATH": f"{tree}{os.pathsep}{ROOT}",
         "HOME": home,
         "TMPDIR": home,
         "LANG": "C.UTF-8",

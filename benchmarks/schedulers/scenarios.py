@@ -25,6 +25,7 @@ from benchmarks.schedulers.scheduler import SLEEP, TRUE, Scheduler
 SCHEDULERS = {"rmctl": Rmctl, "nomad": Nomad}
 TASKS = 2000
 SLOTS = 2
+MAX_COUNT = 64
 REPEATS = 7
 """The number of samples behind each latency."""
 
@@ -118,6 +119,21 @@ def control_plane(system: str, meter: Meter, scale: float) -> None:
         scheduler.place_array("array", jobs)
 
 
+def members(system: str, meter: Meter, scale: float) -> None:
+    """Start and delete bundles with the largest `count` on simulated nodes."""
+    rmctl = _with_simulated_nodes(system, meter, scale)
+    assert isinstance(rmctl, Rmctl)
+    bundles = _names("counted", round(16 * scale))
+    jobs = len(bundles) * MAX_COUNT
+    meter.settle()
+    with meter.step("start", jobs):
+        rmctl.submit(bundles, SLEEP, count=MAX_COUNT)
+        rmctl.wait("counted", jobs, "running")
+    with meter.step("delete", jobs):
+        rmctl.delete(bundles)
+        rmctl.wait_until_deleted("counted", jobs)
+
+
 def _with_simulated_nodes(system: str, meter: Meter, scale: float) -> Scheduler:
     """Return a server that has already placed a few jobs."""
     scheduler = SCHEDULERS[system]()
@@ -176,7 +192,13 @@ def _names(prefix: str, count: int) -> list[str]:
     return [f"{prefix}{number:05}" for number in range(count)]
 
 
-SCENARIOS = {"processes": processes, "placing": placing, "control-plane": control_plane, "tasks": tasks}
+SCENARIOS = {
+    "processes": processes,
+    "placing": placing,
+    "control-plane": control_plane,
+    "members": members,
+    "tasks": tasks,
+}
 
 
 def main(scenario: str, system: str, scale: str) -> None:
