@@ -42,7 +42,6 @@ from rmctl.controllers.workloads.rollout.inputs import (
     policy_of,
     rollout_events,
     with_pending_change,
-    with_unheard_node,
 )
 from rmctl.controllers.workloads.rollout.last_good import (
     GoodVersion,
@@ -289,8 +288,7 @@ def _member(
         member = RolloutMember(name, node.name, service.name, "missing")
     else:
         outdated = is_rewound or job.labels.get(VERSION_LABEL) != version
-        member = member_of(job, node.name, service.name, outdated=outdated)
-        member = with_unheard_node(member, node, service.status.rollout)
+        member = member_of(job, node.name, service.name, node, service.status.rollout, outdated=outdated)
     return replace(member, exempt=True) if node.status.phase == "lost" else member
 
 

@@ -179,6 +179,10 @@ class Forge(Protocol):
         """Merge only if `commit` is the head, and the base branch's rules allow it."""
 
 
+def status_request(status: Check) -> dict[str, str]:
+    return {"context": status.name, "state": STATUS_STATES[status.state], "description": status.summary}
+
+
 def account_of(user: Mapping[str, Any] | None) -> str:
     """Return an empty name for a deleted account."""
     return str(user["login"]).lower() if user else ""

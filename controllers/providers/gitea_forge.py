@@ -10,7 +10,6 @@ from urllib.parse import quote
 import httpx
 
 from rmctl.controllers.providers.forge import (
-    STATUS_STATES,
     Branch,
     Check,
     CheckResults,
@@ -23,6 +22,7 @@ from rmctl.controllers.providers.forge import (
     Retargeting,
     Review,
     account_of,
+    status_request,
 )
 from rmctl.resources.instants import timestamp
 from rmctl.resources.records.effect import Applied, Deferred, Rejected, Unknown
@@ -101,7 +101,7 @@ class GiteaForge:
         return [Retargeting(timestamp(each["created_at"])) for each in events if each["type"] == "change_target_branch"]
 
     async def set_status(self, commit: str, status: Check) -> None:
-        document = {"context": status.name, "state": STATUS_STATES[status.state], "description": status.summary}
+        document = status_request(status)
         _parse(await self._http.post(f"{self._url}/statuses/{commit}", json=document, headers=self._headers))
 
     async def rerun(self, _run: int) -> Outcome:

@@ -10,7 +10,6 @@ import httpx
 from gidgethub.apps import get_jwt
 
 from rmctl.controllers.providers.forge import (
-    STATUS_STATES,
     Branch,
     Check,
     CheckResults,
@@ -22,6 +21,7 @@ from rmctl.controllers.providers.forge import (
     Retargeting,
     Review,
     account_of,
+    status_request,
 )
 from rmctl.controllers.providers.github import API, GitHub, RestApi, api_client, translate_errors
 from rmctl.resources.records.effect import Applied, Deferred, Rejected
@@ -106,7 +106,7 @@ class GitHubForge:
         return await self._github.retargetings(self._repository, number)
 
     async def set_status(self, commit: str, status: Check) -> None:
-        document = {"context": status.name, "state": STATUS_STATES[status.state], "description": status.summary}
+        document = status_request(status)
         await self._api.post(f"{self._path}/statuses/{commit}", document)
 
     async def rerun(self, run: int) -> Outcome:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.instants import earliest
 from rmctl.resources.names import Ref
 from rmctl.resources.records.clock_jump import ClockJump
 from rmctl.resources.records.effect import Effect, EffectRecord
@@ -133,3 +134,6 @@ class Decision:
     """If True, the status and finalizers are left unchanged, so the spec does not count as observed either."""
     is_frozen: bool = False
     """If True, the status is stored, but the spec does not count as observed, because the resource is paused."""
+
+    def requeued_within(self, seconds: float) -> Decision:
+        return replace(self, requeue_after=earliest((self.requeue_after, seconds)))

@@ -61,7 +61,7 @@ class Reads:
         query = self._query(kind)
         if problem := key_problem(name):
             raise bad_request(f"name: {problem}, got {quoted(name)}")
-        stored = from_display_name(query.kind, name) if query.kind in BUILT_IN else to_wire_name(name)
+        stored = resource_name(query.kind, name)
         rows = self.track(tx, query._replace(name=stored))
         return self.view(RESOURCES.load(tx, rows[0])) if rows else None
 
@@ -149,3 +149,8 @@ class Reads:
         rows = subscriptions.list_rows(tx, query)
         desired = list(map(_desired_state, rows))
         return rows, Snapshot(desired, [row.resource_version for row in rows])
+
+
+def resource_name(kind: str, name: str) -> str:
+    """Return the stored name for a built-in resource's display name, or a custom resource's key."""
+    return from_display_name(kind, name) if kind in BUILT_IN else to_wire_name(name)

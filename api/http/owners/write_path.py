@@ -235,7 +235,7 @@ class ReconcileRelations:
         if RESOURCES.count_writes(tx) > writes_before:
             _check_child_count(tx, self._owner)
         if any(isinstance(state, Outdated) for state in states):
-            decision = _requeued_within(decision, WAIT_SECONDS)
+            decision = decision.requeued_within(WAIT_SECONDS)
         essential = [state for child, state in zip(self._children.values(), states, strict=True) if child.essential]
         if obstacles := [*obstacles, *filter(None, map(readiness.find_obstacle, essential)), *waits]:
             return readiness.with_obstacles(decision, obstacles)
@@ -296,12 +296,7 @@ def _with_kept(decision: Decision, kept: Mapping[Ref, Sequence[Ref]]) -> Decisio
         Event("ChildKept", f"{ref} is not pruned while it is used by {abridged(list(map(str, users)), MAX_NAMED)}")
         for ref, users in kept.items()
     )
-    return _requeued_within(replace(decision, events=(*decision.events, *events)), RETRY_SECONDS)
-
-
-def _requeued_within(decision: Decision, seconds: float) -> Decision:
-    after = seconds if decision.requeue_after is None else min(decision.requeue_after, seconds)
-    return replace(decision, requeue_after=after)
+    return replace(decision, events=(*decision.events, *events)).requeued_within(RETRY_SECONDS)
 
 
 def _describe(error: Exception) -> str:

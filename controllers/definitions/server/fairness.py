@@ -166,8 +166,7 @@ def poll_instead(decision: Decision, wake_ups: int) -> Decision:
         f"{POLL_SECONDS:g} s: check that resources which read each other eventually settle"
     )
     warning = (Event("ReconcileSpinning", message, "Warning"),) if wake_ups == MAX_WAKE_UPS + 1 else ()
-    after = POLL_SECONDS if decision.requeue_after is None else min(decision.requeue_after, POLL_SECONDS)
-    return replace(decision, requeue_after=after, events=(*decision.events, *warning))
+    return replace(decision, events=(*decision.events, *warning)).requeued_within(POLL_SECONDS)
 
 
 def _count_kinds(refs: Iterable[Ref]) -> Counter[str]:

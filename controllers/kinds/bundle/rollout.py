@@ -26,7 +26,6 @@ from rmctl.controllers.workloads.rollout.inputs import (
     policy_of,
     spec_version,
     with_pending_change,
-    with_unheard_node,
 )
 from rmctl.controllers.workloads.rollout.last_good import expand_good_version
 from rmctl.resources import conditions
@@ -228,9 +227,8 @@ def _member(
         )
     outdated = spec_version(job.spec) != spec_version(desired)
     excused = job.status.consecutive_failures > 0 and _uses_disturbed_job(expected_job, neighbours)
-    member = member_of(job, label, group, outdated=outdated, excused=excused)
-    if (node := view.awaited_nodes.get(job.status.node or "")) is not None:
-        member = with_unheard_node(member, node, bundle.status.rollout)
+    node = view.awaited_nodes.get(job.status.node or "")
+    member = member_of(job, label, group, node, bundle.status.rollout, outdated=outdated, excused=excused)
     if outdated or (job.status.deferred is not None and bundle.status.rollout.groups):
         member = with_pending_change(member, job, desired, bundle, now, view.clock_jump)
     if outdated and expected_job.references:

@@ -24,7 +24,6 @@ from rmctl.placement.explain.explanation import rejection_in
 from rmctl.placement.gang import member_request
 from rmctl.placement.rebooking import preempt
 from rmctl.placement.reservations import reserved_shares
-from rmctl.resources.instants import earliest
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.reservation import Reservation, ReservationStatus
 from rmctl.resources.model import updated
@@ -72,20 +71,22 @@ def report(
     if not isinstance(status, ReservationStatus) or not status.allocations:
         return decision
     if status.phase != "active":
-        return decision if queued or status.phase != "booked" else _lending(resource, decision, status)
+        return decision if queued or status.phase != "booked" else lending(resource, decision)
     availability = _assess(resource, queued, loans, context)
     if availability.problem is not None:
         ready, *others = status.conditions
         ready = updated(ready, message=f"{ready.message}; {availability.problem}")
         status = updated(status, conditions=(ready, *others))
     if queued or availability.problem is not None:
-        decision = replace(decision, requeue_after=earliest((decision.requeue_after, RECHECK_SECONDS)))
+        decision = decision.requeued_within(RECHECK_SECONDS)
     decision = replace(decision, status=status, ledger_changes=availability.recalls)
-    return decision if availability.is_wanted else _lending(resource, decision, status)
+    return decision if availability.is_wanted else lending(resource, decision)
 
 
-def _lending(resource: Reservation, decision: Decision, status: ReservationStatus) -> Decision:
-    return replace(decision, status=updated(status, lends=True)) if resource.spec.for_project else decision
+def lending(resource: Reservation, decision: Decision) -> Decision:
+    """Offer the idle capacity of a project's reservation to borrowers."""
+    assert isinstance(decision.status, ReservationStatus)
+    return replace(decision, status=updated(decision.status, lends=True)) if resource.spec.for_project else decision
 
 
 def _assess(

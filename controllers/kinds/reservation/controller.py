@@ -422,14 +422,14 @@ def _report_stopping(
         start=allocations[0].starts_at,
         end=end,
         victims=tuple(victims),
-        lends=True if resource.spec.for_project and not victims else None,
         booked_generation=resource.generation,
     )
-    return Decision(
+    decision = Decision(
         status,
         finalizers=tuple(dict.fromkeys((*resource.finalizers, RESERVATION_FINALIZER))),
         requeue_after=RETRY_SECONDS if end is None else max(min(end - now, RETRY_SECONDS), 0.0),
     )
+    return decision if victims else availability.lending(resource, decision)
 
 
 def _report_booking(

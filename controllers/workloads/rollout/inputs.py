@@ -119,7 +119,17 @@ def is_exempt_after_change(job: Job, desired: JobSpec) -> bool:
     return is_exempt(updated(desired, active=job.document.get("active", desired.active)))
 
 
-def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool = False) -> RolloutMember:
+def member_of(
+    job: Job,
+    label: str,
+    group: str,
+    node: Node | None,
+    rollout: RolloutProgress,
+    *,
+    outdated: bool,
+    excused: bool = False,
+) -> RolloutMember:
+    """`node` is needed only for a ready job that the rollout is waiting for."""
     status = job.status
     observed = status.observed_generation == job.generation
     ready = conditions.find(status.conditions, "Ready")
@@ -155,6 +165,7 @@ def member_of(job: Job, label: str, group: str, *, outdated: bool, excused: bool
         failure=failure,
         stuck=(_stuck(job) or "") if state == "unready" and observed else "",
         detail="" if ready is None or ready.status == "True" else ready.message.rstrip("."),
+        unheard_node=node.name if node and state == "ready" and _awaits_report(job, node, rollout) else "",
     )
 
 
@@ -178,13 +189,12 @@ def with_pending_change(
     )
 
 
-def with_unheard_node(member: RolloutMember, node: Node, rollout: RolloutProgress) -> RolloutMember:
+def _awaits_report(job: Job, node: Node, rollout: RolloutProgress) -> bool:
     """A job that has not passed yet may have failed while the server was down. Its status does not show that."""
     ready = conditions.find(node.status.conditions, "Ready")
-    if member.state != "ready" or ready is None or ready.reason not in (UNHEARD, "Silent"):
-        return member
-    is_awaited = any(job.name == member.name for job in rollout.awaited)
-    return changed(member, unheard_node=node.name) if is_awaited else member
+    if ready is None or ready.reason not in (UNHEARD, "Silent"):
+        return False
+    return any(awaited.name == job.name for awaited in rollout.awaited)
 
 
 def is_handing_over(job: Job) -> bool:

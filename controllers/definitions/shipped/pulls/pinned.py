@@ -17,7 +17,7 @@ from rmctl import (
     condition_false,
     condition_true,
 )
-from rmctl.controllers.definitions.shipped.pulls.connection import shared_rate_limit
+from rmctl.controllers.definitions.shipped.pulls.connection import shared_rate_limit, unready
 from rmctl.controllers.definitions.shipped.pulls.models import (
     PullRequest,
     PullRequestSpec,
@@ -239,13 +239,8 @@ async def repair(
     key = f"repair:{spec.repository}:{spec.number}:{status.head_sha}:{repairs + 1}"
     if refusal := status.refusal:
         if (seconds := refusal.until - ctx.clock.now()) > 0:
-            refused = condition_false("Ready", refusal.reason, f"{failed}; {refusal.message}")
-            stalled = (
-                [condition_true("Stalled", refused.reason, refused.message)]
-                if refusal.reason == "NotAuthorised"
-                else []
-            )
-            return ctx.requeue_after(seconds, status, conditions=[refused, *stalled, valid])
+            refused = unready(refusal.reason, f"{failed}; {refusal.message}", stalled=refusal.reason == "NotAuthorised")
+            return ctx.requeue_after(seconds, status, conditions=[*refused, valid])
         key += f":{refusal.until:.0f}"
     if status.run is None:
         ctx.event("ChecksFailed", failed, "Warning")
@@ -379,5 +374,5 @@ def wait(
 
 def block(ctx: Context, status: PullRequestStatus, reason: str, message: str, *extra: Condition) -> Result:
     """Mark the pull request as blocked until someone applies a new spec or acts on GitHub."""
-    blocked = [condition_false("Ready", reason, message), condition_true("Stalled", reason, message)]
+    blocked = unready(reason, message, stalled=True)
     return ctx.requeue_after(BLOCKED_SECONDS, updated(status, phase="blocked"), conditions=[*blocked, *extra])

@@ -10,7 +10,7 @@ from pydantic import AfterValidator, Field, model_validator
 
 from rmctl import Spec
 from rmctl.controllers.providers.forge import Pull
-from rmctl.resources.canonical_json import fingerprint
+from rmctl.resources.canonical_json import fingerprint, without
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.job_entry import JobEntry, JobName
 from rmctl.resources.validation import Invalid, parse
@@ -87,7 +87,7 @@ class RepairRule(Spec):
 
     @property
     def entry(self) -> dict[str, Any]:
-        return {name: value for name, value in self.job.items() if name != "pool"}
+        return without(self.job, "pool")
 
     @property
     def digest(self) -> str:
