@@ -200,3 +200,12 @@ def test_an_effect_withdrawn_during_a_failed_observation_skips_the_retry_delay(
     store.write(lambda tx: effects.withdraw(tx, owner.uid, START.key))
     store.write(lambda tx: effects.release(tx, first, 60.0))
     assert [again.record.cancelled for again in claim(store, clock)] == [True]
+
+
+def test_an_effect_that_is_recorded_as_applied_is_never_claimed(
+    store: Store, owner: ManagedResource, clock: FakeClock
+) -> None:
+    store.write(lambda tx: effects.record_applied(tx, owner, START, 7.0))
+    (recorded,) = store.write(lambda tx: effects.list_of(tx, owner.uid))
+    assert (recorded.state, recorded.created_at, recorded.request) == ("applied", 7.0, START.request)
+    assert claim(store, clock) == []
