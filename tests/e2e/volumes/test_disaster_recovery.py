@@ -88,3 +88,27 @@ def test_the_rows_from_after_the_servers_backup_come_back(empty: DatabaseSite, t
     site.ok("volume", "restore", "restored/pg", "--from", newest, "--yes")
     names = (*SPECS, "adopted")
     assert {name: site.rows(f"{name}/db") for name in names} == dict.fromkeys(names, 123)
+
+
+def test_a_database_that_was_updated_after_the_backup_keeps_running(empty: DatabaseSite, tmp_path: Path) -> None:
+    site, file = empty, str(tmp_path / "backup.db")
+    server = site.server()
+    site.add_node("a")
+    deploy(site, "shop")
+    site.ok("backup", file)
+    newer = a_bundle(persistentVolumes=True) | {"metadata": {"name": "shop"}}
+    newer["spec"]["jobs"][0]["parameters"] = {"version": "2"}
+    site.apply(newer)
+    site.ok("wait", "bundle/shop")
+    pid = site.status("job/shop/primary/db")["pid"]
+    server.popen.terminate()
+    server.popen.wait()
+
+    site.ok("restore", file, "--replace")
+    site.server()
+    until(lambda: site.rmctl("audit", "capacity").out, lambda audit: "resuming downgrades it" in audit)
+    site.apply(newer)
+    site.ok("resume", "server")
+    deploy(site, "after")
+    assert site.rows("shop/db") == 100
+    assert site.status("job/shop/primary/db")["pid"] == pid
