@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
-from functools import partial
 from typing import Any
 
 from rmctl.controllers.fleet.domain import FleetDomain
@@ -11,7 +11,6 @@ from rmctl.controllers.fleet.liveness.overdue import OverdueDetector
 from rmctl.controllers.fleet.liveness.silence import SilenceDetector
 from rmctl.controllers.fleet.retention import CHORES
 from rmctl.controllers.fleet.view import Fleet
-from rmctl.controllers.runtime.clock_changes import ClockEpoch
 from rmctl.controllers.runtime.controller import Controller
 from rmctl.controllers.runtime.driver import EffectDriver
 from rmctl.controllers.runtime.effect_workers import EffectWorkers
@@ -61,7 +60,7 @@ class Manager:
         self._dry = dry
         self.started_at = environment.now()
         self.fleet = Fleet(store, scheduling)
-        domain = FleetDomain(self.fleet, environment)
+        self._domain = domain = FleetDomain(self.fleet, environment)
         self.reconciler = ReconcileLoop(
             store,
             domain,
@@ -97,10 +96,17 @@ class Manager:
         if not self._taken_over:
             if self._membership is not None:
                 self._membership.start()
-            self.store.write(
-                partial(_take_over, epoch=self.reconciler.epoch, housekeeping=self.housekeeping, dry=self._dry)
-            )
+            self.store.write(self._take_over)
             self._taken_over = True
+
+    def _take_over(self, tx: Tx) -> None:
+        resources.ensure_indexed(tx)
+        if self.housekeeping is not None:
+            self.housekeeping.check_clock(tx)
+        self.reconciler.epoch.sync(tx)
+        if self.reconciler.epoch.undone_after < math.inf:
+            self._domain.enqueue_expired(tx)
+        _recover(tx, dry=self._dry)
 
     def start(self) -> None:
         """Take over from previous servers, if not already done, and start all components."""
@@ -125,12 +131,8 @@ class Manager:
             workers.stop()
 
 
-def _take_over(tx: Tx, epoch: ClockEpoch, housekeeping: Housekeeping | None, *, dry: bool) -> None:
+def _recover(tx: Tx, *, dry: bool) -> None:
     """Expire old claims and await every node's agent afresh, unless other servers are running."""
-    resources.ensure_indexed(tx)
-    if housekeeping is not None:
-        housekeeping.check_clock(tx)
-    epoch.sync(tx)
     servers.expire_overdue(tx)
     if all(server.id == tx.server for server in servers.list_live(tx)):
         queue.expire_all(tx)

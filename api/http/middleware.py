@@ -143,7 +143,7 @@ class AuthMiddleware:
         token = request_token(scope).decode("latin-1")
         if token and (expired_at := await self._threads.read(partial(credentials.find_past_expiry, raw=token))):
             message += f"; this one expired at {rfc3339(int(expired_at))}"
-            hints.append("an admin issues a new one with `rmctl config token`")
+            hints.append("ask an admin for a new token, or issue one on the server's host")
         return Problem(401, "Unauthorized", message, hint="; ".join(hints))
 
     async def _log_in(self, scope: Scope, token: str) -> Response:

@@ -90,7 +90,8 @@ def _starts(
                 yield CapacityFinding("start", "", message)
         elif node is not None and node in unconnected and job.spec.active:
             message = f"{_name(job.ref)} may start again if it has been stopped or deleted since the backup"
-            yield CapacityFinding("start", node, f"{message}; its node has not connected yet")
+            advice = "Wait for that node if you can, because resuming downgrades a job that has been updated since"
+            yield CapacityFinding("start", node, f"{message}; its node has not connected yet. {advice}", downgrade=True)
         elif waiting and not completed and node is None and job.created_at <= since:
             message = f"{_name(job.ref)} starts when the server resumes, and may already have run since the backup"
             if job.uid in moved and job.uid in targets:

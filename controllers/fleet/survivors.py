@@ -67,12 +67,18 @@ def order_of(instance: str) -> tuple[int, int]:
 
 def describe(job: Job, obstacle: SurvivorObstacle) -> str:
     """Say what resuming the server does to the job's survivor, and how to avoid that."""
-    problem, remedy = OBSTACLES[obstacle]
+    problem, remedy = explain(job, obstacle)
     outcome = "downgrades" if obstacle == "NewerSpec" else "stops"
     message = f"{problem}; resuming {outcome} it, even if it is protected"
     if not remedy:
         return message
-    return f"{message}. To keep it running, first {remedy.format(start=quoted('start', Name(job.ref)))}"
+    return f"{message}. To keep it running, first {remedy}"
+
+
+def explain(job: Job, obstacle: SurvivorObstacle) -> tuple[str, str]:
+    """Return the problem, and its remedy if there is one."""
+    problem, remedy = OBSTACLES[obstacle]
+    return problem, remedy.format(start=quoted("start", Name(job.ref)))
 
 
 def _is_recorded(tx: Tx, instance: Instance) -> bool:

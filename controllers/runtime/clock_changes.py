@@ -69,9 +69,21 @@ class ClockEpoch:
             if self.change is None:
                 # A jump in the future was corrected while no server was running.
                 self.jump = stored if stored is not None and stored.at <= tx.now + JUMP_SECONDS else None
+                if stored is not None and stored.may_be_downtime and stored.is_in_doubt(tx.now):
+                    self._follow_gap(stored)
             jump = self.jump
         if jump != stored:
             clock_jumps.put(tx, jump)
+
+    def _follow_gap(self, gap: ClockJump) -> None:
+        """Track a start with a clock that may be ahead like a jump that this server has seen."""
+        before = gap.at - gap.lead_seconds
+        reached = before + clock_jumps.MARK_INTERVAL_SECONDS
+        now = self._environment.now()
+        if self.jump is not None:
+            self._advances = [_Advance(self._offset - gap.lead_seconds, self._offset, reached)]
+        elif before <= now < (before + gap.at) / 2:
+            self._reached = self.undone_after = max(reached, now)
 
     def _measure(self) -> None:
         now = self._environment.now()

@@ -43,7 +43,7 @@ class CapacityFinding:
     node: str
     message: str
     downgrade: bool = False
-    """For `stop`: the job would, or may, start again with an older spec."""
+    """The job would, or may, start again with an older spec."""
 
     def document(self) -> Document:
         document: Document = {"kind": self.kind, "node": self.node, "message": self.message}

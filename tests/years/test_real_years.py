@@ -117,7 +117,7 @@ def test_a_ten_year_ca_is_announced_and_extended(aging, day, tmp_path):
     aging.restart_server(day)
     assert "rmctl config authority --extend" in aging.warnings("expiry")
     if day > 10 * YEAR:
-        assert "rmctl config authority --extend" in aging.remote("get", "nodes").err
+        assert "extend the CA" in aging.remote("get", "nodes").err
     certificate = str(tmp_path / "client.pem")
     aging.local("config", "certificate", "ci", "--role", "viewer", "--to", certificate)
     aging.local("config", "authority", "--extend")

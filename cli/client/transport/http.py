@@ -367,7 +367,7 @@ class ApiClient:
     def _connection_lost(self, error: Exception) -> Unreachable:
         path = self.credentials.certificate
         if self.address.scheme == "https" and path and (problem := tls.find_date_problem(path, self._now())):
-            return Unreachable(problem, hint="an admin issues a new one with `rmctl config certificate`")
+            return Unreachable(problem, hint="ask an admin for a new one, or issue it on the server's host")
         return _ServerLost(messages.LOST.format(address=self.address, why=describe_connection_error(error)))
 
     def _connect(self) -> HTTPConnection:

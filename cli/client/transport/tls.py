@@ -15,10 +15,7 @@ NAME_MISMATCH = (62, 64)
 OUT_OF_DATE = (9, 10)
 """OpenSSL verification codes for a certificate that is not yet valid, and one that has expired."""
 NAME_HINT = "add {host} to the `publicNames` setting on every server, or use a name that the certificate covers"
-DATE_HINT = (
-    "check the clocks here and on the server, and run `rmctl doctor` there; "
-    "an expired CA needs `rmctl config authority --extend`"
-)
+DATE_HINT = "check the clocks here and on the server; if they are right, extend the CA: see docs/systemd.md#expiry"
 
 
 def trusting(authority: str | None, address: ServerAddress) -> ssl.SSLContext:

@@ -264,7 +264,7 @@ def test_a_join_token_works_once(facts: UnbatchedFacts):
 @pytest.mark.req("B94")
 def test_a_join_token_expires_after_fifteen_minutes(facts: UnbatchedFacts, clock: FakeClock):
     clock.time += 15 * 60
-    assert facts.hello(a_hello()) == Unauthenticated("node-a")
+    assert facts.hello(a_hello()) == Unauthenticated("node-a", token_expired_at=clock.time)
 
 
 @pytest.mark.req("B95")

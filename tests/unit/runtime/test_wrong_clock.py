@@ -254,3 +254,22 @@ def test_an_ordinary_restart_postpones_nothing(fleet):
     fleet.clock.jump(120)
     start_housekeeping(fleet)
     assert fleet.store.write(clock_jumps.find_in_doubt) is None
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(("ends_in", "correction", "instances"), [(5400, 0, 1), (20, 0, 0), (20, -600, 0)])
+def test_a_service_resumes_only_if_a_start_with_a_wrong_clock_has_ended_it(
+    fleet, restarts, ends_in, correction, instances
+):
+    submit(fleet, ends_in)
+    start_housekeeping(fleet)
+    fleet.advance(30, step=10)
+    fleet.clock.jump(52 * WEEK)
+    start_housekeeping(fleet)
+    fleet.advance(6, step=3)
+    assert alive(fleet) == []
+    fleet.clock.jump(correction - 52 * WEEK)
+    if restarts:
+        start_housekeeping(fleet)
+    jump(fleet, 0)
+    assert len(alive(fleet)) == instances

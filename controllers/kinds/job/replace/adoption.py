@@ -194,7 +194,7 @@ def _wait(builder: DecisionBuilder, row: Instance, survivor: Survivor, obstacle:
     stops_at = None
     if not builder.view.awaits_resume:
         stops_at = survivor.stops_at or builder.now + SETTLE_SECONDS
-        problem, _ = survivors.OBSTACLES[obstacle]
+        problem, remedy = survivors.explain(builder.job, obstacle)
         if builder.now >= stops_at:
             event = Event("JobUpdated", f"is stopping on {row.node}: it {problem}", "Warning")
             rejected = _reject(builder, survivor).adding(events=(event,))
@@ -202,6 +202,8 @@ def _wait(builder: DecisionBuilder, row: Instance, survivor: Survivor, obstacle:
                 return rejected.adding(changes=(kept_spec.ForgetKeptSpec(),))
             return rejected
         message = f"{problem}, and will be stopped at {rfc3339(int(stops_at))}"
+        if remedy:
+            message += f" unless you {remedy}"
     # A start would run the job twice, and two jobs that have swapped places would wait for each other's capacity.
     if (obstacle == "NoFit" or "unsent" in builder.lives.values()) and not _list_recorded(builder):
         builder = _vacate(builder)

@@ -297,3 +297,19 @@ def test_a_reapplied_job_never_leaves_its_route(tmp_path, clouds, has_proxy_rest
         tables = [str(each.request["table"]) for each in sent if each.kind == "WriteFiles"]
         assert [table for table in tables if "8101" not in table] == []
         assert tables or not has_proxy_restarted
+
+
+def test_an_unconnected_node_counts_as_a_possible_downgrade_and_its_job_names_the_remedy(fleet, tmp_path):
+    apply(fleet)
+    back_up(tmp_path)
+    apply(fleet, "2")
+    before = alive(fleet)
+    (late,) = restore_server(fleet, tmp_path, without="a", resume=False)
+    (finding,) = (each for each in audit(fleet) if each.downgrade)
+    assert "Wait for that node" in finding.message
+    resume_server(fleet)
+    fleet._connect(late)
+    fleet.advance(1)
+    assert fleet.condition(JOB)[1].endswith("unless you apply the manifest that it is running")
+    apply(fleet, "2")
+    assert_kept(fleet, before)
