@@ -84,6 +84,7 @@ done
 """
 TRY_OLD_KEY = "RESTIC_PASSWORD=$OLD_PASSWORD restic cat config --no-lock >/dev/null 2>&1 && echo opened || :"
 REPLACE_KEY = 'restic key passwd --new-password-file <(printf %s "$NEW_PASSWORD")'
+FULL_ID = re.compile("[0-9a-f]{64}")
 PERCENTAGE = re.compile(rb"^\[[\d:]+\] ([\d.]+)%", re.MULTILINE)
 SAVED = re.compile(rb"^snapshot (\w+) saved$", re.MULTILINE)
 OPEN_SECONDS = 45.0
@@ -504,6 +505,8 @@ async def get_snapshot(helper: Helper, wanted: str, own: Collection[str]) -> Sna
     """`wanted` is `latest`, which is never an incomplete backup, or the beginning of an ID."""
     snapshots = await list_snapshots(helper, incomplete=True)
     if wanted == "latest" and (latest := find_latest(snapshots, own)) is not None:
+        for unlisted in filter(FULL_ID.fullmatch, set(own) - {each.id for each in snapshots}):
+            await check_readable(helper, unlisted)  # the volume's last backup, which an older one must not pass for
         return latest
     matches = [each for each in snapshots if each.id.startswith(wanted)]
     if not matches:

@@ -153,6 +153,9 @@ def _get_snapshot(session: Session, volume: Target, wanted: str, node: str | Non
         problem = f"{volume} has no good backup" + (f' "{wanted}"' if wanted != "latest" else "")
         raise ApiStatusError(404, "NotFound", problem, hint=session.command("volume history", volume))
     chosen, newest = matching[-1], find_latest(snapshots, ())
+    last = status(document).get("lastBackup")
+    if wanted == "latest" and last and all(snapshot.id != last["id"] for snapshot in snapshots):
+        warn(f"the last backup of {volume}, {last['id'][:8]}, is missing or unreadable; using {chosen.id[:8]} instead")
     if chosen.incomplete:
         warn(f"backup {chosen.id[:8]} is incomplete, so it may not bring back the data of {volume}")
     if wanted == "latest" and newest is not None and _is_unknown_since_restore(document, newest, snapshots):

@@ -24,6 +24,7 @@ from rmctl.resources.records.floating import address_driver, default_router_id, 
 from rmctl.resources.records.gpu_variables import CUDA_DEVICES, GPU_UUID
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.resource import USER_ANNOTATION
+from rmctl.resources.status.health import AUDIT_REFUSED
 from rmctl.store import catalogs, diagnosis, nodes, resources
 from rmctl.store.capacity import device_bookings, ledger
 from rmctl.store.db.transaction import Tx
@@ -108,6 +109,12 @@ def unusable_instance_types(tx: Tx) -> Iterator[str]:
                 yield from (f"{pool.ref}, tier {tier.name}: {text}" for text in empty_patterns(tier, stored.catalog))
 
 
+def refused_audits(tx: Tx) -> Iterator[str]:
+    for pool in resources.list_all(tx, "pool"):
+        if (refusal := conditions.find(pool.status.conditions, AUDIT_REFUSED)) is not None:
+            yield f"{pool.ref}: {refusal.message}"
+
+
 def users_from_annotations(tx: Tx) -> Iterator[str]:
     """Report bundles whose user was written by a client, which any operator could do up to 0.2.0."""
     applied = diagnosis.list_applied_annotations(tx, USER_ANNOTATION)
@@ -177,6 +184,7 @@ CHECKS: Mapping[str, Callable[[Tx], Iterator[str]]] = {
     "mig": linked_mig_instances,
     "invalid": unexpandable_specs,
     "types": unusable_instance_types,
+    "cloud": refused_audits,
     "users": users_from_annotations,
     "vrrp": router_id_clashes,
     "isolation": exposed_secrets,

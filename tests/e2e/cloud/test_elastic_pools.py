@@ -199,6 +199,7 @@ def test_a_refused_audit_is_listed_as_a_problem_until_an_audit_succeeds(cloud):
     fleet.rmctl("audit", "capacity")
     until(lambda: "AuditRefused" in fleet.rmctl("get", "resources", "--problems").out)
     assert "allow them to list instances" in " ".join(fleet.rmctl("why", "pool/cloud").out.split())
+    assert "pool/cloud: aws is refusing" in fleet.rmctl("doctor").out
     assert fleet.rmctl("wait", "pool/cloud", "--for=condition=Ready").code == 0
     until(lambda: site.world.live_instances)
     site.errors.clear()

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 
 from rmctl.resources.records.image_volumes import mount_name, stored_name
@@ -150,6 +151,25 @@ def test_a_repository_with_truncated_files_is_damaged(site: DatabaseSite, direct
     assert f"{repository} is damaged, and later backups can share the damage" in fail(site, *DRILL)
     if directory != "snapshots":  # without a backup to choose, no drill begins
         assert site.status("volume/shop/pg")["repository"]["damaged"]
+
+
+@night
+def test_an_older_backup_does_not_pass_for_an_unreadable_last_one(site: DatabaseSite) -> None:
+    deploy(site, {"/data": "pg"}, first="echo 1 >/data/rows")
+    repository = protect(site, verify=PASSES)
+    older = site.status("volume/shop/pg")["lastBackup"]["id"]
+    site.ok(*BACK_UP)
+    file = repository / "snapshots" / site.status("volume/shop/pg")["lastBackup"]["id"]
+    file.chmod(0o600)
+    file.write_bytes(b"truncated")
+    assert f"{file.name[:8]}, is missing or unreadable" in site.ok(*DRILL)
+    assert "unreadable" not in site.ok(*DRILL, "--from", older)
+    # Like a scheduled drill, this leaves the choice of the backup to the agent, where nobody would see a warning.
+    with httpx.Client(transport=httpx.HTTPTransport(uds=str(site.directory / "rmctl.sock"))) as client:
+        name = site.ok("get", "volume/shop/pg", "-o", "jsonpath={.metadata.name}").strip()
+        url = f"http://rmctl/apis/rmctl/v1/namespaces/default/volumes/{name}/operation"
+        client.post(url, json={"action": "verify"}).raise_for_status()
+    until(lambda: site.status("volume/shop/pg")["repository"].get("damaged"))
 
 
 @night
