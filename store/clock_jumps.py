@@ -39,9 +39,8 @@ def mark_time(tx: Tx) -> None:
 def doubt_gap(tx: Tx, swept_at: float | None, tolerance_seconds: float) -> None:
     """Treat a start long after the last stored time as a jump, since downtime and a wrong clock look the same."""
     last_seen = meta.find(tx, LAST_SEEN)
-    # A restored database has no mark, nor has one from 0.5.0. Its last sweep may be a day older than its last use.
-    known = swept_at if last_seen is None else last_seen
-    if known is not None and (gap := tx.now - known) > MARK_INTERVAL_SECONDS + tolerance_seconds:
-        lead_seconds = max(0.0, gap - DAY) if last_seen is None else gap
-        put(tx, ClockJump(tx.now, gap, lead_seconds, may_be_downtime=True))
+    if last_seen is None and swept_at is not None:  # a restored database has no mark, nor has one from 0.5.0
+        last_seen = swept_at + DAY
+    if last_seen is not None and (gap := tx.now - last_seen) > MARK_INTERVAL_SECONDS + tolerance_seconds:
+        put(tx, ClockJump(tx.now, gap, lead_seconds=gap, may_be_downtime=True))
     mark_time(tx)

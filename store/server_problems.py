@@ -96,7 +96,7 @@ def describe_gap(tx: Tx) -> str | None:
     if jump is None or not jump.may_be_downtime:
         return None
     return (
-        f"the server was down for up to {format_duration(round(jump.seconds))}, or its clock is ahead; "
+        f"the server was down for about {format_duration(round(jump.seconds))}, or its clock is ahead; "
         f"nothing is deleted for its age before {rfc3339(int(jump.doubted_until))}"
     )
 

@@ -19,6 +19,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.store import resources
 from rmctl.store.auth import api_tokens, credentials
+from rmctl.store.cluster.sealed_secrets import SealedSecrets
 from tests.fixtures.stores import store_on_each_database  # noqa: F401
 from tests.support.dated_authority import write_dated_authority
 from tests.support.http_serving import API, serving
@@ -95,6 +96,18 @@ def test_an_extended_ca_has_no_end_and_is_presented_after_a_restart(tmp_path):
     own, issuer = x509.load_pem_x509_certificates((tmp_path / "server.pem").read_bytes())
     assert issuer.not_valid_after_utc.year == 9999
     own.verify_directly_issued_by(x509.load_pem_x509_certificate(pinned))
+
+
+def test_an_extension_reaches_the_other_servers_of_a_database(store, clock, tmp_path):
+    shared = SealedSecrets(store, tmp_path / "secrets", clock.token)
+    store.write(shared.join)
+    write_dated_authority(tmp_path / "first")
+    first = Authority(tmp_path / "first", (), shared=shared)
+    assert Authority(tmp_path / "second", (), shared=shared).expires_at is not None
+    first.extend()
+    second = Authority(tmp_path / "second", (), shared=shared)
+    assert second.expires_at is None
+    assert Authority(tmp_path / "first", (), shared=shared).pem == second.pem
 
 
 def test_only_a_certificate_for_the_pinned_key_counts_as_an_extension(tmp_path, monkeypatch):
