@@ -68,7 +68,7 @@ def suites(day: int, seed: int) -> list[Suite]:
         Suite("defects", 7.5, ("tests.defects", *(defect.name for defect in some_defects))),
         Suite("crash", 8, ("tests.crash", "1", "--agent-stride", "40")),
         # Each profile's share of `simulation` is too few seeds for the planner to take every kind of action.
-        Suite("planner", 8, ("tests.simulation", "--seeds", "60", "0", str(seed), "planner"), in_background=True),
+        Suite("planner", 15, ("tests.simulation", "--seeds", "60", "0", str(seed), "planner"), in_background=True),
         # The search keeps one core busy, so it starts well before the other suite that does.
         Suite("explore", 55, ("tests.explore", "--depth", "3"), in_background=True),
         Suite("soak-agent", 5, ("tests.soak", "agent", "--jobs", "2000")),
