@@ -294,20 +294,20 @@ def test_an_added_capability_needs_the_agents_permission(fleet: ContainerFleet, 
 
 
 @pytest.mark.night
-def test_a_refused_device_works_with_the_lines_from_the_refusal(fleet: ContainerFleet, shop: Project) -> None:
-    shop.write(db="devices: [/dev/fuse]")
-    refusal = shop.rmctl("apply", "-f", "compose.yaml")
-    overrides, devices = re.findall("`(.*?)`", refusal.err)
+def test_a_device_works_with_the_file_from_its_warning(fleet: ContainerFleet, shop: Project) -> None:
+    fuse = "devices: [/dev/fuse]"
+    shop.write(db=fuse)
+    (devices,) = re.findall("`(.*?)`", shop.rmctl("validate", "-f", "compose.yaml").err)
     (file := shop.directory / "devices.json").write_text(devices)
     fleet.kill_agent("main")
     fleet.restart_agent("main", "--capacity", "2", "--add-devices", str(file))
     try:
-        shop.write(db=f"{overrides}\ncpus: 0.5")
+        shop.write(db=f"{fuse}\ncpus: 0.5")
         shop.apply()
         assert [shop.shell(job, "test -c /dev/fuse").code for job in ("db", "web")] == [0, 1]
         assert "50000" in shop.shell("db", "cd /sys/fs/cgroup; cat cpu.max cpu/cpu.cfs_quota_us").out
 
-        shop.write(db=f"{overrides}\ncpus: 0.5", web=overrides)
+        shop.write(db=f"{fuse}\ncpus: 0.5", web=fuse)
         shop.apply()
         assert shop.shell("web", "test -c /dev/fuse").code == 0
 
