@@ -22,7 +22,7 @@ Kind = Literal["authority", "server", "certificate", "token", "secret"]
 NOTICE_SECONDS = 30 * DAY
 AUTHORITY_NOTICE_SECONDS = 365 * DAY
 DISPOSABLE_SECONDS = DAY
-"""A credential that was issued for at most this long is meant to lapse."""
+"""The longest lifetime of a credential that is meant to lapse, and so gets no notice."""
 GRANT_KINDS: dict[str, Kind] = {"user": "token", "certificate": "certificate"}
 
 

@@ -80,9 +80,10 @@ class ClockEpoch:
         before = gap.at - gap.lead_seconds
         reached = before + clock_jumps.MARK_INTERVAL_SECONDS
         now = self._environment.now()
+        is_corrected = before <= now < (before + gap.at) / 2
         if self.jump is not None:
             self._advances = [_Advance(self._offset - gap.lead_seconds, self._offset, reached)]
-        elif before <= now < (before + gap.at) / 2:
+        elif is_corrected:
             self._reached = self.undone_after = max(reached, now)
 
     def _measure(self) -> None:

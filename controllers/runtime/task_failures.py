@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from rmctl.store.errors import Failed
+
 LASTING_FAILURES = 3
 FORGET_SECONDS = 900.0
-"""A task that is one endless loop never reports success, so it has recovered once it runs this long."""
+"""The time without a failure after which a task has recovered. An endless loop never reports success."""
 
 
 class _Streak(NamedTuple):
@@ -24,6 +26,8 @@ class TaskFailures:
         self._streaks: dict[str, _Streak] = {}
 
     def add(self, task: str, error: BaseException) -> None:
+        if isinstance(error, Failed):  # a database outage is a problem of its own
+            return
         streak = self._streaks.get(task)
         earlier = streak.failures if streak is not None and self._is_recent(streak) else 0
         # Viewers and alerts see the text, and an arbitrary exception may quote a spec or a secret.

@@ -26,7 +26,7 @@ def keep_running(failures: TaskFailures, name: str, work: Callable[[], Awaitable
         while True:
             try:
                 await work()
-            except Failed as error:  # a database outage is a problem of its own
+            except Failed as error:  # expected during an outage, so it needs no traceback
                 log.warning("task cannot use the database; retrying", task=name, error=str(error))
             except Exception as error:
                 log.exception("task failed", task=name)

@@ -100,3 +100,9 @@ def test_a_lasting_failure_is_a_problem_until_the_task_succeeds_or_the_server_re
         clock.record_success("renewal")
     watch.check()
     assert problems(store) == []
+
+
+def test_a_database_outage_is_no_failure_of_any_task(clock):
+    for _ in range(3):
+        clock.failures.add("follower", Failed("no database"))
+    assert clock.failures.list_lasting() == {}
