@@ -11,7 +11,7 @@ import tempfile
 from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
-from itertools import count
+from itertools import count, takewhile
 from pathlib import Path
 from typing import Any
 
@@ -162,12 +162,16 @@ class GiteaRepository:
         """Push a commit that bears the bot's name."""
         source, branch = self._branches[number]
         # Gitea loses track of a push that follows before it has processed the last one.
-        until(lambda: self.head(number) in str(self.call(OWNER, "GET", "/activities/feeds")))
+        until(lambda: self.head(number) in str(self._list_activity()))
         bot = {"name": "bot", "email": "bot@example.com"}
         path = f"src/more-{next(self.gitea.numbers)}"
         head = self._commit(account, source, path, "more\n", branch=branch, author=bot, committer=bot)
         until(lambda: self.head(number) == head)
         return head
+
+    def _list_activity(self) -> list[Any]:
+        pages = (self.call(OWNER, "GET", f"/activities/feeds?page={number}") for number in count(1))
+        return list(takewhile(bool, pages))
 
     def forget_push(self, _number: int, head: str) -> None:
         with closing(sqlite3.connect(self.gitea.home / "gitea.db", timeout=60)) as database, database:
