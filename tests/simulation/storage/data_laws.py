@@ -278,7 +278,8 @@ class DataLaws(LossAware):
                 for job in jobs
                 if any(job.owner == user.owner and user.spec.is_colocated_with(job.spec) for user in users)
             ]
-        is_blocked = any(each.reason == "NoFit" or each.halted for job in users if (each := job.status.deferred))
+        deferrals = [job.status.deferred for job in users if job.status.deferred]
+        is_blocked = any(each.halted or each.reason in ("NoFit", "DependencyFailed") for each in deferrals)
         return is_blocked and volume.status.operation.action in ("backup", "move") and not volume.status.hold
 
     def leftovers(self, tx: Tx) -> Iterator[str]:
