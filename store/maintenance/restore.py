@@ -29,7 +29,8 @@ LAST_WRITE = "SELECT max(at) FROM (SELECT at FROM changes UNION ALL SELECT last_
 REVISION_GAP = 1_000_000
 """The minimum revision jump on restore. It exceeds what the lost database could have used, so every watch relists.
 
-The new revision is also at least the Unix time in milliseconds, so restoring a backup twice never repeats a revision.
+So that a second restore repeats no revision, the jump is from the newest one that the data directory has seen, and it
+goes at least to the Unix time in milliseconds.
 """
 
 GENERATION_GAP = 1000
@@ -44,10 +45,13 @@ class Restored:
     aside: Path | None
 
 
-def restore(file: Path, directory: Path, *, by: str, now: float, replace: bool = False, snapshot: str = "") -> Restored:
+def restore(
+    file: Path, directory: Path, *, by: str, now: float, replace: bool = False, snapshot: str = "", seen: int = 0
+) -> Restored:
     """Restore a backup. Raises Refused if it is damaged, or if the directory is in use or already has a database.
 
     If `file` was unpacked from a snapshot, `snapshot` describes it, and the companions next to `file` are restored too.
+    `seen` is a revision that the replaced database has used, if the directory does not record it.
     """
     verified = backups.verify(file)
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -61,7 +65,7 @@ def restore(file: Path, directory: Path, *, by: str, now: float, replace: bool =
         staged = directory / f"{DATABASE}.restored"
         staged.unlink(missing_ok=True)
         _copy(file, staged)
-        _prepare(staged, snapshot or str(file), snapshot or file.name, by=by, now=now)
+        _prepare(staged, snapshot or str(file), snapshot or file.name, by=by, now=now, seen=max(seen, lock.revision))
         if not (database.exists() and file.samefile(database)):
             _record_backup(staged, backups.record_of(verified, snapshot or str(file.absolute()), now))
         if backups.verify(staged).rows["resources"] != verified.rows["resources"]:
@@ -82,7 +86,7 @@ def _copy(file: Path, staged: Path) -> None:
             source.backup(target)
 
 
-def _prepare(staged: Path, source: str, name: str, *, by: str, now: float) -> None:
+def _prepare(staged: Path, source: str, name: str, *, by: str, now: float, seen: int) -> None:
     """Put effects on hold, advance the epoch, and restart the change log at a much higher revision."""
     hold = canonical({"reason": f"restored from {name}", "by": by, "since": now})
     with closing(sqlite3.connect(staged)) as connection, connection:
@@ -94,7 +98,7 @@ def _prepare(staged: Path, source: str, name: str, *, by: str, now: float) -> No
         for key, value in ((pauses.HOLD, hold), (pauses.RESTORED, restored), (epochs.NAME, epoch)):
             connection.execute("INSERT OR REPLACE INTO meta (name, value) VALUES (?, ?)", (key, value))
         head = connection.execute("SELECT coalesce(max(revision), 0) FROM changes").fetchone()[0]
-        revision = max(head + REVISION_GAP, int(now * 1000))
+        revision = max(max(head, seen) + REVISION_GAP, int(now * 1000))
         connection.execute("DELETE FROM changes WHERE revision < ?", (head,))
         connection.execute("UPDATE changes SET revision = ?", (revision,))
         connection.execute("UPDATE resources SET resource_version = ? WHERE resource_version = ?", (revision, head))

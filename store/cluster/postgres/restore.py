@@ -36,7 +36,7 @@ def restore(
         lock = lock_directory(directory)
         stack.callback(lock.release)
         scratch = Path(stack.enter_context(TemporaryDirectory(dir=directory, prefix="restoring-")))
-        verified = files.restore(file, scratch, by=by, now=now, snapshot=snapshot).verified
+        verified = files.restore(file, scratch, by=by, now=now, snapshot=snapshot, seen=lock.revision).verified
         source = stack.enter_context(sqlite.open_engine(scratch / sqlite.DATABASE).connect())
         Schema().migrate(source)
         _check_no_dbos_runs(source, file)

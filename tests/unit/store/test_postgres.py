@@ -111,6 +111,21 @@ def test_a_server_rejects_a_database_that_lost_data_since_shutdown(tmp_path: Pat
 
 
 @pytest.mark.needs("postgres")
+def test_a_server_starts_after_each_restore_of_the_same_backup(tmp_path: Path) -> None:
+    url = postgres.emptied()
+    backup = tmp_path / "backup.db"
+    with closing(postgres.open_store(url, tmp_path / "data", Threads())) as store:
+        store.write(lambda tx: resources.create(tx, Ref("pool", "old"), a_pool()))
+    backups.make(open_engine(url), backup)
+    revisions = []
+    for now in (1.0, 2.0):
+        restore(backup, url, tmp_path / "data", by="test", now=now, replace=True)
+        with closing(postgres.open_store(url, tmp_path / "data", Threads())) as store:
+            revisions.append(store.write(lambda tx: resources.create(tx, POOL, a_pool())).resource_version)
+    assert revisions[1] > revisions[0]
+
+
+@pytest.mark.needs("postgres")
 def test_a_database_with_foreign_tables_is_rejected(tmp_path: Path) -> None:
     url = postgres.shared().create()
     postgres.query(url, "CREATE TABLE orders (id int)")

@@ -223,6 +223,19 @@ def test_a_database_that_lost_all_its_changes_repeats_no_revision(data: Path, cl
     store.close()
 
 
+def test_restoring_a_backup_again_repeats_no_revision(data: Path, clock: FakeClock, tmp_path: Path) -> None:
+    Store.open(data, clock, WATCHES).close()
+    backup = Path(shutil.copy(data / "state.db", tmp_path / "backup.db"))
+    revisions = []
+    for now in (1.0, 2.0):
+        restore.restore(backup, data, by="me", now=now, replace=True)
+        store = Store.open(data, clock, WATCHES)
+        store.write(lambda tx: resources.create(tx, Ref("bundle", "z", "default"), a_bundle()))
+        revisions.append(store.write(changes.head))
+        store.close()
+    assert revisions[1] > revisions[0]
+
+
 def test_a_restored_job_repeats_no_generation_and_stays_reconciled(data: Path, clock: FakeClock) -> None:
     ref = Ref("job", "b.primary.web", "default")
     store = Store.open(data, clock, WATCHES)
