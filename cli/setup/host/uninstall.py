@@ -13,6 +13,7 @@ from rmctl.resources.installation import CONFIGURATION, PREFIX, PROGRAM, RELEASE
 NODE_UNITS = ("rmctl-agent.service", "rmctl-jobs.service", "rmctl-shims.socket", "rmctl-shims@.service")
 DROP_INS = ("user.conf", "with-owners.conf")
 IDENTITY_FILES = ("credential", "epoch", "servers.json", "ca.pem")
+ADDRESS_SYSCTL = Path("/etc/sysctl.d/60-rmctl-address.conf")
 
 
 def retire_agent(data: str) -> None:
@@ -29,6 +30,7 @@ def uninstall(data: str) -> None:
     if EDGE_SYSCTL.exists():
         FIRST_UNPRIVILEGED_PORT.write_text("1024")
         EDGE_SYSCTL.unlink()
+    _remove_floating_addresses()
     for unit in NODE_UNITS:
         drop_ins = UNIT_DIRECTORY / f"{unit}.d"
         _remove(UNIT_DIRECTORY / unit, *(drop_ins / name for name in DROP_INS), drop_ins)
@@ -38,6 +40,13 @@ def uninstall(data: str) -> None:
             link.unlink()
     prune([])
     _remove(*(Path(data, name) for name in IDENTITY_FILES), env_file("agent"), Path(CONFIGURATION), Path(RELEASES))
+
+
+def _remove_floating_addresses() -> None:
+    """Undo `rmctl node address` while rmctl is still installed."""
+    for rules in Path("/etc/tmpfiles.d").glob("rmctl-address-*.conf"):
+        run(PROGRAM, "node", "address", rules.stem.removeprefix("rmctl-address-"), "--remove")
+    _remove(UNIT_DIRECTORY / "rmctl-address@.service", ADDRESS_SYSCTL, Path(CONFIGURATION, "addresses"))
 
 
 def _remove(*paths: Path) -> None:

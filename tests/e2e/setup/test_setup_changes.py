@@ -137,7 +137,7 @@ def test_a_server_is_repaired_and_then_restored_from_a_file_despite_interruption
 
 
 @pytest.mark.night
-@pytest.mark.needs("haproxy", "nginx")
+@pytest.mark.needs("haproxy", "nginx", "keepalived")
 def test_an_edge_node_is_removed_despite_interruptions_and_returns_as_an_owner_node(site: Site) -> None:
     laptop = site["laptop"]
     set_up(site, "a b --edge b --yes")
@@ -151,12 +151,14 @@ def test_an_edge_node_is_removed_despite_interruptions_and_returns_as_an_owner_n
     laptop.ok("ops", "rmctl uncordon a")
     set_up(site, "a --edge a --yes")
     site["b"].ok("root", "pgrep haproxy && touch /var/lib/rmctl-agent-home/result")
+    site["b"].ok("root", "rmctl node address 203.0.113.100")
     interrupt(site, "--remove b", after="node/b drained")
     interrupt(site, "--remove b", after="node/b deleted")
     set_up(site, "--remove b --yes")
     assert laptop.ok("ops", "rmctl get nodes -o name") == "node/a\n"
     assert site["a"].ok("root", JOB)
     until(lambda: site["b"].run("root", "pgrep -au rmctl-agent").out, lambda processes: processes == "")
+    assert site["b"].run("root", "pgrep -a keepalived").out == ""
     assert site["b"].ok("root", "find /opt /usr/local/bin /etc -name '*rmctl*'") == ""
     assert site["b"].path("/var/lib/rmctl-agent-home/result").exists()
 
