@@ -69,7 +69,7 @@ def describe(job: Job, obstacle: SurvivorObstacle) -> str:
     """Say what resuming the server does to the job's survivor, and how to avoid that."""
     problem, remedy = explain(job, obstacle)
     outcome = "downgrades" if obstacle == "NewerSpec" else "stops"
-    message = f"{problem}; resuming {outcome} it, even if it is protected"
+    message = f"{problem}; resuming {outcome} it, and a protection may not prevent that"
     if not remedy:
         return message
     return f"{message}. To keep it running, first {remedy}"

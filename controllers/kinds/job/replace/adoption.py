@@ -2,6 +2,7 @@
 
 The evidence is the stamp of its start command. Its generation is none, because a job can run two specs under one.
 Until the server is resumed, a job whose survivor differs starts and stops nothing, so that its spec can be reapplied.
+After that, a service that runs another spec is adopted as outdated, so that an ordinary update replaces it.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from rmctl.controllers.kinds.job.start import running
 from rmctl.controllers.kinds.job.start.command import build_start, stamp_of
 from rmctl.controllers.scheduling.schedule import Ask, NoFit, schedule
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
+from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.controllers.workloads.rollout.inputs import is_survivor_version
 from rmctl.placement import Placed
 from rmctl.resources.instants import rfc3339
@@ -48,6 +50,7 @@ from rmctl.store.db.transaction import Tx
 SETTLE_SECONDS = 10.0
 """How long an obstacle may last on a resumed server. A rollout, or another job's adoption, may remove it."""
 RECHECK_SECONDS = 2.0
+UNKNOWN_FINGERPRINT = "unknown"
 
 
 @dataclass(frozen=True)
@@ -86,6 +89,9 @@ def decide(builder: DecisionBuilder, survivor: Survivor) -> DecisionBuilder:
     obstacle = _find_obstacle(candidate, row, survivor.stamp)
     if obstacle is None and (placed := _place(candidate, row, survivor.stamp)) is not None:
         return _adopt(candidate, row, survivor.stamp, placed)
+    if _may_update(builder, survivor, obstacle) and (placed := _place(builder, row, survivor.stamp)) is not None:
+        adopted = _adopt(builder, row, survivor.stamp, placed).adding(changes=(kept_spec.ForgetKeptSpec(),))
+        return adopted.with_status(run_fingerprint=UNKNOWN_FINGERPRINT, kept_generation=None)
     return _wait(builder, row, survivor, obstacle or "NoFit")
 
 
@@ -121,9 +127,24 @@ def _find_obstacle(builder: DecisionBuilder, row: Instance, stamp: StartStamp) -
         return "Volumes"
     if stamp.peers != expected.peers:
         return "Addresses"
-    if spec.migration_strategy == "handover" and _list_recorded(builder):
+    if _may_be_handing_over(builder):
         return "Handover"
     return None
+
+
+def _may_update(builder: DecisionBuilder, survivor: Survivor, obstacle: SurvivorObstacle | None) -> bool:
+    """Return True if the survivor's time is up, but it can keep serving until its turn in an update."""
+    spec = builder.job.spec
+    stamp = survivor.stamp
+    if obstacle not in ("NewerSpec", "OlderSpec") or survivor.stops_at is None or builder.now < survivor.stops_at:
+        return False
+    if not is_service(spec) or stamp.run_time is not None or _may_be_handing_over(builder):
+        return False
+    return stamp.copies == stamp_of(builder, stamp.devices, builder.status).copies
+
+
+def _may_be_handing_over(builder: DecisionBuilder) -> bool:
+    return builder.job.spec.migration_strategy == "handover" and bool(_list_recorded(builder))
 
 
 def _place(builder: DecisionBuilder, row: Instance, stamp: StartStamp) -> Placed | None:
@@ -201,7 +222,7 @@ def _wait(builder: DecisionBuilder, row: Instance, survivor: Survivor, obstacle:
             if obstacle == "NewerSpec":  # the job must not go back to the backup's spec on its way to a later one
                 return rejected.adding(changes=(kept_spec.ForgetKeptSpec(),))
             return rejected
-        message = f"{problem}, and will be stopped at {rfc3339(int(stops_at))}"
+        message = f"{problem}, and will be stopped after {rfc3339(int(stops_at))}"
         if remedy:
             message += f" unless you {remedy}"
     # A start would run the job twice, and two jobs that have swapped places would wait for each other's capacity.

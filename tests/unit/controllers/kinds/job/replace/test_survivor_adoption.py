@@ -19,8 +19,8 @@ from tests.support.traffic_fleet import traffic_fleet
 
 JOB = "job/b/primary/j"
 DOWNGRADE = (
-    f"{JOB} is running a newer spec than the backup has; resuming downgrades it, even if it is protected. "
-    "To keep it running, first apply the manifest that it is running"
+    f"{JOB} is running a newer spec than the backup has; resuming downgrades it, and a protection may not prevent "
+    "that. To keep it running, first apply the manifest that it is running"
 )
 VOLUME = {"image": "db:1", "container": {"volumes": {"/data": "data"}}}
 
@@ -44,6 +44,11 @@ def audit(fleet):
 def versions(fleet):
     starts = ((agent, start) for agent in fleet.agents.values() for start in agent.starts)
     return sorted(start.spec.env["V"] for agent, start in starts if agent.instances[start.instance].alive)
+
+
+def tables_sent_since(fleet, time):
+    sent = [each for each in fleet.store.write(effects.list_all) if each.attempts and each.created_at >= time]
+    return [str(each.request["table"]) for each in sent if each.kind == "WriteFiles"]
 
 
 def assert_kept(fleet, before):
@@ -136,6 +141,38 @@ def test_resuming_replaces_a_spec_that_was_not_applied_again(fleet, tmp_path, ve
     resume_server(fleet)
     fleet.advance(20, step=2)
     assert versions(fleet) == [version]
+
+
+@pytest.mark.parametrize("version", ["1", "3"])
+def test_members_with_an_unknown_spec_are_replaced_one_at_a_time(fleet, tmp_path, version):
+    apply(fleet, count=3)
+    back_up(tmp_path)
+    apply(fleet, "2", count=3)
+    fleet.advance(20, step=5)
+    restore_server(fleet, tmp_path, resume=False)
+    apply(fleet, version, count=3)
+    fleet.becomes_ready = False
+    resume_server(fleet)
+    fleet.advance(40, step=2)
+    assert versions(fleet) == sorted([version, "2", "2"])
+    fleet.becomes_ready = True
+    agent = fleet.agents["a"]
+    agent.report(agent.starts[-1].instance, state="ready", ready_at=fleet.clock.time)
+    fleet.advance(40, step=2)
+    assert [start.spec.env["V"] for start in agent.starts[6:]] == [version] * 3
+    assert fleet.is_running()
+
+
+def test_a_protected_service_is_not_downgraded(fleet, tmp_path):
+    apply(fleet)
+    back_up(tmp_path)
+    apply(fleet, "2")
+    restore_server(fleet, tmp_path, resume=False)
+    protect(fleet, JOB)
+    resume_server(fleet)
+    fleet.advance(30, step=5)
+    assert versions(fleet) == ["2"]
+    assert waits_for(fleet, JOB) == "Protected"
 
 
 def test_a_rollout_that_has_gone_on_since_the_backup_is_not_repeated(fleet, tmp_path):
@@ -291,12 +328,30 @@ def test_a_reapplied_job_never_leaves_its_route(tmp_path, clouds, has_proxy_rest
         fleet.advance(10, step=2)
         apply(fleet, "2", **entry)
         assert_kept(fleet, before)
-        sent = [
-            each for each in fleet.store.write(effects.list_all) if each.attempts and each.created_at >= restored_at
-        ]
-        tables = [str(each.request["table"]) for each in sent if each.kind == "WriteFiles"]
+        tables = tables_sent_since(fleet, restored_at)
         assert [table for table in tables if "8101" not in table] == []
         assert tables or not has_proxy_restarted
+
+
+def test_a_route_keeps_a_backend_during_a_downgrade(tmp_path, clouds):
+    requirements = {"requiredHostPorts": ["8101/tcp"], "requiredCapacity": 0.25}
+    entry = {"routes": [{"host": "shop.example"}], "requirements": requirements, "count": 2}
+    with traffic_fleet(tmp_path, clouds) as fleet:
+        fleet.set_up(2)
+        fleet.apply("edge/edge", {"nodes": ""})
+        apply(fleet, **entry)
+        back_up(tmp_path)
+        apply(fleet, "2", **entry)
+        fleet.advance(30, step=3)
+        restored_at = fleet.clock.time
+        restore_server(fleet, tmp_path, resume=False)
+        fleet.advance(10, step=2)
+        resume_server(fleet)
+        fleet.advance(40, step=2)
+        tables = tables_sent_since(fleet, restored_at)
+        assert tables
+        assert [table for table in tables if "8101" not in table] == []
+        assert fleet.is_running()
 
 
 def test_an_unconnected_node_counts_as_a_possible_downgrade_and_its_job_names_the_remedy(fleet, tmp_path):
