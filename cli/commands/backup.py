@@ -61,6 +61,7 @@ def backup(
     out(safe(f"{file} written and verified: {size} bytes, {stored}, revision {revision}"))
     restore_command = command("restore", str(file), "--data", "DIR")
     print_info(f"To restore it on the server's machine, whose data directory is DIR: {restore_command}")
+    print_info("If the server uses PostgreSQL, add --store URL.")
     print_info(
         "Secrets cannot be restored without DIR/secrets. Copy it from that machine, or schedule backups, which "
         "include it: docs/upgrading.md#scheduled-backups"
@@ -231,9 +232,8 @@ def _is_in(server: ServerAddress | None, data_dir: Path) -> bool:
 
 def _print_next_steps(data_dir: Path, *, from_postgres: bool, to_postgres: bool) -> None:
     if from_postgres:
-        print_info(
-            "This backup is from PostgreSQL. Never run a server on the old database again, or jobs will run twice."
-        )
+        other = "any other database of this fleet" if to_postgres else "the old database"
+        print_info(f"This backup is from PostgreSQL. Never run a server on {other} again, or jobs will run twice.")
         if not to_postgres:
             print_info(
                 "It was restored to SQLite. To stay on PostgreSQL, create an empty database, and repeat this command "

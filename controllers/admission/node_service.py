@@ -24,7 +24,10 @@ from rmctl.resources.validation import FieldError, Invalid, first_errors
 
 NODE_SERVICES = "nodeServices"
 NOT_ENABLED = "node services are experimental and are not enabled on this server"
-ENABLE = "add experimental.nodeServices = true at the top of the `rmctl server --config` file, and restart the server"
+ENABLE = (
+    "add experimental.nodeServices = true at the top of the settings file, "
+    "and pass it with --config to `rmctl setup` or `rmctl server`"
+)
 NO_ADDRESSES = "node services cannot reference job addresses"
 
 

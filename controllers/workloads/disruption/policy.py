@@ -603,7 +603,8 @@ def explain(wait: Wait, cause: DisruptionCause) -> str:
             return f"{name} {health_of(wait.job).message}"
         case "WaitingForJob":
             if wait.subject.rollout_hold == "superseded":
-                return "its pending update was superseded or postponed, so it is waiting for its turn in the rollout"
+                why = quoted("why", wait.job.belongs_to)
+                return f"its pending update is waiting for its turn in the rollout; see {why}"
             return "the rollout has halted"
         case "Busy":
             activity = cause if permit is None else permit.cause
