@@ -11,7 +11,7 @@ from rmctl.api.agents.messages import Hello, JobDirectory
 from rmctl.api.agents.old_agents import retry_refused_jobs
 from rmctl.api.agents.volumes import enqueue_new_volumes, forgets_volumes, store_copies
 from rmctl.controllers.cloud.instance_description import permission_labels
-from rmctl.controllers.fleet import refused_agents, restart_audit, survivors
+from rmctl.controllers.fleet import refused_agents, restart_audit, restore_strays, survivors
 from rmctl.controllers.fleet.proxy_targets import surviving_strays
 from rmctl.controllers.fleet.traffic import enqueue_addresses, enqueue_routes
 from rmctl.controllers.providers import slot_reports
@@ -148,7 +148,8 @@ def accept_hello(
     missing = NODE_RESTARTED if restarted else FORGOTTEN
     if before is not None and before.epoch != epoch.number:
         missing = ENDED_SINCE_BACKUP
-    if epoch.number and (before is None or before.epoch != epoch.number):
+    is_first_hello = before is None or before.epoch != epoch.number
+    if epoch.number and is_first_hello:
         for instance in hello.instances:
             survivors.record(tx, instance, hello.stamps.get(instance.id, ""))
     superseded = _store_instances(tx, hello, allocations, missing)
@@ -161,7 +162,9 @@ def accept_hello(
     is_old = forgets_volumes(tx, hello.node, hello.inventory)
     stale_directories = () if is_old else stale_directories
     held = pauses.find_hold(tx) is not None
+    unwanted = tuple(instance for instance in hello.instances if instance.id in superseded)
     if epoch.number:
+        restore_strays.record(tx, hello.node, unwanted, is_first_hello=is_first_hello)
         restart_audit.record_leftovers(
             tx, hello.node, [(directory.project, directory.job) for directory in stale_directories]
         )
@@ -169,7 +172,7 @@ def accept_hello(
         fence_seconds=limits.fence_seconds,
         superseded=() if held else superseded,
         credential=identity.credential,
-        strays=tuple(i for i in hello.instances if i.id in superseded) if held else (),
+        strays=unwanted if held else (),
         stale_directories=() if held else stale_directories,
         existing_jobs=existing_jobs,
         heartbeat_seconds=limits.heartbeat_interval_seconds,

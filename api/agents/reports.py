@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from rmctl.api.agents.hello import HelloResult, Welcomed, accept_hello, find_stale_directories, warn
 from rmctl.api.agents.messages import Hello, JobDirectory, stop_stray
 from rmctl.api.agents.volumes import store_copies
-from rmctl.controllers.fleet import edge_responses, interruptions
+from rmctl.controllers.fleet import edge_responses, interruptions, restore_strays
 from rmctl.controllers.fleet.liveness.overdue import WatchedNodes, note_gaps
 from rmctl.controllers.fleet.proxy_targets import forget_stray
 from rmctl.controllers.fleet.survivors import is_survivor
@@ -213,6 +213,10 @@ class AgentFacts:
 
     def _store_reports(self, tx: Tx, reports: Sequence[SequencedReport | SlotUpdate]) -> list[StopJob | None]:
         results = _store_reports(tx, reports)
+        if self.epoch.number:
+            for report in reports:
+                if isinstance(report, SequencedReport) and not report.instance.alive:
+                    restore_strays.forget(tx, report.instance)
         for uid in {report.instance.uid for report in reports if isinstance(report, SequencedReport)}:
             if resources.by_uid(tx, uid) is not None:  # an entry for a deleted job would leak
                 self._job_directories.add(reports[0].node, uid)

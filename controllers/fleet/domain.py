@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping, Sequence
 
+from rmctl.controllers.fleet import restore_strays
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
+from rmctl.resources.records.effect import Deferred, EffectRecord
 from rmctl.store import listing, queue, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
@@ -34,6 +37,9 @@ class FleetDomain:
     def enqueue_expired(self, tx: Tx) -> None:
         for project, name, _ends_at in listing.list_fields(tx, "job", "status.endsAt"):
             queue.enqueue(tx, Ref("job", name, project))
+
+    def defer_effects(self, tx: Tx, effects: Sequence[EffectRecord]) -> Mapping[str, Deferred]:
+        return restore_strays.defer_starts(tx, effects)
 
     def seen(self) -> Document:
         return self._fleet.seen()

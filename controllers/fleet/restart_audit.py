@@ -37,7 +37,7 @@ def audit(tx: Tx, strays: Sequence[Instance] = ()) -> tuple[CapacityFinding, ...
     epoch = epochs.get_number(tx)
     unconnected = {facts.node for facts in nodes.all_facts(tx) if facts.epoch != epoch}
     strays = list_running(tx, strays)
-    starts = (*_starts(tx, since, unconnected, strays), *_runs(tx, since))
+    starts = (*_starts(tx, since, unconnected), *_runs(tx, since))
     return (
         *_missing_nodes(tx),
         *starts,
@@ -67,13 +67,10 @@ def _missing_nodes(tx: Tx) -> Iterator[CapacityFinding]:
         )
 
 
-def _starts(
-    tx: Tx, since: float, unconnected: Collection[str], strays: Sequence[Instance]
-) -> Iterator[CapacityFinding]:
+def _starts(tx: Tx, since: float, unconnected: Collection[str]) -> Iterator[CapacityFinding]:
     instances = nodes.list_instances(tx)
     running = {instance.uid: instance.node for instance in instances if instance.alive}
     succeeded = {instance.id for instance in instances if instance.code == 0 and instance.cause in (None, "exited")}
-    moved = {instance.uid: instance.node for instance in strays}
     targets = effects.list_open_targets(tx, "StartJob")
     allocated = {allocation.instance for allocation in ledger.list_allocations(tx)}
     running |= {instance.uid: instance.node for instance in instances if instance.alive and instance.id in allocated}
@@ -94,12 +91,6 @@ def _starts(
             yield CapacityFinding("start", node, f"{message}; its node has not connected yet. {advice}", downgrade=True)
         elif waiting and not completed and node is None and job.created_at <= since:
             message = f"{_name(job.ref)} starts when the server resumes, and may already have run since the backup"
-            if job.uid in moved and job.uid in targets:
-                stop = quoted("stop", Name(job.ref), "--now")
-                message = (
-                    f"{_name(job.ref)} starts when the server resumes, and runs twice until its instance on "
-                    f"{moved[job.uid]} has stopped. To prevent that, run {stop} first, and start it afterwards"
-                )
             yield CapacityFinding("start", targets.get(job.uid) or job.status.node or "", message)
 
 

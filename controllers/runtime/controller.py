@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Any, Protocol, TypeVar
 
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.records.effect import Deferred, EffectRecord
 from rmctl.resources.resource import ManagedResource
 from rmctl.store.db.transaction import Tx
 
@@ -60,6 +62,10 @@ class Domain(Protocol):
     def reader(self, tx: Tx, server_started_at: float) -> Reader: ...
     def enqueue_expired(self, tx: Tx) -> None:
         """Called when the clock has been set back. A resource whose time was up is no longer in the queue."""
+        ...
+
+    def defer_effects(self, tx: Tx, effects: Sequence[EffectRecord]) -> Mapping[str, Deferred]:
+        """Return, by effect ID, the creating effects that must not be applied yet."""
         ...
 
     def seen(self) -> Document:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -20,6 +20,7 @@ from rmctl.resources.records.effect import (
     Absent,
     Applied,
     ApplyResult,
+    Deferred,
     EffectRecord,
     Observation,
     Rejected,
@@ -44,6 +45,10 @@ MAX_RESPONSE_SECONDS = 60.0
 """The hard timeout for a command, which applies even if its target is still responding to other commands."""
 CLAIM_MARGIN_SECONDS = 10.0
 """A claim must last at least this much longer when the effect is applied, so that the request arrives within it."""
+UNWANTED = Rejected(effects.UNWANTED, code="cancelled")
+
+Obstacles = Mapping[str, Rejected | Deferred]
+"""By effect ID, the result to store instead of applying the effect."""
 
 
 @dataclass(frozen=True)
@@ -160,9 +165,9 @@ class EffectWorkers:
             self._try_all(claims)
 
     def _try_all(self, claims: Sequence[EffectClaim]) -> None:
-        deleting = self._deleting(claims)
+        obstacles = self._read_obstacles(claims)
         for claim in claims:
-            result = self._try(claim, deleting)
+            result = self._try(claim, obstacles)
             if result is not None:
                 self._results.append(result)
         self._result_signal.set()
@@ -239,11 +244,10 @@ class EffectWorkers:
         if failed is not None:
             self._workers.writer.back_off(failed)
 
-    def _try(self, claim: EffectClaim, deleting: Collection[str] | None) -> AttemptResult | None:
-        """Make one attempt. `deleting` holds the uids of owners being deleted, or is None if they could not be read."""
+    def _try(self, claim: EffectClaim, obstacles: Obstacles | None) -> AttemptResult | None:
         began = self._environment.monotonic()
         try:
-            response, recovered = self._attempt(claim, deleting, began)
+            response, recovered = self._attempt(claim, obstacles, began)
         except ObserveFailed as error:
             receipt = partial(self._unobserved, claim=claim, error=str(error))
             return AttemptResult(claim, receipt, "unobserved", self._seconds_since(began))
@@ -259,22 +263,22 @@ class EffectWorkers:
         return round(self._environment.monotonic() - began, 6)
 
     def _attempt(
-        self, claim: EffectClaim, deleting: Collection[str] | None, began: float
+        self, claim: EffectClaim, obstacles: Obstacles | None, began: float
     ) -> tuple[ApplyResult | None, bool]:
         """Return the result, and whether an earlier attempt had already succeeded. A retried effect is observed first.
 
         The result is None if it will arrive asynchronously.
         """
         effect = claim.record
-        if effect.kind in self._driver.creates and deleting is None:
+        if effect.kind in self._driver.creates and obstacles is None:
             raise ObserveFailed("cannot read the effect's owner")
-        unwanted = effect.cancelled or (effect.kind in self._driver.creates and effect.uid in (deleting or ()))
         if effect.attempts > 1:
             observation = self._observe(effect)
             if not isinstance(observation, Absent):
                 return observation, isinstance(observation, Applied)
-        if unwanted:
-            return Rejected(effects.UNWANTED, code="cancelled"), False
+        obstacle = UNWANTED if effect.cancelled else (obstacles or {}).get(effect.id)
+        if obstacle is not None:
+            return obstacle, False
         if not effect.is_intact:
             return Rejected("not applied: the stored record does not match its fingerprint", code="DAMAGED"), False
         if self._membership is not None and not self._membership.covers(effect.started_at or 0.0):
@@ -308,14 +312,16 @@ class EffectWorkers:
         except Exception as error:  # leave the record unchanged
             raise ObserveFailed(f"{type(error).__name__}: {error}") from error
 
-    def _deleting(self, claims: Sequence[EffectClaim]) -> frozenset[str] | None:
-        """Return the uids of owners that are deleted or being deleted, or None if the database cannot be read."""
-        creating = {claim.record.uid for claim in claims if claim.record.kind in self._driver.creates}
+    def _read_obstacles(self, claims: Sequence[EffectClaim]) -> Obstacles | None:
+        """Nothing is created for an owner that is being deleted. Return None if the database cannot be read."""
+        creating = [claim.record for claim in claims if claim.record.kind in self._driver.creates]
         if not creating:
-            return frozenset()
+            return {}
         try:
             with self._store.read() as tx:
-                return frozenset(creating - resource_rows.find_live_uids(tx, sorted(creating)))
+                live = resource_rows.find_live_uids(tx, sorted({effect.uid for effect in creating}))
+                unwanted = {effect.id: UNWANTED for effect in creating if effect.uid not in live}
+                return {**self._domain.defer_effects(tx, creating), **unwanted}
         except Failed as error:
             log.warning("cannot read effect owners", error=str(error))
             return None

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 
+from rmctl.api.agents.messages import stop_stray
 from rmctl.store import pauses
 from rmctl.store.maintenance import restore
 from tests.support.elastic_fleet import Agent, ElasticFleet
@@ -31,6 +32,9 @@ def restore_server(
     return absent
 
 
-def resume_server(fleet: ElasticFleet) -> None:
+def resume_server(fleet: ElasticFleet, *, stops_strays: bool = True) -> None:
+    for stray in fleet.facts.strays() if stops_strays else ():
+        if stray.node in fleet.agents:
+            fleet.agents[stray.node].execute(stop_stray(stray.id))
     fleet.applies_effects = True
     fleet.write(pauses.resume_effects)

@@ -51,7 +51,8 @@ def set_active(fleet: ElasticFleet, *, active: bool) -> None:
 
 
 def declare_lost(fleet: ElasticFleet, node: str) -> None:
-    fleet.disconnect(node)
+    if node in fleet.agents:
+        fleet.disconnect(node)
     fleet.advance(20, step=5)
     lost = {LOST_ANNOTATION: rfc3339(fleet.clock.time)}
     fleet.write(lambda tx: resources.replace(tx, resources.get(tx, ref_of(f"node/{node}")), annotations=lost))

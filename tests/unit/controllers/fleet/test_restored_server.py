@@ -17,7 +17,7 @@ from tests.support.builders import a_job_entry, a_pool
 from tests.support.elastic_fleet import a_tier, ref_of
 from tests.support.gang_bundle import FOLLOWER, LEADER, a_gang
 from tests.support.server_restores import back_up, restore_server, resume_server
-from tests.support.shop_bundle import DB, SHOP, deploy, running, service, set_active
+from tests.support.shop_bundle import DB, SHOP, declare_lost, deploy, running, service, set_active
 
 
 def migrate(fleet) -> None:
@@ -121,7 +121,12 @@ def announcements(fleet) -> list[str]:
     return [each.message for each in fleet.store.write(lambda tx: restart_audit.audit(tx, fleet.facts.strays()))]
 
 
-def test_the_audit_says_that_a_job_which_has_moved_will_run_twice(fleet, tmp_path: Path) -> None:
+def end_stray(fleet) -> None:
+    (stray,) = (each for each in fleet.agents["b"].instances.values() if each.alive)
+    fleet.agents["b"].report(stray.id, state="exited", signal=15, cause="stopped")
+
+
+def test_a_moved_job_that_cannot_be_adopted_does_not_run_twice(fleet, tmp_path: Path) -> None:
     deploy(fleet, service("db", onDisconnect="hold"), network=None)
     fleet.join("b")
     back_up(tmp_path)
@@ -132,16 +137,59 @@ def test_the_audit_says_that_a_job_which_has_moved_will_run_twice(fleet, tmp_pat
     restore_server(fleet, tmp_path, resume=False)
     fleet.advance(2)
     assert announcements(fleet) == [
-        (
-            "job/shop/primary/db starts when the server resumes, and runs twice until its instance on b has stopped. "
-            "To prevent that, run `rmctl stop shop/primary/db --now` first, and start it afterwards"
-        ),
+        "job/shop/primary/db starts when the server resumes, and may already have run since the backup",
         "job/shop/primary/db has an instance that is not in the backup; resuming stops it, even if it is protected",
     ]
-    set_active(fleet, active=False)
-    resume_server(fleet)
+    resume_server(fleet, stops_strays=False)
     fleet.advance(5)
     assert "a" not in running(fleet)
+    end_stray(fleet)
+    fleet.advance(5)
+    assert list(running(fleet)) == ["a"]
+
+
+def reapply_elsewhere(fleet, tmp_path: Path, *, is_applied_early: bool = False, **entry) -> None:
+    """Resume a server whose backup lacks a job that is running on b, and has been reapplied for a."""
+    fleet.join("b")
+    back_up(tmp_path)
+    deploy(fleet, service("db", node="b", **entry), network=None)
+    late = restore_server(fleet, tmp_path, without="b" if is_applied_early else "", resume=False)
+    deploy(fleet, service("db", node="a", **entry), network=None)
+    for agent in late:
+        fleet._connect(agent)
+    resume_server(fleet, stops_strays=False)
+
+
+@pytest.mark.parametrize("is_applied_early", [False, True])
+@pytest.mark.parametrize("is_exit_reported", [False, True])
+def test_a_reapplied_job_waits_for_its_earlier_process(fleet, tmp_path: Path, is_applied_early, is_exit_reported):
+    reapply_elsewhere(fleet, tmp_path, is_applied_early=is_applied_early)
+    fleet.restart_server()
+    fleet.advance(10, step=2)
+    assert list(running(fleet)) == ["b"]
+    assert fleet.condition("job/shop/primary/db")[1] == (
+        "is starting on a: its process from before the server's restore has yet to exit on b"
+    )
+    if is_exit_reported:
+        end_stray(fleet)
+    else:
+        fleet.agents["b"].instances.clear()
+        fleet._connect(fleet.agents["b"])
+    fleet.advance(5)
+    assert list(running(fleet)) == ["a"]
+
+
+@pytest.mark.parametrize("rule", ["replace", "hold"])
+def test_an_earlier_process_on_a_lost_node_is_subject_to_on_disconnect(fleet, tmp_path: Path, rule) -> None:
+    reapply_elsewhere(fleet, tmp_path, onDisconnect=rule)
+    fleet.disconnect("b")
+    fleet.advance(600, step=20)
+    if rule == "hold":
+        assert "a" not in running(fleet)
+        assert fleet.condition("job/shop/primary/db")[1].endswith("If that machine is off, run `rmctl node lost b`")
+        declare_lost(fleet, "b")
+        fleet.advance(5)
+    assert "a" in running(fleet)
 
 
 def test_the_audit_names_a_job_whose_stop_is_pending(fleet, tmp_path: Path) -> None:
