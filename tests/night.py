@@ -19,10 +19,12 @@ from typing import NamedTuple
 import psutil
 
 from tests import defects, mutants, restic_versions
+from tests.explore.fleets import FLEETS
 
 ROOT = Path(__file__).resolve().parents[1]
 MAX_MINUTES = 80
 NIGHTS_PER_DEFECT_CYCLE = 4
+NIGHTS_PER_FLEET_CYCLE = 2
 NIGHTS_PER_MUTANT_CYCLE = 21
 NIGHTS_PER_RESTIC_CYCLE = 7
 NIGHTS_PER_TEST_CYCLE = 4
@@ -50,11 +52,12 @@ class Result(NamedTuple):
 
 
 def suites(day: int, seed: int) -> list[Suite]:
-    """`day` selects a part of each long list: defects, mutants, backup scenarios, journeys and full-size tests."""
+    """`day` selects a part of each long list, such as the defects, the journeys and the full-size tests."""
     some_defects = defects.listed()[day % NIGHTS_PER_DEFECT_CYCLE :: NIGHTS_PER_DEFECT_CYCLE]
     some_mutants = mutants.listed()[day % NIGHTS_PER_MUTANT_CYCLE :: NIGHTS_PER_MUTANT_CYCLE]
     some_files = list_test_files()[day % NIGHTS_PER_TEST_CYCLE :: NIGHTS_PER_TEST_CYCLE]
     some_backups = restic_versions.list_tests()[day % NIGHTS_PER_RESTIC_CYCLE :: NIGHTS_PER_RESTIC_CYCLE]
+    some_fleets = list(FLEETS)[day % NIGHTS_PER_FLEET_CYCLE :: NIGHTS_PER_FLEET_CYCLE]
     journeys = list_journeys()
     pytest = ("pytest", "-q", "--dist", "worksteal")
     shuffled = ("--random-order", f"--random-order-seed={seed}")
@@ -70,7 +73,7 @@ def suites(day: int, seed: int) -> list[Suite]:
         # Each profile's share of `simulation` is too few seeds for the planner to take every kind of action.
         Suite("planner", 15, ("tests.simulation", "--seeds", "60", "0", str(seed), "planner"), in_background=True),
         # The search keeps one core busy, so it starts well before the other suite that does.
-        Suite("explore", 55, ("tests.explore", "--depth", "3"), in_background=True),
+        Suite("explore", 55, ("tests.explore", "--depth", "3", *some_fleets), in_background=True),
         Suite("soak-agent", 5, ("tests.soak", "agent", "--jobs", "2000")),
         Suite("everything", 6, ("tests.simulation", "270", str(seed), "everything"), in_background=True),
         Suite("engines", 10, ("tests.engine_versions",), in_background=True),

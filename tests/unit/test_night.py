@@ -9,6 +9,7 @@ from collections import Counter
 import pytest
 
 from tests import defects, mutants, night, restic_versions
+from tests.explore.fleets import FLEETS
 from tests.night import Suite
 from tests.simulation import __main__ as simulation
 from tests.simulation.runs import Tally
@@ -50,6 +51,12 @@ def test_consecutive_nights_cover_every_journey():
     days = range(len(night.list_journeys()))
     suites = (suite for day in days for suite in night.suites(day, 0) if suite.name == "journey")
     assert [suite.arguments[-1] for suite in suites] == night.list_journeys()
+
+
+def test_consecutive_nights_explore_every_fleet():
+    days = range(night.NIGHTS_PER_FLEET_CYCLE)
+    suites = (suite for day in days for suite in night.suites(day, 0) if suite.name == "explore")
+    assert sorted(name for suite in suites for name in suite.arguments[3:]) == sorted(FLEETS)
 
 
 def test_consecutive_nights_cover_every_backup_scenario():
