@@ -113,6 +113,11 @@ def get_snapshot_time(tx: Tx) -> float:
     return float((meta.find(tx, RESTORED) or {}).get("snapshotAt") or 0)
 
 
+def get_resume_time(tx: Tx) -> float:
+    """Return when the server was resumed after its last restore, or 0."""
+    return float((meta.find(tx, RESTORED) or {}).get("resumedAt") or 0)
+
+
 def hold_effects(tx: Tx, reason: str, by: str) -> EffectsHold:
     """Stop the server from starting effects. Repeating the call updates the reason, but keeps the start time."""
     earlier = find_hold(tx)
@@ -123,6 +128,8 @@ def hold_effects(tx: Tx, reason: str, by: str) -> EffectsHold:
 
 def resume_effects(tx: Tx) -> bool:
     """Lift the hold, and notify the effects and runs that were waiting. Returns True if there was a hold."""
+    if find_restore_time(tx) is not None:
+        meta.put(tx, RESTORED, meta.find(tx, RESTORED) | {"resumedAt": tx.now})
     if not meta.remove(tx, HOLD):
         return False
     for provider in tx.execute(select(effects.c.provider).where(OPEN).distinct()).scalars().all():

@@ -6,24 +6,26 @@ Agents do not report an instance's project, so a job of that name in another pro
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
-from rmctl.controllers.fleet.node_loss import may_replace_lost_instance
 from rmctl.resources.canonical_json import without
 from rmctl.resources.commands import quoted
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Deferred, EffectRecord
-from rmctl.store import resources
+from rmctl.store import nodes, pauses, resources
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
+from rmctl.store.maintenance import epochs
 
 PREFIX = "restoreStrays/"
 """Metadata key prefix, followed by a node name. The value maps instance IDs to job names."""
 STARTS = ("StartJob", "PrepareJob", "StartPreparedJob", "StartSlots")
 RETRY_SECONDS = 1.0
 LOST_RETRY_SECONDS = 5.0
+NOT_EXITED = "its process from before the server's restore has yet to exit on {node}"
+UNHEARD = "it may be running on {node}, which has not connected since the server's restore"
 
 
 def record(tx: Tx, node: str, unwanted: Iterable[Instance], *, is_first_hello: bool) -> None:
@@ -41,27 +43,62 @@ def forget(tx: Tx, exited: Instance) -> None:
 
 
 def defer_starts(tx: Tx, effects: Sequence[EffectRecord]) -> dict[str, Deferred]:
-    """Return, by effect ID, the starts that would run a job beside its stray."""
-    deferrals = {}
+    """Return, by effect ID, the starts that could run a job beside its stray."""
+    starts = [effect for effect in effects if effect.kind in STARTS]
+    return dict((*_wait_for_unheard_nodes(tx, starts), *_wait_for_strays(tx, starts)))
+
+
+def _wait_for_strays(tx: Tx, starts: Sequence[EffectRecord]) -> Iterator[tuple[str, Deferred]]:
     for key, strays in meta.list_by_prefix(tx, PREFIX).items():
-        jobs = set(strays.values())
-        for start in (each for each in effects if each.kind in STARTS and each.owner.name in jobs):
-            if (deferral := _find_deferral(tx, start, key.removeprefix(PREFIX))) is not None:
-                deferrals[start.id] = deferral
-    return deferrals
+        node = resources.by_name(tx, Node, key.removeprefix(PREFIX))
+        names = set(strays.values())
+        for start, job in _with_jobs(tx, (each for each in starts if each.owner.name in names)):
+            if node is not None and _may_be_running(job, node):
+                yield start.id, _defer(NOT_EXITED, node)
 
 
-def _find_deferral(tx: Tx, start: EffectRecord, node_name: str) -> Deferred | None:
-    node = resources.by_name(tx, Node, node_name)
-    job = resources.by_uid(tx, start.uid)
-    if node is None or node.status.given_up or not isinstance(job, Job):
-        return None
-    message = f"its process from before the server's restore has yet to exit on {node.name}"
+def _wait_for_unheard_nodes(tx: Tx, starts: Sequence[EffectRecord]) -> Iterator[tuple[str, Deferred]]:
+    """A job that was not found running when the server was resumed may be on any node that has yet to connect.
+
+    If it is, the start keeps waiting until the job has adopted or stopped that instance.
+    """
+    exclusive = [each for each in starts if each.request.get("spec", {}).get("onDisconnect") in ("hold", "stop")]
+    if not exclusive or not (resumed_at := pauses.get_resume_time(tx)):
+        return
+    epoch = epochs.get_number(tx)
+    for start, job in _with_jobs(tx, exclusive):
+        missing_since = start.created_at if job.status.ever_ran else job.created_at
+        is_moving = job.status.move is not None and not job.status.move.is_finished
+        if missing_since > resumed_at or is_moving or job.spec.node_service:
+            continue
+        suspects = {facts.node: UNHEARD for facts in nodes.all_facts(tx) if facts.epoch != epoch}
+        if start.kind == "StartJob":
+            suspects |= {row.node: NOT_EXITED for row in nodes.list_instances(tx, uid=job.uid) if row.alive}
+        for name, problem in suspects.items():
+            node = resources.by_name(tx, Node, name)
+            if node is not None and node.spec.pool == job.spec.pool and _may_be_running(job, node):
+                yield start.id, _defer(problem, node)
+                break
+
+
+def _with_jobs(tx: Tx, starts: Iterable[EffectRecord]) -> Iterator[tuple[EffectRecord, Job]]:
+    for start in starts:
+        if isinstance(job := resources.by_uid(tx, start.uid), Job):
+            yield start, job
+
+
+def _may_be_running(job: Job, node: Node) -> bool:
+    """A stray is taken to have its job's `onDisconnect`, so only `hold` outlasts the loss of the node."""
+    if node.status.phase == "lost" and job.spec.on_disconnect != "hold":
+        return False
+    return not node.status.given_up
+
+
+def _defer(template: str, node: Node) -> Deferred:
+    problem = template.format(node=node.name)
     if node.status.phase != "lost":
-        return Deferred(message, RETRY_SECONDS)
-    if may_replace_lost_instance(job.spec.on_disconnect, is_fenced=False):
-        return None
-    return Deferred(f"{message}. If that machine is off, run {quoted('node lost', node.name)}", LOST_RETRY_SECONDS)
+        return Deferred(problem, RETRY_SECONDS)
+    return Deferred(f"{problem}. If that machine is off, run {quoted('node lost', node.name)}", LOST_RETRY_SECONDS)
 
 
 def _put(tx: Tx, node: str, strays: dict[str, str]) -> None:

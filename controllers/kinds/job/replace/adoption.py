@@ -40,7 +40,7 @@ from rmctl.resources.kinds.job_fields.survivor import StartStamp, Survivor, Surv
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
-from rmctl.resources.records.effect import Effect
+from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.resource import ManagedResource
 from rmctl.resources.values import changed
@@ -103,10 +103,15 @@ def _is_obsolete(builder: DecisionBuilder, row: Instance) -> bool:
         return True
     if job.deleting or job.status.cancellation is not None or job.spec.is_over(builder.now):
         return True
-    sent = (each.request["instance"] for each in view.effects.values() if each.kind == START and each.attempts)
+    sent = (each.request["instance"] for each in view.effects.values() if each.kind == START and _was_sent(each))
     if any(parse_id(instance) > parse_id(row.id) for instance in sent):
         return True
     return any(view.node(other.node).connected for other in _list_recorded(builder))
+
+
+def _was_sent(start: EffectRecord) -> bool:
+    is_deferred = start.state == "pending" and start.error is not None
+    return start.attempts > 0 and not is_deferred
 
 
 def _list_recorded(builder: DecisionBuilder) -> list[Instance]:

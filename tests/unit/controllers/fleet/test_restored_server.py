@@ -192,6 +192,73 @@ def test_an_earlier_process_on_a_lost_node_is_subject_to_on_disconnect(fleet, tm
     assert "a" in running(fleet)
 
 
+@pytest.mark.parametrize("rule", ["hold", "stop"])
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_a_job_that_must_not_run_twice_waits_for_an_unheard_node(fleet, tmp_path: Path, rule, has_moved) -> None:
+    if has_moved:
+        deploy(fleet, service("db", onDisconnect=rule), network=None)
+    fleet.join("b")
+    back_up(tmp_path)
+    if has_moved:
+        migrate(fleet)
+        fleet.advance(5)
+    else:
+        deploy(fleet, service("db", node="b", onDisconnect=rule), network=None)
+    restore_server(fleet, tmp_path, without="b", resume=False)
+    deploy(fleet, service("db", onDisconnect=rule), network=None)
+    resume_server(fleet)
+    fleet.advance(10, step=5)
+    assert not running(fleet)
+    assert "it may be running on b, which has not connected" in fleet.condition(DB)[1]
+    fleet.advance(600, step=20)
+    assert fleet.get("node/b").status.phase == "lost"
+    if rule == "hold":
+        assert not running(fleet)
+        declare_lost(fleet, "b")
+    assert list(running(fleet)) == ["a"]
+
+
+def test_a_job_that_waits_for_an_unheard_node_runs_once_when_that_connects(fleet, tmp_path: Path) -> None:
+    deploy(fleet, service("db", onDisconnect="hold"), network=None)
+    fleet.join("b")
+    back_up(tmp_path)
+    migrate(fleet)
+    fleet.advance(5)
+    before = sorted(started(fleet))
+    (late,) = restore_server(fleet, tmp_path, without="b")
+    fleet.advance(10, step=5)
+    fleet._connect(late)
+    fleet.advance(10, step=2)
+    assert sorted(started(fleet)) == before
+    assert list(running(fleet)) == ["b"]
+    assert fleet.is_running()
+    fleet.exit(DB, 1)
+    fleet.advance(15, step=5)
+    assert fleet.is_running()
+
+
+def test_a_move_that_is_requested_before_resuming_does_not_wait_for_its_own_source(fleet, tmp_path: Path) -> None:
+    deploy(fleet, service("db", onDisconnect="hold", migrationStrategy="overlap"), network=None)
+    fleet.join("b")
+    back_up(tmp_path)
+    restore_server(fleet, tmp_path, resume=False)
+    migrate(fleet)
+    resume_server(fleet)
+    fleet.advance(5)
+    assert list(running(fleet)) == ["b"]
+
+
+def test_an_unheard_node_does_not_delay_the_restart_of_a_job_that_was_found_running(fleet, tmp_path: Path) -> None:
+    deploy(fleet, service("db", onDisconnect="hold"), network=None)
+    fleet.join("b")
+    back_up(tmp_path)
+    restore_server(fleet, tmp_path, without="b")
+    fleet.advance(1)
+    fleet.exit(DB, 1)
+    fleet.advance(15, step=5)
+    assert list(running(fleet)) == ["a"]
+
+
 def test_the_audit_names_a_job_whose_stop_is_pending(fleet, tmp_path: Path) -> None:
     deploy(fleet, service("db"), network=None)
     back_up(tmp_path)
