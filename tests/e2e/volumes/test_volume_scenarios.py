@@ -6,6 +6,7 @@ import gzip
 import io
 import json
 import shutil
+import signal
 import subprocess
 import sys
 import tarfile
@@ -186,18 +187,21 @@ def test_a_drain_moves_every_acknowledged_row(site: DatabaseSite, victim: str) -
             acknowledged.extend(site.sql("INSERT INTO orders DEFAULT VALUES RETURNING id").split()[:1])
 
     def kill_in_new_phase() -> bool:
+        """Polling can miss the removal of the source, so its agent stays frozen or down until that is seen."""
         status = site.status("volume/shop/pg")
         phase = status.get("operation", {}).get("phase")
         phase = "removing" if any(copy["state"] == "removing" for copy in status["copies"]) else phase
         if phase and phase not in phases:
             phases.append(phase)
+            site.agents["a"].popen.send_signal(signal.SIGSTOP if phase == "starting" else signal.SIGCONT)
             if victim == "server":
                 site.process.popen.kill()
                 site.process.popen.wait()
                 site.process = site.server()
             else:
                 site.kill_agent(victim)
-                site.restart_agent(victim, *site.flags)
+                if (victim, phase) != ("a", "starting"):
+                    site.restart_agent(victim, *site.flags)
         return bool(status.get("finished"))
 
     with ThreadPoolExecutor(1) as thread:
