@@ -160,6 +160,9 @@ class FleetReader(Reader):
         holder = streams.find_server(self._tx, node) if self._tx.server else None
         return next((server for server in servers.list_all(self._tx) if server.id == holder), None) if holder else None
 
+    def server_stall_end(self) -> float:
+        return servers.get_stall_end(self._tx)
+
     def responses(self, edge: Edge | None, routes: Sequence[Route]) -> EdgeResponses:
         return read_responses(self._tx, edge, routes)
 

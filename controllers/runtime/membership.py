@@ -20,6 +20,7 @@ from rmctl.store.errors import Failed
 
 log = structlog.get_logger("rmctl.servers")
 RENEW_SECONDS = 2.0
+LATE_RENEWAL_SECONDS = RENEW_SECONDS + 0.5
 STARTUP_RETENTION_SECONDS = 60.0
 """The minimum retention of commits. A starting server reads them before it has a lease that records its position."""
 PROVIDER_DUTIES = {"messages": roster.MAIL, "addresses": roster.AWS}
@@ -96,6 +97,8 @@ class Membership:
         """Renew the lease. After a lapse, wait before expiring other servers, in case the database itself was down."""
         since = min(self._since, tx.now) if tx.now < self._renewed_at + LEASE_SECONDS else tx.now
         servers.renew(tx, self.server, self._store.writer.published.number)
+        if self._renewed_at + LATE_RENEWAL_SECONDS < tx.now < self._renewed_at + LEASE_SECONDS:
+            servers.record_stall(tx)
         if tx.now - since < LEASE_SECONDS:
             return since, tx.now, ()
         lost = servers.expire_overdue(tx)

@@ -12,6 +12,7 @@ from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.store import effects, queue, workflow_runs
 from rmctl.store.cluster import commits, streams
+from rmctl.store.db import meta
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import servers as table
 from rmctl.store.db.transaction import Tx
@@ -19,6 +20,7 @@ from rmctl.store.db.transaction import Tx
 LEASE_SECONDS = 10.0
 LOST_RETENTION_SECONDS = 900.0
 """How long a lost server can still catch up on the commits that it missed."""
+LAST_STALL = f"{meta.CLUSTER_PREFIX}stall"
 _all = prepared(select(table).order_by(table.c.started_at, table.c.id))
 _put = insert(table)
 _renew = prepared(
@@ -69,6 +71,15 @@ def has_own_lease_expired(tx: Tx) -> bool:
 def renew(tx: Tx, server: Server, position: int) -> None:
     """Acquire or extend a lease."""
     tx.write(_renew, asdict(server) | {"renewed_at": tx.now, "position": position, "lost_at": None})
+
+
+def record_stall(tx: Tx) -> None:
+    meta.put(tx, LAST_STALL, tx.now)
+
+
+def get_stall_end(tx: Tx) -> float:
+    """Return when a server last renewed its lease late, or 0."""
+    return float(meta.find(tx, LAST_STALL) or 0) if tx.server else 0.0
 
 
 def expire_overdue(tx: Tx) -> tuple[Server, ...]:

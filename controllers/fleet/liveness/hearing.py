@@ -11,6 +11,8 @@ from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.store.cluster.servers import Server
 
 RECHECK_SECONDS = 0.5
+CATCH_UP_SECONDS = 1.0
+"""After a stall, a server may renew its lease before it has stored the heartbeats that arrived meanwhile."""
 
 
 class HearingVerdict(NamedTuple):
@@ -28,11 +30,13 @@ class Hearing:
     """Since when the server has been listening."""
     servers: Mapping[str, Server | None] = field(default_factory=dict)
     """If there are several servers, the one that holds each node's stream."""
+    stall_end: float = 0.0
 
     @classmethod
     def read(cls, nodes: Iterable[str], reader: FleetReader) -> Hearing:
         facts = {name: each for name in sorted(nodes) if (each := reader.facts(name))}
-        return cls(facts, reader.listening_since(*facts.values()), {name: reader.server_of(name) for name in facts})
+        servers = {name: reader.server_of(name) for name in facts}
+        return cls(facts, reader.listening_since(*facts.values()), servers, reader.server_stall_end())
 
     def judge(
         self,
@@ -56,6 +60,7 @@ class Hearing:
             due = max(due, (now if silent_since is None else silent_since) + after_seconds)
         is_doubtful = any(each.pace_seconds and now > each.late_at for each in witnesses)
         is_doubtful |= is_fast and silent_since is None and not self._has_live_server(node, witnesses)
+        is_doubtful |= silent_since is None and abs(now - self.stall_end) < CATCH_UP_SECONDS
         if now < due or is_doubtful:
             return HearingVerdict(is_overdue=False, next_check=max(due, now + RECHECK_SECONDS))
         return HearingVerdict(is_overdue=True)
