@@ -242,12 +242,20 @@ def _is_needed(builder: DecisionBuilder, permit: Permit) -> bool:
     if builder.job.deleting:
         return builder.finalizers is None
     if builder.wanted == permit.instance:
-        return permit.cause == "reload" and status.deferred is not None and status.deferred.reason == "Reloading"
+        return permit.cause == "reload" and _is_reloading(builder)
     if moving and not disruption.is_serving(changed(builder.job, status=status)):
         return True  # a handover's new instance is ready before it has taken over
     state = builder.wanted_state
     has_been_ready = isinstance(state, Running) and state.row.state == "ready"
     return status.phase in ("stopping", "pending", "starting", "running") and not has_been_ready
+
+
+def _is_reloading(builder: DecisionBuilder) -> bool:
+    """A request to switch replaces the reason of the reload's deferral, but keeps its cause."""
+    deferred = builder.status.deferred
+    if deferred is None:
+        return False
+    return deferred.reason == "Reloading" or (deferred.cause, deferred.reason) == ("reload", "Active")
 
 
 def _availability(job: Job) -> tuple[object, ...]:
