@@ -194,6 +194,8 @@ def test_a_drain_moves_every_acknowledged_row(site: DatabaseSite, victim: str) -
         if phase and phase not in phases:
             phases.append(phase)
             site.agents["a"].popen.send_signal(signal.SIGSTOP if phase == "starting" else signal.SIGCONT)
+            if (victim, phase) == ("a", "removing"):
+                site.restart_agent("a", *site.flags)  # so that the kill meets the removal
             if victim == "server":
                 site.process.popen.kill()
                 site.process.popen.wait()
