@@ -66,7 +66,7 @@ class MissingExit(NamedTuple):
 
 NODE_RESTARTED = MissingExit("nodeLost", "node restarted")
 FORGOTTEN = MissingExit("nodeLost", "lost with the agent's state")
-ENDED_SINCE_BACKUP = MissingExit("stopped", "exited after the backup was taken")
+ENDED_SINCE_BACKUP = MissingExit("stopped", restore_strays.EXITED_SINCE_BACKUP)
 """The exit was handled before the restore, and the node has since removed the instance, so nothing was lost."""
 
 

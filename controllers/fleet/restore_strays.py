@@ -6,8 +6,9 @@ Agents do not report an instance's project, so a job of that name in another pro
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 
+from rmctl.controllers.fleet.node_loss import may_replace_lost_instance
 from rmctl.resources.canonical_json import without
 from rmctl.resources.commands import quoted
 from rmctl.resources.kinds.job import Job
@@ -24,6 +25,7 @@ PREFIX = "restoreStrays/"
 STARTS = ("StartJob", "PrepareJob", "StartPreparedJob", "StartSlots")
 RETRY_SECONDS = 1.0
 LOST_RETRY_SECONDS = 5.0
+EXITED_SINCE_BACKUP = "exited after the backup was taken"
 NOT_EXITED = "its process from before the server's restore has yet to exit on {node}"
 UNHEARD = "it may be running on {node}, which has not connected since the server's restore"
 
@@ -40,6 +42,11 @@ def forget(tx: Tx, exited: Instance) -> None:
     known = meta.find(tx, PREFIX + exited.node) or {}
     if exited.id in known:
         _put(tx, exited.node, without(known, exited.id))
+
+
+def is_exclusive(start: EffectRecord) -> bool:
+    """Return True if the start's job must never run twice."""
+    return start.request.get("spec", {}).get("onDisconnect") in ("hold", "stop")
 
 
 def defer_starts(tx: Tx, effects: Sequence[EffectRecord]) -> dict[str, Deferred]:
@@ -62,16 +69,16 @@ def _wait_for_unheard_nodes(tx: Tx, starts: Sequence[EffectRecord]) -> Iterator[
 
     If it is, the start keeps waiting until the job has adopted or stopped that instance.
     """
-    exclusive = [each for each in starts if each.request.get("spec", {}).get("onDisconnect") in ("hold", "stop")]
+    exclusive = [each for each in starts if is_exclusive(each)]
     if not exclusive or not (resumed_at := pauses.get_resume_time(tx)):
         return
     epoch = epochs.get_number(tx)
+    unheard = [facts.node for facts in nodes.all_facts(tx) if facts.epoch != epoch]
     for start, job in _with_jobs(tx, exclusive):
-        missing_since = start.created_at if job.status.ever_ran else job.created_at
         is_moving = job.status.move is not None and not job.status.move.is_finished
-        if missing_since > resumed_at or is_moving or job.spec.node_service:
+        if is_moving or job.spec.node_service or not _was_missing(job, start, resumed_at, unheard):
             continue
-        suspects = {facts.node: UNHEARD for facts in nodes.all_facts(tx) if facts.epoch != epoch}
+        suspects = dict.fromkeys(unheard, UNHEARD)
         if start.kind == "StartJob":
             suspects |= {row.node: NOT_EXITED for row in nodes.list_instances(tx, uid=job.uid) if row.alive}
         for name, problem in suspects.items():
@@ -81,6 +88,17 @@ def _wait_for_unheard_nodes(tx: Tx, starts: Sequence[EffectRecord]) -> Iterator[
                 break
 
 
+def _was_missing(job: Job, start: EffectRecord, resumed_at: float, unheard: Container[str]) -> bool:
+    """Return True if the job existed when the server was resumed, and has not been seen running since."""
+    last = job.status.last_exit
+    if not job.status.ever_ran:
+        return job.created_at <= resumed_at
+    if last is None:
+        return start.created_at <= resumed_at
+    was_given_up = job.spec.on_disconnect == "hold" and last.node in unheard
+    return min(last.at, start.created_at) <= resumed_at or last.reason == EXITED_SINCE_BACKUP or was_given_up
+
+
 def _with_jobs(tx: Tx, starts: Iterable[EffectRecord]) -> Iterator[tuple[EffectRecord, Job]]:
     for start in starts:
         if isinstance(job := resources.by_uid(tx, start.uid), Job):
@@ -88,8 +106,8 @@ def _with_jobs(tx: Tx, starts: Iterable[EffectRecord]) -> Iterator[tuple[EffectR
 
 
 def _may_be_running(job: Job, node: Node) -> bool:
-    """A stray is taken to have its job's `onDisconnect`, so only `hold` outlasts the loss of the node."""
-    if node.status.phase == "lost" and job.spec.on_disconnect != "hold":
+    """A stray's start is not on record, so there is no evidence that it is fenced."""
+    if node.status.phase == "lost" and may_replace_lost_instance(job.spec.on_disconnect, is_fenced=False):
         return False
     return not node.status.given_up
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from rmctl.controllers.fleet import survivors
+from rmctl.controllers.fleet import restore_strays, survivors
 from rmctl.controllers.fleet.changes import Release, Reserve
 from rmctl.controllers.kinds.job.core import kept_spec, ready_lists
 from rmctl.controllers.kinds.job.core.conversions import (
@@ -110,7 +110,8 @@ def _is_obsolete(builder: DecisionBuilder, row: Instance) -> bool:
 
 
 def _was_sent(start: EffectRecord) -> bool:
-    is_deferred = start.state == "pending" and start.error is not None
+    """A deferred start's retry may be in flight. Only an exclusive one is deferred again while a survivor runs."""
+    is_deferred = start.state == "pending" and start.error is not None and restore_strays.is_exclusive(start)
     return start.attempts > 0 and not is_deferred
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -152,7 +153,7 @@ def reapply_elsewhere(fleet, tmp_path: Path, *, is_applied_early: bool = False, 
     """Resume a server whose backup lacks a job that is running on b, and has been reapplied for a."""
     fleet.join("b")
     back_up(tmp_path)
-    deploy(fleet, service("db", node="b", **entry), network=None)
+    deploy(fleet, service("db", node="b", onDisconnect="replace"), network=None)
     late = restore_server(fleet, tmp_path, without="b" if is_applied_early else "", resume=False)
     deploy(fleet, service("db", node="a", **entry), network=None)
     for agent in late:
@@ -179,12 +180,13 @@ def test_a_reapplied_job_waits_for_its_earlier_process(fleet, tmp_path: Path, is
     assert list(running(fleet)) == ["a"]
 
 
-@pytest.mark.parametrize("rule", ["replace", "hold"])
+@pytest.mark.parametrize("rule", ["replace", "hold", "stop"])
 def test_an_earlier_process_on_a_lost_node_is_subject_to_on_disconnect(fleet, tmp_path: Path, rule) -> None:
+    """The earlier process was started with `replace`, so its agent does not stop it."""
     reapply_elsewhere(fleet, tmp_path, onDisconnect=rule)
     fleet.disconnect("b")
     fleet.advance(600, step=20)
-    if rule == "hold":
+    if rule != "replace":
         assert "a" not in running(fleet)
         assert fleet.condition("job/shop/primary/db")[1].endswith("If that machine is off, run `rmctl node lost b`")
         declare_lost(fleet, "b")
@@ -212,10 +214,33 @@ def test_a_job_that_must_not_run_twice_waits_for_an_unheard_node(fleet, tmp_path
     assert "it may be running on b, which has not connected" in fleet.condition(DB)[1]
     fleet.advance(600, step=20)
     assert fleet.get("node/b").status.phase == "lost"
-    if rule == "hold":
-        assert not running(fleet)
-        declare_lost(fleet, "b")
+    assert not running(fleet)
+    declare_lost(fleet, "b")
     assert list(running(fleet)) == ["a"]
+
+
+@pytest.mark.parametrize("source", ["reports the exit", "has forgotten it", "is declared lost"])
+def test_a_moved_job_runs_once_if_neither_of_its_nodes_has_connected_by_the_resume(fleet, tmp_path: Path, source):
+    deploy(fleet, service("db", onDisconnect="hold"), network=None)
+    fleet.join("b")
+    fleet.join("c")
+    back_up(tmp_path)
+    (instance,) = fleet.agents["a"].instances.values()
+    migrate(fleet)
+    fleet.advance(5)
+    exited = replace(instance, state="exited", signal=15, cause="stopped", at=fleet.clock.time - 1)
+    a, b = restore_server(fleet, tmp_path, without="ab")
+    fleet.advance(60, step=10)
+    if source == "is declared lost":
+        declare_lost(fleet, "a")
+    else:
+        a.instances = {exited.id: exited} if source == "reports the exit" else {}
+        fleet._connect(a)
+    fleet.advance(20, step=5)
+    assert not running(fleet)
+    fleet._connect(b)
+    fleet.advance(10, step=2)
+    assert (list(running(fleet)), len(b.starts), fleet.is_running()) == (["b"], 1, True)
 
 
 def test_a_job_that_waits_for_an_unheard_node_runs_once_when_that_connects(fleet, tmp_path: Path) -> None:
@@ -257,6 +282,22 @@ def test_an_unheard_node_does_not_delay_the_restart_of_a_job_that_was_found_runn
     fleet.exit(DB, 1)
     fleet.advance(15, step=5)
     assert list(running(fleet)) == ["a"]
+
+
+@pytest.mark.parametrize("strategy", ["overlap", "stopThenStart"])
+def test_an_exit_before_the_backup_does_not_make_an_update_wait_for_an_unheard_node(fleet, tmp_path: Path, strategy):
+    entry = {"onDisconnect": "hold", "migrationStrategy": strategy}
+    deploy(fleet, service("db", **entry), network=None)
+    fleet.exit(DB, 1)
+    fleet.advance(15, step=5)
+    fleet.join("b")
+    fleet.join("c")
+    back_up(tmp_path)
+    restore_server(fleet, tmp_path, without="b")
+    fleet.advance(1)
+    deploy(fleet, service("db", env={"V": "2"}, **entry), network=None)
+    fleet.advance(15, step=5)
+    assert (len(started(fleet)), fleet.is_running()) == (3, True)
 
 
 def test_the_audit_names_a_job_whose_stop_is_pending(fleet, tmp_path: Path) -> None:

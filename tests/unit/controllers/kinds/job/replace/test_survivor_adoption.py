@@ -9,6 +9,7 @@ import pytest
 from rmctl.controllers.fleet import drains, restart_audit
 from rmctl.resources.devices import Device
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.records.effect import Deferred
 from rmctl.store import effects
 from rmctl.store.capacity import capacity_audit
 from tests.fixtures.controller_fleets import one_node_fleet  # noqa: F401
@@ -109,6 +110,25 @@ def test_a_late_survivor_does_not_displace_its_replacement(fleet, tmp_path):
     fleet._connect(late)
     fleet.advance(1)
     assert_kept(fleet, before)
+
+
+def test_a_late_survivor_does_not_displace_a_start_that_is_being_retried(fleet, tmp_path):
+    def claim_again(tx):
+        (start,) = (each for each in effects.list_open(tx, uid) if each.kind == "StartJob")
+        effects.record_result(tx, effects.claim_one(tx, start, token=lambda: "1", lease=60), Deferred("is busy", 0))
+        return effects.claim_one(tx, start, token=lambda: "2", lease=60).record
+
+    apply(fleet)
+    uid = fleet.get(JOB).uid
+    fleet.join("b")
+    back_up(tmp_path)
+    crash(fleet)
+    (late,) = restore_server(fleet, tmp_path, without="b", resume=False)
+    fleet.advance(5)
+    in_flight = fleet.store.write(claim_again)
+    fleet._connect(late)
+    fleet.advance(1)
+    assert fleet.get(JOB).status.instance_id == in_flight.request["instance"]
 
 
 @pytest.mark.parametrize("is_applied_early", [False, True])
