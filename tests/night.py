@@ -76,7 +76,7 @@ def suites(day: int, seed: int) -> list[Suite]:
         Suite("explore", 55, ("tests.explore", "--depth", "3", *some_fleets), in_background=True),
         Suite("soak-agent", 5, ("tests.soak", "agent", "--jobs", "2000")),
         Suite("everything", 6, ("tests.simulation", "270", str(seed), "everything"), in_background=True),
-        Suite("engines", 10, ("tests.engine_versions",), in_background=True),
+        Suite("engines", 20, ("tests.engine_versions",), in_background=True),
         Suite("slurm", 5, ("tests.slurm",)),
         # This soak keeps one core busy. The suites below it tolerate that, and the next four need only the other core.
         Suite("soak-server", 35, ("tests.soak", "server", "--jobs", "10000"), in_background=True),

@@ -79,6 +79,11 @@ def test_an_image_is_found_by_each_of_its_digests_after_its_tag_has_moved(app, p
     assert {pull(f"{app.name}@{digest}")[0] for digest in digests} == {old.digest}
 
 
+def has_cached_manifest(socket, image):
+    """Until Docker has collected a removed image's manifest, it can pull that digest from the registry's blobs."""
+    return any(socket.parent.glob(f"data/containerd/daemon/*/blobs/{image.digest.replace(':', '/')}"))
+
+
 @EITHER_KIND
 def test_an_undo_runs_the_old_image_or_fails(app, socket, as_list):
     job = {"jobName": "web", "image": app.name, "command": SERVE, "container": {"network": "host"}}
@@ -107,6 +112,7 @@ def test_an_undo_runs_the_old_image_or_fails(app, socket, as_list):
         new = deploy("three")
         instance = status()["instanceId"]
         engine.remove_image(old_id)
+        until(lambda: not has_cached_manifest(socket, old))
         failed = fleet.rmctl("undo", "bundle/shop", "--wait")
         assert failed.code == 8
         assert f"{old.digest}: image not found in the registry" in failed.err
