@@ -14,7 +14,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 LIST = Path(__file__).with_name("mutants.toml")
-IGNORED_FILES = shutil.ignore_patterns(".git", ".venv*", ".demo", ".docs", ".night", "*_cache")
+IGNORED_FILES = shutil.ignore_patterns(".git", ".venv*", ".demo", ".docs", ".night", ".engines", ".proxies", "*_cache")
 """Bytecode is copied with its source's timestamps, so a run compiles only the files that were mutated."""
 PASSED, FAILED = 0, 1
 
@@ -42,11 +42,11 @@ def edited(source: str, mutant: Mutant) -> str:
     return source.replace(mutant.before, mutant.after)
 
 
-def run_tests(tree: Path, suite: Iterable[str]) -> int:
-    """Runs these tests against the copied tree, and returns pytest's exit code."""
+def run_tests(tree: Path, suite: Iterable[str]) -> subprocess.CompletedProcess[str]:
+    """Runs these tests against the copied tree."""
     command = [sys.executable, "-B", "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", *suite]
     environment = {**os.environ, "RMCTL_WHOLE": "1"}
-    return subprocess.run(command, cwd=tree, env=environment, capture_output=True, check=False).returncode
+    return subprocess.run(command, cwd=tree, env=environment, capture_output=True, text=True, check=False)
 
 
 def verdict(tree: Path, mutant: Mutant) -> str:
@@ -54,7 +54,7 @@ def verdict(tree: Path, mutant: Mutant) -> str:
     source = path.read_text(encoding="utf-8")
     try:
         path.write_text(edited(source, mutant), encoding="utf-8")
-        code = run_tests(tree, mutant.suite)
+        code = run_tests(tree, mutant.suite).returncode
     finally:
         path.write_text(source, encoding="utf-8")
     return {PASSED: "survived", FAILED: "caught"}.get(code, f"pytest exited with {code}")
@@ -66,8 +66,8 @@ def main(names: list[str]) -> int:
         tree = Path(directory) / "tree"
         shutil.copytree(ROOT, tree, symlinks=True, ignore=IGNORED_FILES)
         suites = sorted({path for mutant in mutants for path in mutant.suite})
-        if mutants and run_tests(tree, suites) != PASSED:
-            print("mutants: the tests fail without any mutation", file=sys.stderr)
+        if mutants and (baseline := run_tests(tree, suites)).returncode != PASSED:
+            print(f"{baseline.stdout}mutants: the tests fail without any mutation", file=sys.stderr)
             return 1
         caught = 0
         for mutant in mutants:

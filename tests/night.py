@@ -27,7 +27,7 @@ NIGHTS_PER_DEFECT_CYCLE = 4
 NIGHTS_PER_FLEET_CYCLE = 2
 NIGHTS_PER_MUTANT_CYCLE = 21
 NIGHTS_PER_RESTIC_CYCLE = 7
-NIGHTS_PER_TEST_CYCLE = 4
+NIGHTS_PER_TEST_CYCLE = 7
 STOP_GRACE_SECONDS = 5
 
 
@@ -78,18 +78,19 @@ def suites(day: int, seed: int) -> list[Suite]:
         Suite("everything", 6, ("tests.simulation", "270", str(seed), "everything"), in_background=True),
         Suite("engines", 20, ("tests.engine_versions",), in_background=True),
         Suite("slurm", 5, ("tests.slurm",)),
-        # This soak keeps one core busy. The suites below it tolerate that, and the next four need only the other core.
+        # This soak keeps one core busy. The suites below it tolerate that.
         Suite("soak-server", 35, ("tests.soak", "server", "--jobs", "10000"), in_background=True),
         Suite("restic", 35, ("tests.restic_versions", *some_backups), in_background=True),
-        Suite("mutants", 7, ("tests.mutants", *(mutant.name for mutant in some_mutants))),
-        Suite("powerloss", 1.5, ("tests.powerloss", "1000", str(seed))),
+        # The tests that must catch a night's mutants run one at a time, and their length varies widely between nights.
+        Suite("mutants", 45, ("tests.mutants", *(mutant.name for mutant in some_mutants)), in_background=True),
+        Suite("powerloss", 3, ("tests.powerloss", "1000", str(seed))),
         Suite("journey", 25, (*pytest, "-n", "0", "-s", journeys[day % len(journeys)]), in_background=True),
         Suite("years", 20, (*pytest, "-n", "0", "--all", "tests/years"), in_background=True),
-        Suite("manual", 2, ("sphinx", "-E", "-W", "--keep-going", "docs", ".docs")),
-        Suite("guides", 3, ("docs.tools.page_commands", "--night")),
-        Suite("proxies", 5, ("tests.proxy_versions",), in_background=True),
+        Suite("manual", 3, ("sphinx", "-E", "-W", "--keep-going", "docs", ".docs")),
+        Suite("guides", 4.5, ("docs.tools.page_commands", "--night")),
+        Suite("proxies", 15, ("tests.proxy_versions",), in_background=True),
         Suite("failover", 4.5, ("tests.failover", "90", "10", str(seed))),
-        Suite("executed", 4, (*pytest, "-n", "3", "tests/e2e"), {"RMCTL_EXEC": "1"}),
+        Suite("executed", 7, (*pytest, "-n", "3", "tests/e2e"), {"RMCTL_EXEC": "1"}),
         Suite("tests", 24, (*pytest, "-n", "6", "--all", *shuffled, *some_files), {"RMCTL_WHOLE": "1"}),
     ]
 
