@@ -93,10 +93,13 @@ def _was_missing(job: Job, start: EffectRecord, resumed_at: float, unheard: Cont
     last = job.status.last_exit
     if not job.status.ever_ran:
         return job.created_at <= resumed_at
+    if start.created_at <= resumed_at:
+        return True
     if last is None:
-        return start.created_at <= resumed_at
-    was_given_up = job.spec.on_disconnect == "hold" and last.node in unheard
-    return min(last.at, start.created_at) <= resumed_at or last.reason == EXITED_SINCE_BACKUP or was_given_up
+        return False
+    if last.node in unheard and job.spec.on_disconnect == "hold":  # an operator has declared that node lost
+        return True
+    return last.at <= resumed_at or last.reason == EXITED_SINCE_BACKUP
 
 
 def _with_jobs(tx: Tx, starts: Iterable[EffectRecord]) -> Iterator[tuple[EffectRecord, Job]]:
