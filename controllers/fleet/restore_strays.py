@@ -97,7 +97,7 @@ def _was_missing(job: Job, start: EffectRecord, resumed_at: float, unheard: Cont
         return True
     if last is None:
         return False
-    if last.node in unheard and job.spec.on_disconnect == "hold":  # an operator has declared that node lost
+    if last.node in unheard:  # the exit was inferred from the loss of that node
         return True
     return last.at <= resumed_at or last.reason == EXITED_SINCE_BACKUP
 

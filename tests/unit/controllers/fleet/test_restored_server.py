@@ -219,9 +219,10 @@ def test_a_job_that_must_not_run_twice_waits_for_an_unheard_node(fleet, tmp_path
     assert list(running(fleet)) == ["a"]
 
 
+@pytest.mark.parametrize("rule", ["hold", "stop"])
 @pytest.mark.parametrize("source", ["reports the exit", "has forgotten it", "is declared lost"])
-def test_a_moved_job_runs_once_if_neither_of_its_nodes_has_connected_by_the_resume(fleet, tmp_path: Path, source):
-    deploy(fleet, service("db", onDisconnect="hold"), network=None)
+def test_a_moved_job_runs_once_if_neither_of_its_nodes_has_connected_by_the_resume(fleet, tmp_path: Path, source, rule):
+    deploy(fleet, service("db", onDisconnect=rule), network=None)
     fleet.join("b")
     fleet.join("c")
     back_up(tmp_path)
@@ -241,6 +242,19 @@ def test_a_moved_job_runs_once_if_neither_of_its_nodes_has_connected_by_the_resu
     fleet._connect(b)
     fleet.advance(10, step=2)
     assert (list(running(fleet)), len(b.starts), fleet.is_running()) == (["b"], 1, True)
+
+
+def test_a_fence_in_the_backup_does_not_prove_that_a_job_has_stopped(fleet, tmp_path: Path) -> None:
+    deploy(fleet, service("db", onDisconnect="stop"), network=None)
+    back_up(tmp_path)
+    deploy(fleet, service("db", onDisconnect="hold"), network=None)
+    restore_server(fleet, tmp_path, without="a")
+    fleet.join("b")
+    fleet.advance(600, step=20)
+    assert not running(fleet)
+    assert fleet.condition(DB)[1].endswith("If that machine is off, run `rmctl node lost a`")
+    declare_lost(fleet, "a")
+    assert list(running(fleet)) == ["b"]
 
 
 def test_a_job_that_waits_for_an_unheard_node_runs_once_when_that_connects(fleet, tmp_path: Path) -> None:
