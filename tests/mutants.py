@@ -17,6 +17,8 @@ LIST = Path(__file__).with_name("mutants.toml")
 IGNORED_FILES = shutil.ignore_patterns(".git", ".venv*", ".demo", ".docs", ".night", ".engines", ".proxies", "*_cache")
 """Bytecode is copied with its source's timestamps, so a run compiles only the files that were mutated."""
 PASSED, FAILED = 0, 1
+TIMEOUT_SECONDS = 1200
+"""On a busy host, a full-size test can exceed the default timeout, which would count as catching the mutant."""
 
 
 @dataclass(frozen=True)
@@ -45,7 +47,7 @@ def edited(source: str, mutant: Mutant) -> str:
 def run_tests(tree: Path, suite: Iterable[str]) -> subprocess.CompletedProcess[str]:
     """Runs these tests against the copied tree."""
     command = [sys.executable, "-B", "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", *suite]
-    environment = {**os.environ, "RMCTL_WHOLE": "1"}
+    environment = {**os.environ, "RMCTL_WHOLE": "1", "PYTEST_TIMEOUT": str(TIMEOUT_SECONDS)}
     return subprocess.run(command, cwd=tree, env=environment, capture_output=True, text=True, check=False)
 
 

@@ -23,6 +23,8 @@ from tests.explore.fleets import FLEETS
 
 ROOT = Path(__file__).resolve().parents[1]
 MAX_MINUTES = 80
+MAX_BACKGROUND_SUITES = 6
+IN_BACKGROUND = 0
 NIGHTS_PER_DEFECT_CYCLE = 4
 NIGHTS_PER_FLEET_CYCLE = 2
 NIGHTS_PER_MUTANT_CYCLE = 21
@@ -34,14 +36,13 @@ STOP_GRACE_SECONDS = 5
 class Suite(NamedTuple):
     """`minutes` is the suite's share of `MAX_MINUTES`. It may also use whatever the earlier suites left.
 
-    A background suite takes no share. It runs beside the later suites, for at most `minutes`.
+    A suite with `IN_BACKGROUND` takes no share. It runs beside the later suites, and has until the end of the night.
     """
 
     name: str
     minutes: float
     arguments: Sequence[str]
     environment: Mapping[str, str] = {}
-    in_background: bool = False
 
 
 class Result(NamedTuple):
@@ -66,29 +67,29 @@ def suites(day: int, seed: int) -> list[Suite]:
         # This suite has limits in seconds, so it fails on a busy host. It is first, to report that early.
         Suite("overload", 4, ("tests.overload",)),
         # The fleet mostly waits, so it runs beside the next three suites. Its set-up and last healing come on top.
-        Suite("day", 16, ("tests.day", "10", str(seed), *database), in_background=True),
+        Suite("day", IN_BACKGROUND, ("tests.day", "10", str(seed), *database)),
         Suite("simulation", 4, ("tests.simulation", "150", str(seed), "--processes", "2")),
         Suite("defects", 7.5, ("tests.defects", *(defect.name for defect in some_defects))),
         Suite("crash", 8, ("tests.crash", "1", "--agent-stride", "40")),
         # Each profile's share of `simulation` is too few seeds for the planner to take every kind of action.
-        Suite("planner", 15, ("tests.simulation", "--seeds", "60", "0", str(seed), "planner"), in_background=True),
+        Suite("planner", IN_BACKGROUND, ("tests.simulation", "--seeds", "60", "0", str(seed), "planner")),
         # The search keeps one core busy, so it starts well before the other suite that does.
-        Suite("explore", 55, ("tests.explore", "--depth", "3", *some_fleets), in_background=True),
+        Suite("explore", IN_BACKGROUND, ("tests.explore", "--depth", "3", *some_fleets)),
         Suite("soak-agent", 5, ("tests.soak", "agent", "--jobs", "2000")),
-        Suite("everything", 6, ("tests.simulation", "270", str(seed), "everything"), in_background=True),
-        Suite("engines", 20, ("tests.engine_versions",), in_background=True),
+        Suite("everything", IN_BACKGROUND, ("tests.simulation", "270", str(seed), "everything")),
+        Suite("engines", IN_BACKGROUND, ("tests.engine_versions",)),
         Suite("slurm", 5, ("tests.slurm",)),
         # This soak keeps one core busy. The suites below it tolerate that.
-        Suite("soak-server", 35, ("tests.soak", "server", "--jobs", "10000"), in_background=True),
-        Suite("restic", 35, ("tests.restic_versions", *some_backups), in_background=True),
+        Suite("soak-server", IN_BACKGROUND, ("tests.soak", "server", "--jobs", "10000")),
+        Suite("restic", IN_BACKGROUND, ("tests.restic_versions", *some_backups)),
         # The tests that must catch a night's mutants run one at a time, and their length varies widely between nights.
-        Suite("mutants", 45, ("tests.mutants", *(mutant.name for mutant in some_mutants)), in_background=True),
+        Suite("mutants", IN_BACKGROUND, ("tests.mutants", *(mutant.name for mutant in some_mutants))),
         Suite("powerloss", 3, ("tests.powerloss", "1000", str(seed))),
-        Suite("journey", 25, (*pytest, "-n", "0", "-s", journeys[day % len(journeys)]), in_background=True),
-        Suite("years", 20, (*pytest, "-n", "0", "--all", "tests/years"), in_background=True),
+        Suite("journey", IN_BACKGROUND, (*pytest, "-n", "0", "-s", journeys[day % len(journeys)])),
+        Suite("years", IN_BACKGROUND, (*pytest, "-n", "0", "--all", "tests/years")),
         Suite("manual", 3, ("sphinx", "-E", "-W", "--keep-going", "docs", ".docs")),
         Suite("guides", 4.5, ("docs.tools.page_commands", "--night")),
-        Suite("proxies", 15, ("tests.proxy_versions",), in_background=True),
+        Suite("proxies", IN_BACKGROUND, ("tests.proxy_versions",)),
         Suite("failover", 4.5, ("tests.failover", "90", "10", str(seed))),
         Suite("executed", 7, (*pytest, "-n", "3", "tests/e2e"), {"RMCTL_EXEC": "1"}),
         Suite("tests", 24, (*pytest, "-n", "6", "--all", *shuffled, *some_files), {"RMCTL_WHOLE": "1"}),
@@ -130,11 +131,12 @@ def report(results: Iterator[Result]) -> int:
 def run_all(selected: Sequence[Suite], logs: Path) -> Iterator[Result]:
     logs.mkdir(exist_ok=True)
     deadline, background = time.monotonic(), []
-    with ThreadPoolExecutor() as pool:
+    end_of_night = deadline + MAX_MINUTES * 60
+    with ThreadPoolExecutor(MAX_BACKGROUND_SUITES) as pool:
         for suite in selected:
             log = logs / f"{suite.name}.log"
-            if suite.in_background:
-                background.append(pool.submit(run, suite, time.monotonic() + suite.minutes * 60, log))
+            if suite.minutes == IN_BACKGROUND:
+                background.append(pool.submit(run, suite, end_of_night, log))
             else:
                 deadline += suite.minutes * 60
                 yield run(suite, deadline, log)

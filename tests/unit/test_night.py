@@ -21,10 +21,7 @@ HANG = "import subprocess; child = subprocess.Popen(['sleep', '1000']); print(ch
 
 
 def test_the_suites_fit_in_the_time_limit():
-    start = 0.0
-    for suite in night.suites(day=0, seed=0):
-        assert start + suite.minutes < night.MAX_MINUTES, suite.name
-        start += 0 if suite.in_background else suite.minutes
+    assert sum(suite.minutes for suite in night.suites(day=0, seed=0)) < night.MAX_MINUTES
 
 
 @pytest.mark.parametrize(
@@ -95,16 +92,18 @@ def test_a_background_suite_runs_beside_the_later_ones_and_can_fail_the_run(tmp_
     (tmp_path / "reader.py").write_text(f"raise SystemExit(open({str(fifo)!r}).read())")
     (tmp_path / "writer.py").write_text(f"with open({str(fifo)!r}, 'w') as fifo: fifo.write('a leak')")
     path = {"PYTHONPATH": str(tmp_path)}
-    suites = [Suite("soak", 1, ("reader",), path, in_background=True), Suite("other", 1, ("writer",), path)]
+    suites = [Suite("soak", night.IN_BACKGROUND, ("reader",), path), Suite("other", 1, ("writer",), path)]
     assert night.report(night.run_all(suites, tmp_path)) == 1
     rows = re.findall(r"^(\w+) +(\w+)", capsys.readouterr().out, re.MULTILINE)
     assert rows == [("SUITE", "RESULT"), ("other", "ok"), ("soak", "FAILED"), ("all", "FAILED")]
 
 
 @pytest.mark.night
-def test_a_suite_that_runs_out_of_time_is_stopped_with_its_children(tmp_path):
+@pytest.mark.parametrize(("share", "limit"), [(0.05, 80), (night.IN_BACKGROUND, 0.05)])
+def test_a_suite_that_runs_out_of_time_is_stopped_with_its_children(tmp_path, monkeypatch, share, limit):
+    monkeypatch.setattr(night, "MAX_MINUTES", limit)
     (tmp_path / "hang.py").write_text(HANG)
-    suite = Suite("hang", 0.05, ("hang",), {"PYTHONPATH": str(tmp_path)})
+    suite = Suite("hang", share, ("hang",), {"PYTHONPATH": str(tmp_path)})
     (result,) = night.run_all([suite], tmp_path)
     assert (result.outcome, has_exited(int(result.last_line))) == ("TIMED OUT", True)
 
