@@ -48,14 +48,14 @@ class Hearing:
     ) -> HearingVerdict:
         """Silence counts only while the witnesses are being heard, because the server itself may stall.
 
-        After an interruption of theirs, a server start or an agent's clean exit, the pool's `silentSeconds` applies.
+        After an interruption of theirs, a server start or an agent's clean exit, at least `silentSeconds` must pass.
         `silent_since` is set if the node has already been marked as silent.
         """
         if silent_since is None and not (node.pace_seconds and now >= node.late_at):
             return HearingVerdict(is_overdue=False)
         since = max(node.last_heartbeat, self.started_at, *(each.steady_since for each in witnesses))
         is_fast = since == node.last_heartbeat and all(each.pace_seconds for each in (node, *witnesses))
-        due = max(node.overdue_at, since + after_seconds) if is_fast else since + node.silent_seconds
+        due = max(since + after_seconds, node.overdue_at if is_fast else since + node.silent_seconds)
         if not all(each.pace_seconds for each in witnesses):  # they cannot reveal a stall, so await its backlog
             due = max(due, (now if silent_since is None else silent_since) + after_seconds)
         is_doubtful = any(each.pace_seconds and now > each.late_at for each in witnesses)
