@@ -8,7 +8,6 @@ import subprocess
 import sys
 import tempfile
 import tomllib
-from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,7 +17,7 @@ IGNORED_FILES = shutil.ignore_patterns(".git", ".venv*", ".demo", ".docs", ".nig
 """Bytecode is copied with its source's timestamps, so a run compiles only the files that were mutated."""
 PASSED, FAILED = 0, 1
 TIMEOUT_SECONDS = 1200
-"""On a busy host, a full-size test can exceed the default timeout, which would count as catching the mutant."""
+"""On a busy host, a full-size test can exceed the default timeout."""
 
 
 @dataclass(frozen=True)
@@ -44,21 +43,25 @@ def edited(source: str, mutant: Mutant) -> str:
     return source.replace(mutant.before, mutant.after)
 
 
-def run_tests(tree: Path, suite: Iterable[str]) -> subprocess.CompletedProcess[str]:
-    """Runs these tests against the copied tree."""
-    command = [sys.executable, "-B", "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", *suite]
+def run_tests(tree: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Runs pytest against the copied tree."""
+    command = [sys.executable, "-B", "-m", "pytest", "-q", "-x", *arguments]
     environment = {**os.environ, "RMCTL_WHOLE": "1", "PYTEST_TIMEOUT": str(TIMEOUT_SECONDS)}
     return subprocess.run(command, cwd=tree, env=environment, capture_output=True, text=True, check=False)
 
 
 def verdict(tree: Path, mutant: Mutant) -> str:
+    """A mutant is caught if a test fails with it, and the same test passes without it."""
     path = tree / mutant.file
     source = path.read_text(encoding="utf-8")
     try:
         path.write_text(edited(source, mutant), encoding="utf-8")
-        code = run_tests(tree, mutant.suite).returncode
+        code = run_tests(tree, "--cache-clear", *mutant.suite).returncode
     finally:
         path.write_text(source, encoding="utf-8")
+    if code == FAILED and (control := run_tests(tree, "--last-failed", *mutant.suite)).returncode != PASSED:
+        print(control.stdout, file=sys.stderr)
+        return "fails without the mutation"
     return {PASSED: "survived", FAILED: "caught"}.get(code, f"pytest exited with {code}")
 
 
@@ -67,10 +70,6 @@ def main(names: list[str]) -> int:
     with tempfile.TemporaryDirectory(prefix="rmctl-mutants-") as directory:
         tree = Path(directory) / "tree"
         shutil.copytree(ROOT, tree, symlinks=True, ignore=IGNORED_FILES)
-        suites = sorted({path for mutant in mutants for path in mutant.suite})
-        if mutants and (baseline := run_tests(tree, suites)).returncode != PASSED:
-            print(f"{baseline.stdout}mutants: the tests fail without any mutation", file=sys.stderr)
-            return 1
         caught = 0
         for mutant in mutants:
             outcome = verdict(tree, mutant)
