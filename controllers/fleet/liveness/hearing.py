@@ -55,7 +55,8 @@ class Hearing:
             return HearingVerdict(is_overdue=False)
         since = max(node.last_heartbeat, self.started_at, *(each.steady_since for each in witnesses))
         is_fast = since == node.last_heartbeat and all(each.pace_seconds for each in (node, *witnesses))
-        due = max(since + after_seconds, node.overdue_at if is_fast else since + node.silent_seconds)
+        earliest = node.overdue_at if is_fast else since + node.silent_seconds
+        due = max(earliest, since + after_seconds)
         if not all(each.pace_seconds for each in witnesses):  # they cannot reveal a stall, so await its backlog
             due = max(due, (now if silent_since is None else silent_since) + after_seconds)
         is_doubtful = any(each.pace_seconds and now > each.late_at for each in witnesses)
