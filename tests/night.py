@@ -76,7 +76,8 @@ def suites(day: int, seed: int) -> list[Suite]:
         # The search keeps one core busy, so it starts well before the other suite that does.
         Suite("explore", IN_BACKGROUND, ("tests.explore", "--depth", "3", *some_fleets)),
         Suite("soak-agent", 5, ("tests.soak", "agent", "--jobs", "2000")),
-        Suite("everything", IN_BACKGROUND, ("tests.simulation", "270", str(seed), "everything")),
+        # A time limit would leave a slow host with too few seeds for `MAX_LAW_SHARE` to apply.
+        Suite("everything", IN_BACKGROUND, ("tests.simulation", "--seeds", "10", "0", str(seed), "everything")),
         Suite("engines", IN_BACKGROUND, ("tests.engine_versions",)),
         Suite("slurm", 5, ("tests.slurm",)),
         # This soak keeps one core busy. The suites below it tolerate that.
