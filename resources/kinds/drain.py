@@ -127,6 +127,10 @@ class DrainedJob(Frozen):
     start_problem: str = ""
     """Why a stuck or evicted job could not start on another node: a missing secret, or an update that cannot start."""
 
+    @property
+    def waits_for_protection(self) -> bool:
+        return self.obstacle == "Protected"
+
 
 class StayingReservation(Frozen):
     """A reservation that holds capacity on the node."""

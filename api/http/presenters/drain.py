@@ -89,8 +89,19 @@ class DrainPresenter(Presenter[Drain]):
         if status.phase in ("waiting", "partial", "failed") and not status.cancelled:
             if status.address is not None:
                 return (command("why", status.address.ref), command("uncordon", name))
+            if status.force_helps and (protected := self._find_protected(tx)):
+                force = f"{self._remedy()}   # interrupts protected jobs"
+                return (command("why", protected), command("uncordon", name), force)
             return (self._remedy(), command("uncordon", name))
         return (command("uncordon", name),) if status.is_finished else (command("get", self.resource.ref, "-w"),)
+
+    def _find_protected(self, tx: Tx) -> Ref | None:
+        """Return a stuck job that is protected, or whose move would restart one that is."""
+        for entry in self.resource.status.jobs:
+            job = resources.find(tx, job_ref(entry.job_id, entry.project)) if entry.status == "stuck" else None
+            if job is not None and (entry.waits_for_protection or job.status.protection is not None):
+                return job.ref
+        return None
 
     def _remedy(self) -> str:
         status = self.resource.status

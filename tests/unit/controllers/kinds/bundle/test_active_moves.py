@@ -235,7 +235,22 @@ def test_the_advice_to_retry_or_force_a_drain_repeats_its_options(fleet, spec, o
     assert f"Run `rmctl drain {node} {options}` to retry" in find(partial.status.conditions, "Stalled").message
     with fleet.store.read() as tx:
         steps = DrainPresenter(partial, fleet.clock.time).explain(tx, Sources()).steps
-    assert steps[0] == f"rmctl drain {node} {options} --force --reason TEXT"
+    assert steps == (
+        "rmctl why job/shop/primary/web",
+        f"rmctl uncordon {node}",
+        f"rmctl drain {node} {options} --force --reason TEXT   # interrupts protected jobs",
+    )
+
+
+def test_forcing_is_not_the_first_advice_for_a_protected_job_with_another_obstacle(fleet):
+    apply(fleet, process("web", runToCompletion=True))
+    protect(fleet, WEB)
+    drain(fleet, WEB)
+    (waiting,) = fleet.list("drain")
+    assert [job.obstacle for job in waiting.status.jobs] == ["RunningToCompletion"]
+    with fleet.store.read() as tx:
+        steps = DrainPresenter(waiting, fleet.clock.time).explain(tx, Sources()).steps
+    assert steps[0] == "rmctl why job/shop/primary/web"
 
 
 @variants("protected", f"{WEB}-2", WEB)
