@@ -89,11 +89,9 @@ def _wait_for_unheard_nodes(tx: Tx, starts: Sequence[EffectRecord]) -> Iterator[
 
 
 def _was_missing(job: Job, start: EffectRecord, resumed_at: float, unheard: Container[str]) -> bool:
-    """Return True if the job existed when the server was resumed, and has not been seen running since."""
+    """Return True if the job has not been seen running since the resume. A new job may be a reapplied one."""
     last = job.status.last_exit
-    if not job.status.ever_ran:
-        return job.created_at <= resumed_at
-    if start.created_at <= resumed_at:
+    if not job.status.ever_ran or start.created_at <= resumed_at:
         return True
     if last is None:
         return False
@@ -116,10 +114,10 @@ def _may_be_running(job: Job, node: Node) -> bool:
 
 
 def _defer(template: str, node: Node) -> Deferred:
-    problem = template.format(node=node.name)
-    if node.status.phase != "lost":
-        return Deferred(problem, RETRY_SECONDS)
-    return Deferred(f"{problem}. If that machine is off, run {quoted('node lost', node.name)}", LOST_RETRY_SECONDS)
+    problem, is_lost = template.format(node=node.name), node.status.phase == "lost"
+    if is_lost or template == UNHEARD:
+        problem += f". If that machine is off, run {quoted('node lost', node.name)}"
+    return Deferred(problem, LOST_RETRY_SECONDS if is_lost else RETRY_SECONDS)
 
 
 def _put(tx: Tx, node: str, strays: dict[str, str]) -> None:

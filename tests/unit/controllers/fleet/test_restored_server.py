@@ -244,6 +244,30 @@ def test_a_moved_job_runs_once_if_neither_of_its_nodes_has_connected_by_the_resu
     assert (list(running(fleet)), len(b.starts), fleet.is_running()) == (["b"], 1, True)
 
 
+@pytest.mark.parametrize("rule", ["hold", "stop"])
+@pytest.mark.parametrize("returns", [False, True])
+def test_a_job_that_is_reapplied_after_the_resume_does_not_run_twice(fleet, tmp_path: Path, rule, returns) -> None:
+    fleet.join("b")
+    back_up(tmp_path)
+    deploy(fleet, service("db", node="b", onDisconnect=rule), network=None)
+    (late,) = restore_server(fleet, tmp_path, without="b")
+    fleet.advance(2)
+    deploy(fleet, service("db", node="a", onDisconnect=rule), service("web", node="a"), network=None)
+    fleet.advance(2)
+    assert running(fleet) == {"a": ["web"]}
+    assert fleet.condition(DB)[1].endswith("If that machine is off, run `rmctl node lost b`")
+    fleet.restart_server()
+    if returns:
+        fleet._connect(late)
+        fleet.advance(2)
+        assert running(fleet)["a"] == ["web"]
+        end_stray(fleet)
+    else:
+        declare_lost(fleet, "b")
+    fleet.advance(5)
+    assert running(fleet) == {"a": ["db", "web"]}
+
+
 def test_a_fence_in_the_backup_does_not_prove_that_a_job_has_stopped(fleet, tmp_path: Path) -> None:
     deploy(fleet, service("db", onDisconnect="stop"), network=None)
     back_up(tmp_path)
