@@ -86,14 +86,20 @@ class DrainPresenter(Presenter[Drain]):
         has_ended = status.cancelled or (status.phase == "done" and DRAINING not in ledger.blocks(tx, name))
         if has_ended and node is not None and not node.spec.cordoned:
             return (command("describe", node.ref),)
-        if status.phase in ("waiting", "partial", "failed") and not status.cancelled:
-            if status.address is not None:
-                return (command("why", status.address.ref), command("uncordon", name))
-            if status.force_helps and (protected := self._find_protected(tx)):
-                force = f"{self._remedy()}   # interrupts protected jobs"
-                return (command("why", protected), command("uncordon", name), force)
-            return (self._remedy(), command("uncordon", name))
+        is_incomplete = status.phase != "done" and not status.cancelled
+        if is_incomplete and node is not None and node.status.phase in ("silent", "lost"):
+            return (command("why", node.ref), command("uncordon", name))
+        if is_incomplete and status.phase in ("waiting", "partial", "failed"):
+            return self._steps_when_stuck(tx)
         return (command("uncordon", name),) if status.is_finished else (command("get", self.resource.ref, "-w"),)
+
+    def _steps_when_stuck(self, tx: Tx) -> tuple[str, ...]:
+        status, uncordon = self.resource.status, command("uncordon", self.resource.spec.node)
+        if status.address is not None:
+            return (command("why", status.address.ref), uncordon)
+        if status.force_helps and (protected := self._find_protected(tx)):
+            return (command("why", protected), uncordon, f"{self._remedy()}   # interrupts protected jobs")
+        return (self._remedy(), uncordon)
 
     def _find_protected(self, tx: Tx) -> Ref | None:
         """Return a stuck job that is protected, or whose move would restart one that is."""

@@ -242,6 +242,19 @@ def test_the_advice_to_retry_or_force_a_drain_repeats_its_options(fleet, spec, o
     )
 
 
+@pytest.mark.parametrize("force", [False, True])
+def test_the_advice_for_a_drain_of_an_unresponsive_node_is_to_look_at_the_node(fleet, force):
+    apply(fleet, process("web", onDisconnect="hold"))
+    node = fleet.get(WEB).status.node
+    fleet.disconnect(node)
+    fleet.advance(600, step=20)
+    drain(fleet, WEB, timeoutMs=2000, force=force, reason="repair")
+    fleet.advance(3)
+    with fleet.store.read() as tx:
+        steps = DrainPresenter(fleet.get(f"drain/{node}"), fleet.clock.time).explain(tx, Sources()).steps
+    assert steps == (f"rmctl why node/{node}", f"rmctl uncordon {node}")
+
+
 def test_forcing_is_not_the_first_advice_for_a_protected_job_with_another_obstacle(fleet):
     apply(fleet, process("web", runToCompletion=True))
     protect(fleet, WEB)
