@@ -74,7 +74,8 @@ def test_requests_are_visible_to_their_project_alone(lan: Lan) -> None:
     assert (float(row["REQ/S"].lstrip("<")) > 0, row["5XX"], row["P95"][0]) == (True, "25%", "<")
     assert (proxy.code, "not limited to projects" in proxy.err, proxy.out) == (3, True, "")
     stored = fetch(lan, "/ui/job/rmctl-edge.primary.a")
-    assert ("Loading success" in stored, "/private" in stored) == (True, False)
+    # The page shows only the last lines, and the master and the old worker log a reload in any order.
+    assert ("[NOTICE]" in stored, "/private" in stored) == (True, False)
     assert re.search(r"shop/primary/web +\S+ +25%", lan.ok("describe", ROUTE))
     results = as_member_of(lan, "other", f"logs {ROUTE} -p default", f"describe {ROUTE} -p default", "metrics")
     assert [(result.code, result.out) for result in results] == [(3, "")] * 3
