@@ -156,7 +156,7 @@ def _remedy(drain: Drain, status: DrainStatus) -> str:
         return f"{retry}, or {quoted('why', f'node/{node}')} for details"
     if not status.force_helps:
         return f"{retry}, or {quoted('uncordon', node)} to make the node schedulable"
-    force = "add `--force --reason TEXT` to evict the remaining jobs"
+    force = "add `--force --reason TEXT` to evict the remaining jobs, even protected ones"
     if status.address is not None and status.counts.moved == status.counts.total:
         force = "add `--force --reason TEXT` to leave the address on the node"
     return f"{retry} ({force}), or {quoted('uncordon', node)} to make the node schedulable"

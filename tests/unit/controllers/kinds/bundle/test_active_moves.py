@@ -232,7 +232,9 @@ def test_the_advice_to_retry_or_force_a_drain_repeats_its_options(fleet, spec, o
     drain(fleet, WEB, timeoutMs=2000, **spec)
     fleet.advance(3)
     partial = fleet.get(f"drain/{node}")
-    assert f"Run `rmctl drain {node} {options}` to retry" in find(partial.status.conditions, "Stalled").message
+    stalled = find(partial.status.conditions, "Stalled").message
+    assert f"Run `rmctl drain {node} {options}` to retry" in stalled
+    assert "`--force --reason TEXT` to evict the remaining jobs, even protected ones" in stalled
     with fleet.store.read() as tx:
         steps = DrainPresenter(partial, fleet.clock.time).explain(tx, Sources()).steps
     assert steps == (
