@@ -36,6 +36,10 @@ DIFFERENCES = (
     Difference(
         "The notice of a stop has its own wording.", r"^(slurmstepd-.* CANCELLED AT|rmctl: the job was told).*\n"
     ),
+    Difference(
+        "Slurm announces a wait if it has not released the previous step's CPUs yet.",
+        r"^srun: Job \d+ step creation temporarily disabled, retrying .*\nsrun: Step created for job \d+\n",
+    ),
     Difference("The workload does not say who cancelled a job.", r"CANCELLED by 2001", "CANCELLED"),
     Difference("The same, in a truncated column.", r"CANCELLED\+", " CANCELLED"),
     Difference("Steps are not recorded.", r"^\d+\.batch\|.*\n"),
