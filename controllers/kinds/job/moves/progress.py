@@ -32,6 +32,7 @@ from rmctl.controllers.kinds.job.place import launches
 from rmctl.controllers.kinds.job.start import checks, replica_restart, shared_node, slow_start
 from rmctl.controllers.kinds.job.start.command import build_start, target_key
 from rmctl.controllers.kinds.job.stop import delisting
+from rmctl.controllers.scheduling.loans import gives_way_at
 from rmctl.controllers.workloads import move_phases
 from rmctl.controllers.workloads.disruption.policy import Wait, explain
 from rmctl.controllers.workloads.move_phases import MoveState, TargetState
@@ -339,6 +340,7 @@ def _abort_reason(builder: DecisionBuilder, move: Move) -> str | None:
     reason = move_record.abort_reason(builder) or colocation.colocation_blocker(builder, move.source_node)
     if not reason and shared_node.data_node(builder) == move.source_node:
         return f"its replica has stored data on {move.source_node}"
+    reason = reason or _target_capacity_problem(builder, move)
     is_grouped = bool(builder.job.spec.co_locate_with)
     may_be_protected = builder.status.protection or builder.view.budget.protected_users
     if reason or not (is_grouped or may_be_protected) or move.phase == "preparing":
@@ -346,6 +348,19 @@ def _abort_reason(builder: DecisionBuilder, move: Move) -> str | None:
     verdict = permits.check(builder, move_start.request_of(builder))
     if isinstance(verdict, Wait) and (is_grouped or verdict.reason == PROTECTED):
         return explain(verdict, "move")
+    return None
+
+
+def _target_capacity_problem(builder: DecisionBuilder, move: Move) -> str | None:
+    """Return why the target would be evicted as soon as it took over, or None."""
+    allocation = _find_target_allocation(builder, move)
+    if allocation is None:
+        return None
+    if allocation.must_vacate(builder.now):
+        return f"its reservation on {allocation.node} has ended"
+    due = gives_way_at(builder.job.spec, allocation)
+    if due is not None and due <= builder.now:
+        return f"a reservation needs the capacity that it borrowed on {allocation.node}"
     return None
 
 

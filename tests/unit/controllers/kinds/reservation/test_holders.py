@@ -220,6 +220,33 @@ def test_a_reservation_moves_with_its_holder(stage: QueueStage, cause: str, size
     assert inside(stage) == [(node, "r") for node in booked(stage)]
 
 
+@pytest.mark.parametrize("cause", ["update", "drain"])
+@pytest.mark.parametrize("afterwards", ["booked", "borrowed", "free"])
+def test_a_move_is_aborted_if_its_target_loses_its_capacity(stage: QueueStage, cause: str, afterwards: str) -> None:
+    fleet = stage.fleet
+    fields = {"migrationStrategy": "overlap", "preemptible": afterwards == "borrowed", **SERVICE}
+    stage.join("n2", 5)
+    stage.reserve("r", 4, holder="tv", durationSeconds=15, gang={"size": 2})
+    stage.submit("tv", 4, **fields)
+    fleet.becomes_ready = False
+    if cause == "update":
+        stage.submit("tv", 4, env={"A": "1"}, **fields)
+    else:
+        drain(stage)
+    move = stage.job("tv").status.move
+    assert (move.phase, move.target_node, move.reservation.name) == ("startingTarget", "n2", "r")
+    if afterwards != "free":
+        stage.reserve("next", 5, start=later(stage, 40) if afterwards == "borrowed" else None)
+    fleet.advance(16, step=1)
+    assert fleet.agents["n2"].instances[move.target].alive == (afterwards != "booked")
+    fleet.advance(22, step=2)
+    assert fleet.agents["n2"].instances[move.target].alive == (afterwards == "free")
+    if (cause, afterwards) != ("drain", "borrowed"):  # a drain requeues a preemptible job that fits nowhere else
+        assert stage.states("tv") == ["n1"]
+    if (cause, afterwards) == ("drain", "booked"):  # without room for both instances, an update restarts the job
+        assert stage.job("tv").status.instance_id == move.source
+
+
 @pytest.mark.parametrize("is_protected", [True, False])
 def test_a_reservation_stays_on_a_drained_node_as_long_as_its_holder(stage: QueueStage, is_protected: bool) -> None:
     stage.reserve("r", 2, holder="tv")
