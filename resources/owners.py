@@ -12,6 +12,8 @@ from rmctl.resources.names import label_problem
 if TYPE_CHECKING:
     from rmctl.resources.resource import ManagedResource
 
+PERSONAL_KINDS = frozenset({"bundle", "job", "migration", "reservation"})
+"""The kinds that a personal project may hold."""
 PERSONAL_PREFIX = "user--"
 LOGIN_SOCKET = "/run/rmctl/login.sock"
 

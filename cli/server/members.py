@@ -11,7 +11,7 @@ from pathlib import Path
 
 from rmctl.cli.server.sockets import unix_socket
 from rmctl.resources.labels import PERSONAL_LABEL
-from rmctl.resources.owners import PERSONAL_PREFIX
+from rmctl.resources.owners import PERSONAL_KINDS, PERSONAL_PREFIX
 from rmctl.store import listing, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Refused
@@ -33,7 +33,7 @@ def check_store(tx: Tx, group: str) -> None:
             f"{ref} in project {ref.project} runs as its owner, which only --members protects: "
             "start the server with --members GROUP, and delete the personal bundles before you drop it"
         )
-    for kind in sorted(set(resources.stored_kinds(tx)) - {"job", "migration"}) if group else ():
+    for kind in sorted(set(resources.stored_kinds(tx)) - (PERSONAL_KINDS - {"bundle"})) if group else ():
         for ref in listing.list_refs(tx, kind):
             if ref.project.startswith(PERSONAL_PREFIX) and ref not in personal:
                 raise Refused(

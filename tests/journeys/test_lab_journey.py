@@ -138,6 +138,13 @@ def sharing(lab: Lab) -> None:
     assert "ben" in lab.run("ben", f"rmctl run {SMALL} --gpus 2 --time 5m --reservation user--ana/tue -- id -un")
 
 
+def a_server_restart(lab: Lab) -> None:
+    instance = lab.status("ana", "job/fit/run")["instanceId"]
+    lab.journey.site["a"].ok("root", "systemctl restart rmctl-server && rmctl server status --wait")
+    lab.run("ana", "rmctl wait reservation/tue job/fit/run")
+    assert lab.status("ana", "job/fit/run")["instanceId"] == instance
+
+
 def extending(lab: Lab) -> None:
     lab.run("ops", "rmctl reserve wed --user ben --gpus 4 --start now+70minutes --for 1h")
     assert "cannot be moved" in lab.run("ana", "rmctl extend reservation/tue 2h", code=6)
@@ -216,6 +223,7 @@ STORIES = (
     a_no_show,
     using,
     sharing,
+    a_server_restart,
     extending,
     an_idle_job,
     ending_early,

@@ -12,6 +12,7 @@ from rmctl.resources import merge
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.labels import SYSTEM
 from rmctl.resources.names import Ref
+from rmctl.resources.owners import PERSONAL_KINDS
 from rmctl.resources.records.workload import TITLE_ANNOTATION
 from rmctl.resources.resource import USER_ANNOTATION
 from rmctl.store.resource_rows import AnyResource
@@ -31,11 +32,7 @@ def check_owner(caller: Caller, project: str, action: str) -> None:
 
 def check_kind(caller: Caller, project: str, kind: str) -> None:
     """A migration is how an operator or a drain moves a job, so the job's owner must not be able to abort one."""
-    if (
-        caller.is_personal(project)
-        and kind not in ("bundle", "job", "reservation")
-        and (kind != "migration" or caller.is_member)
-    ):
+    if caller.is_personal(project) and (kind not in PERSONAL_KINDS or (kind == "migration" and caller.is_member)):
         rule = "a personal project holds only bundles, jobs, secrets and reservations"
         raise denied(caller, f"write a {kind} in {project}: {rule}")
 

@@ -508,6 +508,13 @@ def test_a_server_with_personal_bundles_needs_members(lab):
             check_store(tx, "")
 
 
+def test_a_booking_does_not_keep_the_server_from_starting(fresh):
+    spec = {"pool": "local", "devices": [{"class": "gpu", "count": 2}]}
+    assert fresh.apply("operator", a_document("reservation", "tue", spec, project="user--ana")).is_success
+    with fresh.served.store.read() as tx:
+        check_store(tx, "lab")
+
+
 def test_a_member_sees_a_colleagues_booking_but_cannot_change_it(lab):
     spec = {"pool": "local", "devices": [{"class": "gpu", "count": 2}], "sharedWith": ["user--ben"]}
     metadata = {"name": "tue", "project": "user--ana"}
