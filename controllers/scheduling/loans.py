@@ -32,6 +32,11 @@ def gives_way_at(spec: JobSpec, allocation: Allocation) -> float | None:
     return allocation.ends_at - notice_seconds(spec)
 
 
+def is_loan_due(spec: JobSpec, allocation: Allocation, now: float) -> bool:
+    due = gives_way_at(spec, allocation)
+    return due is not None and due <= now
+
+
 def notice_seconds(spec: JobSpec) -> float:
     warning = 0.0 if spec.warning is None else min(spec.warning.seconds, MAX_WARNED_STOP_SECONDS)
     return warning + spec.stop_grace_seconds + STOP_MARGIN_SECONDS

@@ -32,7 +32,7 @@ from rmctl.controllers.kinds.job.place import launches
 from rmctl.controllers.kinds.job.start import checks, replica_restart, shared_node, slow_start
 from rmctl.controllers.kinds.job.start.command import build_start, target_key
 from rmctl.controllers.kinds.job.stop import delisting
-from rmctl.controllers.scheduling.loans import gives_way_at
+from rmctl.controllers.scheduling.loans import is_loan_due
 from rmctl.controllers.workloads import move_phases
 from rmctl.controllers.workloads.disruption.policy import Wait, explain
 from rmctl.controllers.workloads.move_phases import MoveState, TargetState
@@ -358,8 +358,7 @@ def _target_capacity_problem(builder: DecisionBuilder, move: Move) -> str | None
         return None
     if allocation.must_vacate(builder.now):
         return f"its reservation on {allocation.node} has ended"
-    due = gives_way_at(builder.job.spec, allocation)
-    if due is not None and due <= builder.now:
+    if is_loan_due(builder.job.spec, allocation, builder.now):
         return f"a reservation needs the capacity that it borrowed on {allocation.node}"
     return None
 

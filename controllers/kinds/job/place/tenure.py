@@ -13,7 +13,7 @@ from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.start import ranks
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.controllers.scheduling.conversions import claim_of
-from rmctl.controllers.scheduling.loans import gives_way_at
+from rmctl.controllers.scheduling.loans import is_loan_due
 from rmctl.controllers.scheduling.placement_requests import estimated_end, owner_of
 from rmctl.controllers.scheduling.rivals import would_take
 from rmctl.controllers.scheduling.schedule import Ask, Granted, schedule
@@ -129,8 +129,7 @@ def _renewed_loan(builder: DecisionBuilder, allocation: Allocation, node: NodeVi
     """A job whose loan is due stays if it could borrow the same capacity from a project's reservation."""
     is_lent = find_booking(node, allocation.inside) is not None and claim_of(allocation).overlaps(builder.now, None)
     loan = allocation if is_lent else _with_longest_loan(builder, allocation)
-    due = gives_way_at(builder.job.spec, loan)
-    if due is None or builder.now < due or not builder.view.lenders:
+    if not is_loan_due(builder.job.spec, loan, builder.now) or not builder.view.lenders:
         return loan
     return _placed_again(builder, allocation, node) or loan
 

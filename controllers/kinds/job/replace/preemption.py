@@ -9,7 +9,7 @@ from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.place import tenure
 from rmctl.controllers.kinds.job.replace import eviction
-from rmctl.controllers.scheduling.loans import gives_way_at
+from rmctl.controllers.scheduling.loans import gives_way_at, is_loan_due
 from rmctl.controllers.scheduling.placement_requests import owner_of
 from rmctl.controllers.workloads.disruption.policy import Request, may_preempt
 from rmctl.resources.instants import rfc3339
@@ -40,8 +40,7 @@ def find_preemptors(builder: DecisionBuilder, allocations: Iterable[Allocation])
 def _find_claimant(builder: DecisionBuilder, allocation: Allocation) -> str | None:
     """Name the reservation whose loan is due, or the drain that is sending the job back to the queue."""
     job = builder.job
-    due = gives_way_at(builder.job.spec, allocation)
-    if due is not None and due <= builder.now:
+    if is_loan_due(job.spec, allocation, builder.now):
         return _name_lender(builder, allocation)
     drain = builder.view.drains.get(allocation.node)
     if drain is None or not drain.is_active or not job.spec.preemptible or builder.active_move is not None:

@@ -243,7 +243,7 @@ def test_a_move_is_aborted_if_its_target_loses_its_capacity(stage: QueueStage, c
     assert fleet.agents["n2"].instances[move.target].alive == (afterwards == "free")
     if (cause, afterwards) != ("drain", "borrowed"):  # a drain requeues a preemptible job that fits nowhere else
         assert stage.states("tv") == ["n1"]
-    if (cause, afterwards) == ("drain", "booked"):  # without room for both instances, an update restarts the job
+    if (cause, afterwards) == ("drain", "booked"):  # without capacity for both instances, an update restarts the job
         assert stage.job("tv").status.instance_id == move.source
 
 
