@@ -59,15 +59,20 @@ def gpu_fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GpuFleet]:
         yield GpuFleet(fleet, machine)
 
 
+@pytest.fixture
+def healthy_gpus(gpu_fleet: GpuFleet) -> None:
+    gpu_fleet.machine.has(*GPUS, *LINKED)
+    gpu_fleet.wait_for_health(2, "true")
+
+
 def gpus(fleet: Fleet, node: str) -> list[str]:
     document = json.loads(fleet.rmctl("get", f"node/{node}", "-o", "json").out)
     return [gpu["id"] for gpu in document["status"].get("gpus", [])]
 
 
 @pytest.mark.req("S11")
+@pytest.mark.usefixtures("healthy_gpus")
 def test_a_job_sees_only_its_assigned_gpus(gpu_fleet: GpuFleet, tmp_path: Path) -> None:
-    gpu_fleet.machine.has(*GPUS, *LINKED)
-    gpu_fleet.wait_for_health(2, "true")
     path = tmp_path / "pair.yaml"
     path.write_text(JOB)
     result = gpu_fleet.fleet.rmctl("apply", "-f", str(path), "--wait")
@@ -89,6 +94,7 @@ def test_a_commands_own_gpu_selection_applies_only_if_it_requests_a_gpu(gpu_flee
     assert f"env.CUDA_VISIBLE_DEVICES: {REPLACED}" in with_gpu.err
 
 
+@pytest.mark.usefixtures("healthy_gpus")
 def test_jobs_tasks_and_exec_count_among_their_own_gpus(gpu_fleet: GpuFleet) -> None:
     fleet, show = gpu_fleet.fleet, "echo $RM_DEVICES/$CUDA_VISIBLE_DEVICES"
     own = [f"{uuid}/{index}" for index, uuid in enumerate(UUIDS)]
@@ -96,7 +102,7 @@ def test_jobs_tasks_and_exec_count_among_their_own_gpus(gpu_fleet: GpuFleet) -> 
     def apply(name: str, script: str, value: str, **fields) -> None:
         gpu = {"devices": [{"class": "gpu", "count": 1}]}
         env = {"CUDA_VISIBLE_DEVICES": value}
-        entry = a_job_entry("j", command=["sh", "-c", script], env=env, requirements=gpu, **fields)
+        entry = a_job_entry("j", command=["sh", "-c", script], env=env, requirements=gpu, node="box", **fields)
         document = a_document("bundle", name, a_bundle(entry, pool="default"))
         result = fleet.rmctl("apply", "-f", "-", "--wait", stdin=json.dumps(document))
         assert result.code == 0, result
