@@ -58,7 +58,7 @@ def with_conditions(drain: Drain, status: DrainStatus, view: DrainView, problem:
         reason: DrainReason = "Partial" if status.phase == "partial" else "TerminateFailed"
         remaining = f"; remaining: {_describe_remaining(status, view)}" if status.phase == "partial" else ""
         drain_conditions.append(
-            condition("Stalled", True, reason, f"{ready.message}{remaining}. {_remedy(drain, status)}")
+            condition("Stalled", True, reason, f"{ready.message}{remaining}. {_remedy(drain, status, view)}")
         )
     is_finished = status.cancelled or status.phase in ("done", "partial", "failed")
     return updated(
@@ -149,12 +149,14 @@ def retry_command(spec: DrainSpec, status: DrainStatus, *extra: str) -> str:
     return command("drain", spec.node, *options, *extra)
 
 
-def _remedy(drain: Drain, status: DrainStatus) -> str:
+def _remedy(drain: Drain, status: DrainStatus, view: DrainView) -> str:
     node = drain.spec.node
     retry = f"Run `{retry_command(drain.spec, status)}` to retry"
     if status.phase == "failed":
         return f"{retry}, or {quoted('why', f'node/{node}')} for details"
-    if not status.force_helps:
+    # An eviction cannot reach an unresponsive node. It would only kill the jobs when the node returns.
+    is_unresponsive = view.node is not None and view.node.status.phase in ("silent", "lost")
+    if is_unresponsive or not status.force_helps:
         return f"{retry}, or {quoted('uncordon', node)} to make the node schedulable"
     force = "add `--force --reason TEXT` to evict the remaining jobs, even protected ones"
     if status.address is not None and status.counts.moved == status.counts.total:

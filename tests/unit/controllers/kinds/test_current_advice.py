@@ -43,6 +43,22 @@ def test_a_drain_that_has_timed_out_notices_that_its_node_is_back(fleet):
     assert "rmctl node lost a" not in fleet.condition("drain/a", "Stalled")[1]
 
 
+@pytest.mark.parametrize(("seconds", "phase"), [(20, "silent"), (600, "lost")])
+def test_a_drain_that_has_timed_out_offers_force_only_while_its_node_responds(fleet, seconds, phase):
+    fleet.apply(SHOP, a_bundle(a_job_entry("web", onDisconnect="hold")))
+    protect(fleet, WEB)
+    agent = fleet.agents["a"]
+    fleet.disconnect("a")
+    fleet.advance(seconds, step=20)
+    time_out_a_drain(fleet)
+    assert fleet.get("node/a").status.phase == phase
+    advice = "Run `rmctl drain a --keep-node` to retry, or `rmctl uncordon a` to make the node schedulable"
+    assert fleet.condition("drain/a", "Stalled")[1].endswith(advice)
+    reconnect(fleet, agent)
+    fleet.advance(1)
+    assert "`--force --reason TEXT`" in fleet.condition("drain/a", "Stalled")[1]
+
+
 def test_a_drain_that_has_timed_out_notices_that_a_protection_has_ended(fleet):
     fleet.apply(SHOP, a_bundle(a_job_entry("web"), a_job_entry("db")))
     protect(fleet, WEB, 20)
