@@ -105,10 +105,12 @@ def _outcomes(tx: Tx, drain: Drain, *, abort_moves: bool) -> Iterator[UncordonOu
             continue
         if move is not None:
             yield _migration_outcome(drain, ref, move, abort_moves=abort_moves)
-        elif ref in on_node:
-            yield UncordonOutcome(ref, f"stays on {node}")
-        else:
+        elif ref not in on_node:
             yield UncordonOutcome(ref, f"has left the node: {drain_jobs[ref].reason}")
+        elif job.status.phase == "stopping" or (ref in drain_jobs and drain.should_stop_jobs(tx.now)):
+            yield UncordonOutcome(ref, "has already been told to stop, which cannot be undone")
+        else:
+            yield UncordonOutcome(ref, f"stays on {node}")
 
 
 def _migration_outcome(drain: Drain, job: Ref, move: Migration, *, abort_moves: bool) -> UncordonOutcome:

@@ -11,6 +11,7 @@ from rmctl.resources.commands import command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import utc_time
 from rmctl.resources.kinds.drain import Drain
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, job_ref
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.store import resources
@@ -99,6 +100,8 @@ class DrainPresenter(Presenter[Drain]):
             return (command("why", status.address.ref), uncordon)
         if status.force_helps and (protected := self._find_protected(tx)):
             return (command("why", protected), uncordon, f"{self._remedy()}   # interrupts protected jobs")
+        if status.force_helps and (bundle := self._find_bundle_of_last_ready_job(tx)):
+            return (command("why", bundle), uncordon, f"{self._remedy()}   # causes downtime")
         return (self._remedy(), uncordon)
 
     def _find_protected(self, tx: Tx) -> Ref | None:
@@ -107,6 +110,13 @@ class DrainPresenter(Presenter[Drain]):
             job = resources.find(tx, job_ref(entry.job_id, entry.project)) if entry.status == "stuck" else None
             if job is not None and (entry.waits_for_protection or job.status.protection is not None):
                 return job.ref
+        return None
+
+    def _find_bundle_of_last_ready_job(self, tx: Tx) -> Ref | None:
+        for entry in self.resource.status.jobs:
+            job = resources.find(tx, job_ref(entry.job_id, entry.project)) if entry.obstacle == "LastReady" else None
+            if isinstance(job, Job):
+                return job.belongs_to
         return None
 
     def _remedy(self) -> str:

@@ -25,7 +25,7 @@ from rmctl.resources.secret_references import describe_absence
 
 RETRY_SECONDS = 30.0
 """Delay before a drain retries a failed move."""
-UNCONFIRMED = "was told to stop, but may still be running, since its node is not responding"
+UNCONFIRMED = "was told to stop while its node was not responding, and may run until the node returns"
 REQUEUED = "is preemptible and fits on no other node, so it returns to the queue"
 DEPARTED_STATES: frozenset[DrainJobState] = frozenset({"migrated", "moved", "terminated"})
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from rmctl.controllers.kinds.drain.jobs import DEPARTED_STATES
 from rmctl.controllers.kinds.drain.view import DrainView, keeps_machine
-from rmctl.controllers.messages import counted
+from rmctl.controllers.messages import counted, node_lost_command
 from rmctl.resources.commands import command, quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import rfc3339
@@ -83,8 +83,7 @@ def _ready(drain: Drain, status: DrainStatus, view: DrainView, problem: str) -> 
         case "waiting":
             return condition("Ready", False, "Waiting", f"is waiting{until} for {_describe_remaining(status, view)}")
         case "terminating" if any(job.status == "terminated" for job in status.jobs) and counts.total:
-            action = "the remaining jobs on" if keep_machine else "the remaining jobs and terminating"
-            return condition("Ready", False, "Terminating", f"is evicting {action} {node}")
+            return condition("Ready", False, "Terminating", _describe_eviction(drain, view))
         case "terminating" if keep_machine:
             return condition("Ready", False, "Terminating", f"{node} is empty")
         case "terminating":
@@ -98,6 +97,16 @@ def _ready(drain: Drain, status: DrainStatus, view: DrainView, problem: str) -> 
             )
         case _:
             return condition("Ready", False, "Partial", f"timed out with {progress}")
+
+
+def _describe_eviction(drain: Drain, view: DrainView) -> str:
+    node = drain.spec.node
+    if not keeps_machine(drain, view):
+        return f"is evicting the remaining jobs and terminating {node}"
+    eviction = f"is evicting the remaining jobs on {node}"
+    if view.is_node_unresponsive:
+        return f"{eviction}, which is not responding: waiting for it to return, or for {node_lost_command(node)}"
+    return eviction
 
 
 def _describe_done(drain: Drain, view: DrainView) -> str:
@@ -155,8 +164,7 @@ def _remedy(drain: Drain, status: DrainStatus, view: DrainView) -> str:
     if status.phase == "failed":
         return f"{retry}, or {quoted('why', f'node/{node}')} for details"
     # An eviction cannot reach an unresponsive node. It would only kill the jobs when the node returns.
-    is_unresponsive = view.node is not None and view.node.status.phase in ("silent", "lost")
-    if is_unresponsive or not status.force_helps:
+    if view.is_node_unresponsive or not status.force_helps:
         return f"{retry}, or {quoted('uncordon', node)} to make the node schedulable"
     force = "add `--force --reason TEXT` to evict the remaining jobs, even protected ones"
     if status.address is not None and status.counts.moved == status.counts.total:

@@ -615,5 +615,5 @@ def explain(wait: Wait, cause: DisruptionCause) -> str:
         case "LastReady":
             obstacle = f"it is the last ready job, and {name} is not ready"
             if cause == "move":
-                return f"{obstacle}; use --force to proceed anyway"
+                return f"{obstacle}; use --force to proceed with downtime"
             return f"{obstacle}; use `update.strategy: allAtOnce` to proceed with downtime"

@@ -111,7 +111,9 @@ def test_the_last_ready_replica_moves_only_when_forced(fleet: Fleet) -> None:
     wait_for(fleet, "job/pair/backup/j0", "{.status.phase}", "dormant")
     node = nodes_of_jobs(fleet)["pair.primary.j0"]
     assert node is not None
-    reason = "would stay: it is the last ready job, and pair/backup/j0 is not ready; use --force to proceed anyway"
+    reason = (
+        "would stay: it is the last ready job, and pair/backup/j0 is not ready; use --force to proceed with downtime"
+    )
     assert reason in fleet.rmctl("drain", node, "--dry-run").out
     result = fleet.rmctl("drain", node, "--timeout", "1s")
     assert (result.code, "pair/primary/j0" in result.err) == (8, True), result.err

@@ -146,7 +146,9 @@ def test_the_last_ready_job_moves_only_by_force(fleet: Fleet, tmp_path: Path) ->
     succeed(fleet, "wait", "job/w/primary/web-2", "--for=condition=Ready=False")
     before = status(fleet, "job/w/primary/web")
     waited = fleet.rmctl("drain", before["node"], "--timeout", "3s")
-    reason = "is waiting: it is the last ready job, and w/primary/web-2 is not ready; use --force to proceed anyway"
+    reason = (
+        "is waiting: it is the last ready job, and w/primary/web-2 is not ready; use --force to proceed with downtime"
+    )
     assert (waited.code, f"w/primary/web  {reason}\n" in waited.err) == (8, True), waited
     assert status(fleet, "job/w/primary/web")["pid"] == before["pid"]
     forced = fleet.rmctl("drain", before["node"], *FORCE)

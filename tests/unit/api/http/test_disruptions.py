@@ -184,7 +184,7 @@ def test_a_dry_run_keeps_the_last_ready_job_and_warns_if_it_is_forced_to_move(si
     site.set_status("web-2", conditions=())
     unready = Instance("uid-b", "uid-b.1.1", "primary", "b", 1, "running")
     site.served.store.write(lambda tx: nodes.put_instance(tx, replace(unready, at=tx.now)))
-    reason = "it is the last ready job, and w/primary/web-2 is not ready; use --force to proceed anyway"
+    reason = "it is the last ready job, and w/primary/web-2 is not ready; use --force to proceed with downtime"
     assert drain_outcomes(site.drain("a")) == [(None, False, reason)]
     forced = site.drain("a", **FORCE)
     assert drain_outcomes(forced) == [("c", True, "")]

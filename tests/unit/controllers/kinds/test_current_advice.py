@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from rmctl.api.http.queries import WriteOptions
+from rmctl.api.http.uncordoning import uncordon
 from rmctl.controllers.fleet import drains
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.migration import JOB_UID_LABEL
@@ -15,7 +17,7 @@ from tests.support.builders import a_bundle, a_job_entry
 from tests.support.copies import FakeCopy
 from tests.support.disruptions import protect, variants
 from tests.support.elastic_fleet import ref_of
-from tests.support.shop_bundle import DB, SHOP, WEB, service
+from tests.support.shop_bundle import DB, SHOP, WEB, declare_lost, service
 from tests.support.shop_volume import DATA, PG, YEARLY, run, shop_with_data
 
 pytestmark = pytest.mark.slow
@@ -57,6 +59,53 @@ def test_a_drain_that_has_timed_out_offers_force_only_while_its_node_responds(fl
     reconnect(fleet, agent)
     fleet.advance(1)
     assert "`--force --reason TEXT`" in fleet.condition("drain/a", "Stalled")[1]
+
+
+def force_a_drain_of_a_disconnected_node(fleet, seconds, entry):
+    """Return the node's agent, once the drain has evicted the protected job."""
+    fleet.apply(SHOP, a_bundle(a_job_entry("web", onDisconnect="hold", **entry)))
+    protect(fleet, WEB)
+    agent = fleet.agents["a"]
+    fleet.disconnect("a")
+    fleet.advance(seconds, step=20)
+    fleet.write(lambda tx: drains.request(tx, "a", {"force": True, "reason": "fire", "timeoutMs": 2000}))
+    fleet.advance(5)
+    return agent
+
+
+@variants(("seconds", "entry"), (20, {}), (600, {}), (20, {"runToCompletion": True}))
+def test_a_forced_drain_says_that_it_is_waiting_for_an_unresponsive_node(fleet, seconds, entry):
+    force_a_drain_of_a_disconnected_node(fleet, seconds, entry)
+    assert fleet.condition("drain/a")[1] == (
+        "is evicting the remaining jobs on a, which is not responding: "
+        "waiting for it to return, or for `rmctl node lost a`"
+    )
+    declare_lost(fleet, "a")
+    fleet.advance(3)
+    assert fleet.condition("drain/a")[0] == "Done"
+
+
+@variants(("seconds", "entry"), (20, {}), (600, {}), (20, {"runToCompletion": True}))
+def test_an_uncordon_does_not_claim_to_spare_a_job_that_has_been_evicted(fleet, seconds, entry):
+    agent = force_a_drain_of_a_disconnected_node(fleet, seconds, entry)
+    evicted = fleet.get(WEB).status.instance_id
+    response = fleet.store.write(lambda tx: uncordon(tx, "a", WriteOptions("test"), "ana", abort_moves=False))
+    assert [job["message"] for job in response["jobs"]] == ["has already been told to stop, which cannot be undone"]
+    reconnect(fleet, agent)
+    assert not agent.instances[evicted].alive
+
+
+def test_forcing_is_not_the_first_advice_for_the_last_ready_job(fleet):
+    fleet.join("b")
+    fleet.apply(SHOP, a_bundle(a_job_entry("web", count=2)))
+    fleet.exit(f"{WEB}-2", 1)
+    fleet.write(lambda tx: drains.request(tx, "a", {}))
+    assert [job.obstacle for job in fleet.get("drain/a").status.jobs] == ["LastReady"]
+    assert fleet.why("drain/a").steps == (
+        "rmctl why bundle/shop",
+        "rmctl uncordon a",
+        "rmctl drain a --force --reason TEXT   # causes downtime",
+    )
 
 
 def test_a_drain_that_has_timed_out_notices_that_a_protection_has_ended(fleet):

@@ -233,7 +233,9 @@ DUMP = serving(a_job("dump", runToCompletion=True, requirements={"onRuntimeFailu
 def test_the_last_ready_job_stays_unless_the_drain_is_forced_or_uses_overlap(peer: Job) -> None:
     view = a_view(replace(here(WEB), siblings=[peer]))
     blocked = decide(a_drain(), view)
-    reason = "is waiting: it is the last ready job, and b/primary/web-2 is not ready; use --force to proceed anyway"
+    reason = (
+        "is waiting: it is the last ready job, and b/primary/web-2 is not ready; use --force to proceed with downtime"
+    )
     assert (requested_migrations(blocked), job_states(blocked), obstacles(blocked)) == (
         [],
         [("b/primary/web", "stuck", reason)],

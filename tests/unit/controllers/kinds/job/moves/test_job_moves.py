@@ -298,7 +298,7 @@ def test_spec_change_after_the_point_of_no_return_is_deferred_until_the_move_end
     assert env.job.status.run_generation == 2
 
 
-LAST_READY = "it is the last ready job, and ch/backup/web is not ready; use --force to proceed anyway"
+LAST_READY = "it is the last ready job, and ch/backup/web is not ready; use --force to proceed with downtime"
 
 
 def test_move_waits_for_the_other_replica(moving):

@@ -393,7 +393,7 @@ def test_a_forced_drain_does_not_claim_to_have_stopped_a_job_on_a_silent_node(fl
     fleet.write(lambda tx: drains.request(tx, "a", {"force": True, "reason": "fire", "timeoutMs": 0}))
     assert [job.reason for job in fleet.get("drain/a").status.jobs] == [
         (
-            "was told to stop, but may still be running, since its node is not responding; "
+            "was told to stop while its node was not responding, and may run until the node returns; "
             "it will restart elsewhere without penalty"
         )
     ]
