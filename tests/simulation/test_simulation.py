@@ -59,6 +59,7 @@ def seeds_in(file: str) -> Iterator[Pin]:
     ],
     ids=lambda pin: f"{pin.profile}-{pin.seed}",
 )
+@pytest.mark.timeout(900)  # some seeds need a minute of CPU time, and CI runs three workers per core
 def test_invariants_hold(pin: Pin) -> None:
     world = World(pin.seed, pin.profile, traits=pin.traits)
     world.run()
