@@ -114,7 +114,9 @@ class DrainPresenter(Presenter[Drain]):
 
     def _find_bundle_of_last_ready_job(self, tx: Tx) -> Ref | None:
         for entry in self.resource.status.jobs:
-            job = resources.find(tx, job_ref(entry.job_id, entry.project)) if entry.obstacle == "LastReady" else None
+            if entry.obstacle != "LastReady":
+                continue
+            job = resources.find(tx, job_ref(entry.job_id, entry.project))
             if isinstance(job, Job):
                 return job.belongs_to
         return None
