@@ -20,7 +20,6 @@ from rmctl.resources.records.effect import (
     DISK_FULL,
     INVALID_SPEC,
     NODE_SPECIFIC_ERRORS,
-    ROUTINE_KINDS,
     STOPPED_FIRST,
     Absent,
     Applied,
@@ -32,6 +31,7 @@ from rmctl.resources.records.effect import (
     Rejected,
     Unknown,
 )
+from rmctl.resources.records.effect_kinds import ROUTINE_KINDS, START_JOB
 from rmctl.resources.records.event import Event
 from rmctl.resources.resource import ManagedResource
 from rmctl.resources.values import changed
@@ -93,7 +93,7 @@ _refused_starts = prepared(
     .where(
         table.c.target == bindparam("t"),
         table.c.state == "rejected",
-        table.c.kind == "StartJob",
+        table.c.kind == START_JOB,
         table.c.code != CANCELLED,
         table.c.code != INVALID_SPEC,
         *(table.c.code != code for code in NODE_SPECIFIC_ERRORS),

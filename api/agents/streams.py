@@ -24,6 +24,7 @@ from rmctl.resources.records import copy_requests
 from rmctl.resources.records.copies import CopyRef
 from rmctl.resources.records.copy_requests import FillCopy, VolumeStream
 from rmctl.resources.records.effect import Applied, ApplyResult, Unknown
+from rmctl.resources.records.effect_kinds import FILL_COPY
 from rmctl.resources.streams import PING_SECONDS, StreamError, StreamRequest, request_document, status_frame
 from rmctl.store import effects
 from rmctl.store.auth import node_credentials
@@ -165,7 +166,7 @@ class Switchboard:
         uid, _, key = effect.partition(":")
         with self._store.read() as tx:
             record = effects.find(tx, uid, key)
-        if record is None or record.final or (record.kind, record.target) != (FillCopy.__name__, node):
+        if record is None or record.final or (record.kind, record.target) != (FILL_COPY, node):
             return None
         request = copy_requests.parse(record.request)
         return request if isinstance(request, FillCopy) and request.source else None

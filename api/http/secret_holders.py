@@ -10,7 +10,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from rmctl.api.http.presenters.report import Advice, Link, Section
-from rmctl.controllers.providers.agent_driver import PREPARE, START, WRITE
 from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.resources.canonical_json import Document
@@ -20,6 +19,7 @@ from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.effect_kinds import INSTANCE_STARTS, WRITE_FILES
 from rmctl.resources.records.messages import abridged
 from rmctl.store import effects, nodes, resources
 from rmctl.store.auth import secrets
@@ -101,8 +101,8 @@ def _list_deliveries(tx: Tx, job: Job) -> Iterator[_Delivery]:
         for effect in effects.list_of(tx, job.uid)
         if effect.request.get("instance") == job.status.instance_id and effect.attempts
     ]
-    writes = sorted((each for each in sent if each.kind == WRITE and each.state == "applied"), key=_read_between)
-    for start in (effect for effect in sent if effect.kind in (START, PREPARE) and effect.state != "rejected"):
+    writes = sorted((each for each in sent if each.kind == WRITE_FILES and each.state == "applied"), key=_read_between)
+    for start in (effect for effect in sent if effect.kind in INSTANCE_STARTS and effect.state != "rejected"):
         # The job's spec may have changed since, so the keys come from the command.
         yield from (_delivery(source, start) for source in start.request["spec"].get("secretEnv", {}).values())
         if "secretEnvFrom" in start.request["spec"]:

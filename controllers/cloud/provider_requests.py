@@ -18,8 +18,8 @@ from rmctl.resources.kinds.boot_rules import TOKEN_PLACEHOLDER
 from rmctl.resources.kinds.pool import LaunchTemplate, RootVolume
 from rmctl.resources.model import Bool, Count, Frozen, Text
 from rmctl.resources.records.effect import Effect
+from rmctl.resources.records.effect_kinds import CHECK_MACHINE, RUN_MACHINE, TERMINATE_MACHINE
 
-RUN, CHECK, TERMINATE = "RunMachine", "CheckMachine", "TerminateMachine"
 SHUTTING_DOWN = "SHUTTING_DOWN"
 """The code of an open check whose instance is being terminated, and may still be running jobs."""
 STOPPED = "STOPPED"
@@ -126,13 +126,13 @@ class CloudInstance:
 def launch_effect(provider: str, number: int, request: MachineRequest) -> Effect:
     """Return the effect that launches a node's instance. `number` is the attempt number."""
     document = request.model_dump(mode="json", by_alias=True, exclude_defaults=True)
-    return Effect(RUN, f"run/{number}", provider, document, target=request.node)
+    return Effect(RUN_MACHINE, f"run/{number}", provider, document, target=request.node)
 
 
 def terminate_effect(provider: str, number: int, node: str, provider_id: str) -> Effect:
     """Return the effect that terminates a node's instance."""
     request = {"node": node, "providerId": provider_id}
-    return Effect(TERMINATE, f"terminate/{number}", provider, request, target=node)
+    return Effect(TERMINATE_MACHINE, f"terminate/{number}", provider, request, target=node)
 
 
 def check_effect(provider: str, last_heartbeat: float, node: str, region: str, provider_id: str) -> Effect:
@@ -142,7 +142,7 @@ def check_effect(provider: str, last_heartbeat: float, node: str, region: str, p
     was never confirmed.
     """
     request = {"node": node, "region": region, "providerId": provider_id}
-    return Effect(CHECK, f"check/{round(last_heartbeat * 1000)}", provider, request, target=node)
+    return Effect(CHECK_MACHINE, f"check/{round(last_heartbeat * 1000)}", provider, request, target=node)
 
 
 def client_token(effect: str, request: Mapping[str, object]) -> str:

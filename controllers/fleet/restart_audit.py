@@ -12,6 +12,7 @@ from rmctl.resources.kinds.failover import other_role
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.effect_kinds import START_JOB, STOP_JOB
 from rmctl.resources.records.task_rows import SLOT_KEY
 from rmctl.resources.records.workflow_run import ACTIVE
 from rmctl.store import effects, nodes, pauses, resource_rows, resources, tasks, workflow_runs
@@ -71,7 +72,7 @@ def _starts(tx: Tx, since: float, unconnected: Collection[str]) -> Iterator[Capa
     instances = nodes.list_instances(tx)
     running = {instance.uid: instance.node for instance in instances if instance.alive}
     succeeded = {instance.id for instance in instances if instance.code == 0 and instance.cause in (None, "exited")}
-    targets = effects.list_open_targets(tx, "StartJob")
+    targets = effects.list_open_targets(tx, START_JOB)
     allocated = {allocation.instance for allocation in ledger.list_allocations(tx)}
     running |= {instance.uid: instance.node for instance in instances if instance.alive and instance.id in allocated}
     for job in resources.list_all(tx, "job"):
@@ -96,7 +97,7 @@ def _starts(tx: Tx, since: float, unconnected: Collection[str]) -> Iterator[Capa
 
 def _stops(tx: Tx, strays: Sequence[Instance]) -> Iterator[CapacityFinding]:
     """A stray whose job does not exist is listed among the removals."""
-    pending = effects.list_open_targets(tx, "StopJob")
+    pending = effects.list_open_targets(tx, STOP_JOB)
     running = list_running(tx, nodes.list_instances(tx))
     stopping = [instance for instance in running if instance.uid in pending and _has_open_stop(tx, instance)]
     problems = {(instance.uid, instance.node): "has a pending stop; resuming stops it" for instance in stopping}
@@ -112,7 +113,7 @@ def _stops(tx: Tx, strays: Sequence[Instance]) -> Iterator[CapacityFinding]:
 
 
 def _has_open_stop(tx: Tx, instance: Instance) -> bool:
-    stops = (effect for effect in effects.list_open(tx, instance.uid) if effect.kind == "StopJob")
+    stops = (effect for effect in effects.list_open(tx, instance.uid) if effect.kind == STOP_JOB)
     return any(stop.request["instance"] == instance.id for stop in stops)
 
 

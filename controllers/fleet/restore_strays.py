@@ -15,6 +15,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Deferred, EffectRecord
+from rmctl.resources.records.effect_kinds import START_JOB, STARTS
 from rmctl.store import nodes, pauses, resources
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
@@ -22,7 +23,6 @@ from rmctl.store.maintenance import epochs
 
 PREFIX = "restoreStrays/"
 """Metadata key prefix, followed by a node name. The value maps instance IDs to job names."""
-STARTS = ("StartJob", "PrepareJob", "StartPreparedJob", "StartSlots")
 RETRY_SECONDS = 1.0
 LOST_RETRY_SECONDS = 5.0
 EXITED_SINCE_BACKUP = "exited after the backup was taken"
@@ -79,7 +79,7 @@ def _wait_for_unheard_nodes(tx: Tx, starts: Sequence[EffectRecord]) -> Iterator[
         if is_moving or job.spec.node_service or not _was_missing(job, start, resumed_at, unheard):
             continue
         suspects = dict.fromkeys(unheard, UNHEARD)
-        if start.kind == "StartJob":
+        if start.kind == START_JOB:
             suspects |= {row.node: NOT_EXITED for row in nodes.list_instances(tx, uid=job.uid) if row.alive}
         for name, problem in suspects.items():
             node = resources.by_name(tx, Node, name)

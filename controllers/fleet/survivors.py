@@ -9,6 +9,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_fields.survivor import StartStamp, Survivor, SurvivorObstacle
 from rmctl.resources.model import updated
 from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.effect_kinds import CHECK_PROGRAM
 from rmctl.store import effects, nodes, queue, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
@@ -84,5 +85,5 @@ def explain(job: Job, obstacle: SurvivorObstacle) -> tuple[str, str]:
 def _is_recorded(tx: Tx, instance: Instance) -> bool:
     if nodes.find_instance(tx, instance.uid, instance.id) is not None or ledger.find(tx, instance.id) is not None:
         return True
-    commands = (effect for effect in effects.list_of(tx, instance.uid) if effect.kind != "CheckProgram")
+    commands = (effect for effect in effects.list_of(tx, instance.uid) if effect.kind != CHECK_PROGRAM)
     return any(effect.request.get("instance") == instance.id for effect in commands)

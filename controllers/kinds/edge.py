@@ -9,7 +9,7 @@ from rmctl.controllers.fleet import new_routes
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.traffic import MAX_NAMED_NODES, served_routes
 from rmctl.controllers.messages import counted
-from rmctl.controllers.providers.certificates import PROVIDER, REGISTER
+from rmctl.controllers.providers.certificates import PROVIDER
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts, ForgetEffects
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.workloads.disruption.policy import is_serving
@@ -29,6 +29,7 @@ from rmctl.resources.labels import EDGE_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.reasons import CommonReason, EdgeReason
 from rmctl.resources.records.effect import Effect, EffectRecord
+from rmctl.resources.records.effect_kinds import REGISTER_ACCOUNT
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.records.proxies import PROGRAMS
 from rmctl.resources.status.health import health_of
@@ -116,7 +117,7 @@ class EdgeController:
             status,
             children=children,
             changes=(ForgetEffects(tuple(record for record in view.effects if record.final)),),
-            effects=(Effect(REGISTER, key, PROVIDER, request),) if key and not pending else (),
+            effects=(Effect(REGISTER_ACCOUNT, key, PROVIDER, request),) if key and not pending else (),
             cancel=tuple(record.key for record in pending if record.key != key and not record.cancelled),
         )
 

@@ -9,16 +9,13 @@ from heapq import heappop, heappush
 from itertools import count
 
 from rmctl.controllers.cloud.instance_description import planned_devices
-from rmctl.controllers.cloud.provider_requests import CHECK, RUN
 from rmctl.controllers.fleet.traffic import enqueue_addresses
 from rmctl.controllers.fleet.view import Fleet
 from rmctl.controllers.planning.launch_preview import Launches
 from rmctl.controllers.providers import elastic_ips
 from rmctl.controllers.providers.agent_commands import set_rank_command
-from rmctl.controllers.providers.agent_driver import BEGIN, PREPARE, SET_RANK, START, STOP
 from rmctl.controllers.providers.instance_reports import check_ownership, put_newer
-from rmctl.controllers.providers.slot_commands import START_SLOTS, instances_of, is_stop
-from rmctl.controllers.providers.volume_commands import COPY_EFFECTS
+from rmctl.controllers.providers.slot_commands import instances_of, is_stop
 from rmctl.controllers.workloads.start_needs import find_missing_secret
 from rmctl.placement.request import DRIVER_PREFIX
 from rmctl.resources.durations import HOUR
@@ -48,6 +45,17 @@ from rmctl.resources.records.effect import (
     Deferred,
     EffectRecord,
     Rejected,
+)
+from rmctl.resources.records.effect_kinds import (
+    CHECK_MACHINE,
+    COPY_EFFECTS,
+    INSTANCE_STARTS,
+    RUN_MACHINE,
+    SET_RANK,
+    START_JOB,
+    START_PREPARED_JOB,
+    START_SLOTS,
+    STOP_JOB,
 )
 from rmctl.resources.values import changed
 from rmctl.store import edge_reports, effects, listing, nodes, queue, resources
@@ -135,10 +143,10 @@ class Assumptions:
     def _respond(self, tx: Tx, effect: EffectRecord) -> ApplyResult:
         if effect.cancelled:
             return Rejected(effects.UNWANTED, CANCELLED)
-        if effect.kind == RUN:
+        if effect.kind == RUN_MACHINE:
             return self._launch(tx, self._fleet.nodes.by_name[effect.owner.name])
         if effect.provider != effects.AGENTS:
-            return UNANSWERED if effect.kind == CHECK else Applied(effect.key)
+            return UNANSWERED if effect.kind == CHECK_MACHINE else Applied(effect.key)
         node = self._fleet.nodes.by_name.get(effect.target)
         is_booting = node is not None and node.spec.instance is not None and nodes.facts(tx, node.name) is None
         if effect.target in self.dead or is_booting or effect.kind == START_SLOTS:  # a slot only has to hold capacity
@@ -153,11 +161,11 @@ class Assumptions:
             ranks = (granted(each) if each.ip == rank.ip else each for each in facts.ranks)
             nodes.put_facts(tx, replace(facts, ranks=tuple(ranks)))
             self._at(tx.now + VRRP_SECONDS, self._elect)
-        if effect.kind in (START, PREPARE):
+        if effect.kind in INSTANCE_STARTS:
             return self._start(tx, effect)
-        if effect.kind == BEGIN:
+        if effect.kind == START_PREPARED_JOB:
             self._run(tx, effect.uid, effect.request["instance"])
-        elif effect.kind == STOP or is_stop(effect):
+        elif effect.kind == STOP_JOB or is_stop(effect):
             for instance in instances_of(effect) or [effect.request["instance"]]:
                 self._exit(tx, effect.uid, instance)
         return Applied(effect.key)
@@ -193,7 +201,7 @@ class Assumptions:
                 *fields, "prepared", ports=job.spec.requirements.host_ports, at=tx.now, job=job.name, handover=offer
             ),
         )
-        if effect.kind == START:
+        if effect.kind == START_JOB:
             self._run(tx, job.uid, request["instance"])
         return Applied(request["instance"])
 

@@ -34,6 +34,7 @@ from rmctl.resources.quantities import milli
 from rmctl.resources.records.container_options import SIGNALS
 from rmctl.resources.records.copies import CopyRef, Mount
 from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.effect_kinds import SET_TIME_LIMIT
 from rmctl.resources.records.floating import Rank
 from rmctl.resources.records.images import name_of
 from rmctl.resources.records.task_rows import TaskRow
@@ -434,7 +435,7 @@ def drain_of(stop: EffectRecord) -> ConnectionDrain | None:
 
 def control_command(effect: EffectRecord) -> SignalJob | SetTimeLimit:
     request = effect.request
-    if effect.kind == "SetTimeLimit":
+    if effect.kind == SET_TIME_LIMIT:
         return SetTimeLimit(effect.id, effect.fingerprint, request["instance"], request["seconds"])
     return SignalJob(effect.id, effect.fingerprint, request["instance"], SIGNALS[request["signal"]], request["task"])
 

@@ -31,16 +31,13 @@ from rmctl.controllers.providers.agent_commands import (
 from rmctl.controllers.providers.job_files import Texts, files_of
 from rmctl.controllers.providers.proxy_config import proxy_files
 from rmctl.controllers.providers.proxy_secrets import ProxySecrets
-from rmctl.controllers.providers.slot_commands import RUN_TASKS, START_SLOTS, instances_of, slot_commands
-from rmctl.controllers.providers.volume_commands import (
-    COPY_EFFECTS,
-    Secrets,
-    copy_command,
-)
+from rmctl.controllers.providers.slot_commands import instances_of, slot_commands
+from rmctl.controllers.providers.volume_commands import Secrets, copy_command
 from rmctl.controllers.runtime.driver import Safety
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.names import Ref
+from rmctl.resources.records import effect_kinds
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import (
     CANCELLED,
@@ -55,23 +52,33 @@ from rmctl.resources.records.effect import (
     Rejected,
     Unknown,
 )
+from rmctl.resources.records.effect_kinds import (
+    APPLY_POSITION,
+    ASSIGNMENTS,
+    CHECK_PROGRAM,
+    COPY_EFFECTS,
+    PAUSE_OUTPUT,
+    PREPARE_JOB,
+    PROCESS_STARTS,
+    PULL_IMAGE,
+    RESUME_OUTPUT,
+    RUN_TASKS,
+    SET_RANK,
+    SET_TIME_LIMIT,
+    SIGNAL_JOB,
+    SLOT_COMMANDS,
+    START_JOB,
+    START_PREPARED_JOB,
+    START_SLOTS,
+    STARTS,
+    STOP_JOB,
+    TRY_PROBES,
+    WRITE_FILES,
+)
 from rmctl.resources.resource import ManagedResource
 
-START, STOP = "StartJob", "StopJob"
-PREPARE, BEGIN = "PrepareJob", "StartPreparedJob"
-"""A two-phase start: the first step reserves capacity and ports, and the second starts the process."""
-PAUSE, APPLY, RESUME = "PauseOutput", "ApplyPosition", "ResumeOutput"
-"""The steps of a handover, in which one instance of a job takes over another's output."""
-HANDOVERS = frozenset({PAUSE, APPLY, RESUME})
-WRITE = "WriteFiles"
-CONTROLS = ("SignalJob", "SetTimeLimit")
-SET_RANK = "SetRank"
-PULL = "PullImage"
-"""An image pull. The agent does not block on it, but responds with `Deferred` and its progress until it completes."""
-CHECK = "CheckProgram"
-"""The agent responds with `Deferred` for as long as it could not execute the program."""
-TRY_PROBES = "TryProbes"
-"""The agent responds with `Deferred` until the probes pass."""
+HANDOVERS = frozenset({PAUSE_OUTPUT, APPLY_POSITION, RESUME_OUTPUT})
+CONTROLS = (SIGNAL_JOB, SET_TIME_LIMIT)
 RESPONSE_TIMEOUT_SECONDS = 20.0
 DISCONNECTED_RETRY_SECONDS = 5.0
 """The retry delay for a disconnected node. Pending effects are retried immediately when it reconnects."""
@@ -84,9 +91,9 @@ SECRETS_TOO_LARGE = (
     "only once, or have the job read a file"
 )
 UNAPPLIED_STATES: Mapping[str, frozenset[str]] = {
-    START: frozenset({"starting"}),
-    PREPARE: frozenset(),
-    BEGIN: frozenset({"prepared", "starting"}),
+    START_JOB: frozenset({"starting"}),
+    PREPARE_JOB: frozenset(),
+    START_PREPARED_JOB: frozenset({"prepared", "starting"}),
 }
 """For each kind of start effect, the instance states which show that the effect has not been applied yet."""
 ENDING = frozenset({"stopping", "exited"})
@@ -239,18 +246,11 @@ class AgentDriver:
     """Starts and stops jobs through agents, and observes them through the agent reports in the store."""
 
     provider = "agents"
-    creates = frozenset({START, PREPARE, BEGIN, PULL, CHECK, TRY_PROBES, START_SLOTS})
+    creates = STARTS | {PULL_IMAGE, CHECK_PROGRAM, TRY_PROBES}
     safe: Mapping[str, Safety] = MappingProxyType(
         {
-            **dict.fromkeys(
-                (START, PREPARE, BEGIN, STOP, PAUSE, APPLY, RESUME, WRITE, START_SLOTS, RUN_TASKS, *COPY_EFFECTS),
-                "token",
-            ),
-            **dict.fromkeys(CONTROLS, "token"),
-            PULL: "condition",
-            CHECK: "condition",
-            TRY_PROBES: "condition",
-            SET_RANK: "condition",
+            **dict.fromkeys((*STARTS, STOP_JOB, RUN_TASKS, WRITE_FILES, *CONTROLS, *HANDOVERS, *COPY_EFFECTS), "token"),
+            **dict.fromkeys((PULL_IMAGE, CHECK_PROGRAM, TRY_PROBES, SET_RANK), "condition"),
         }
     )
     """Resending a command is safe.
@@ -280,9 +280,9 @@ class AgentDriver:
 
         While the node is not responding, the result is Unknown, until the effect can safely be abandoned.
         """
-        if effect.kind in (PULL, CHECK, TRY_PROBES):
+        if effect.kind in (PULL_IMAGE, CHECK_PROGRAM, TRY_PROBES):
             return Absent()  # resending is harmless, and reports the progress
-        if effect.kind in (START_SLOTS, RUN_TASKS):
+        if effect.kind in SLOT_COMMANDS:
             return self._observe_slots(effect, reader)
         if effect.kind in (*COPY_EFFECTS, SET_RANK):
             node = reader.find(Ref("node", effect.target))
@@ -295,27 +295,27 @@ class AgentDriver:
             and instance.state not in UNAPPLIED_STATES[effect.kind]
         ):
             return Applied(instance.id, _detail(instance))
-        if effect.kind == STOP and instance is not None and instance.state in ENDING:
+        if effect.kind == STOP_JOB and instance is not None and instance.state in ENDING:
             return Applied(instance.id)
-        if effect.kind in (RESUME, WRITE) and instance is not None and not instance.alive:
+        if effect.kind in (RESUME_OUTPUT, WRITE_FILES) and instance is not None and not instance.alive:
             return Applied(instance.id)
         if effect.kind in CONTROLS and instance is not None and not instance.alive:
             return Rejected("the instance has exited", CANCELLED)
         if not self._connections.connected(effect.target):
             node = reader.find(Ref("node", effect.target))
-            if node is None and effect.kind in (STOP, RESUME):
+            if node is None and effect.kind in (STOP_JOB, RESUME_OUTPUT):
                 return Applied(effect.request["instance"])
             if node is None:
                 return Rejected(f"{effect.target} was deleted", CANCELLED)
             return Absent() if _is_abandoned(effect, node, reader) else Unknown(f"{effect.target} is not responding")
         if self._connections.is_in_flight(effect.target, effect.id):
             return Unknown(f"{effect.target} has not responded yet")
-        if effect.kind == STOP and instance is None:
+        if effect.kind == STOP_JOB and instance is None:
             return Applied(effect.request["instance"])
-        if effect.kind in (*HANDOVERS, *CONTROLS, WRITE):
+        if effect.kind in (*HANDOVERS, *CONTROLS, WRITE_FILES):
             return Absent()
-        starting = instance is not None and (effect.kind == START or instance.state == "starting")
-        if starting and effect.kind != STOP:
+        starting = instance is not None and (effect.kind == START_JOB or instance.state == "starting")
+        if starting and effect.kind != STOP_JOB:
             return Unknown(f"{effect.target} is still starting the instance")
         return Absent()
 
@@ -355,33 +355,33 @@ class AgentDriver:
     def _command(self, effect: EffectRecord) -> Command | Deferred | Rejected:  # noqa: C901 - one case per command
         try:
             match effect.kind:
-                case "StartJob" | "PrepareJob" | "StartSlots" | "CheckProgram":
+                case kind if kind in ASSIGNMENTS or kind == CHECK_PROGRAM:
                     return self._start(effect)
-                case "RunTasks":
+                case effect_kinds.RUN_TASKS:
                     return RunTasks(effect.id, effect.fingerprint, slot_commands(effect))
-                case "StartPreparedJob":
+                case effect_kinds.START_PREPARED_JOB:
                     return start_prepared_command(effect)
-                case "StopJob":
+                case effect_kinds.STOP_JOB:
                     return stop_command(effect)
                 case kind if kind in CONTROLS:
                     return control_command(effect)
-                case "WriteFiles":
+                case effect_kinds.WRITE_FILES:
                     files = self._files(effect)
                     return files if isinstance(files, Deferred | Rejected) else write_files_command(effect, files)
-                case "TryProbes":
+                case effect_kinds.TRY_PROBES:
                     return try_probes_command(effect)
-                case "SetRank":
+                case effect_kinds.SET_RANK:
                     return set_rank_command(effect)
-                case "PullImage":
+                case effect_kinds.PULL_IMAGE:
                     login = self._login(effect, effect.request.get("login"))
                     if isinstance(login, Deferred):
                         return login
                     return pull_command(effect, login)
-                case "PauseOutput":
+                case effect_kinds.PAUSE_OUTPUT:
                     return handover_command(effect, "pause")
-                case "ApplyPosition":
+                case effect_kinds.APPLY_POSITION:
                     return handover_command(effect, "apply")
-                case "ResumeOutput":
+                case effect_kinds.RESUME_OUTPUT:
                     return handover_command(effect, "resume")
                 case kind if kind in COPY_EFFECTS:
                     return copy_command(effect, self._secrets)
@@ -404,10 +404,10 @@ class AgentDriver:
         files = self._files(effect)
         if isinstance(files, Deferred | Rejected):
             return files
-        start = start_command(effect, secrets, files=files, login=login, prepare=effect.kind == PREPARE)
+        start = start_command(effect, secrets, files=files, login=login, prepare=effect.kind == PREPARE_JOB)
         if effect.kind == START_SLOTS:
             return StartSlots(effect.id, effect.fingerprint, start, slot_commands(effect))
-        return CheckProgram(effect.id, effect.fingerprint, start) if effect.kind == CHECK else start
+        return CheckProgram(effect.id, effect.fingerprint, start) if effect.kind == CHECK_PROGRAM else start
 
     def _files(self, effect: EffectRecord) -> tuple[File, ...] | Deferred | Rejected:
         if "table" in effect.request:
@@ -450,11 +450,11 @@ class AgentDriver:
 
 def _with_reference(effect: EffectRecord, response: ApplyResult) -> ApplyResult:
     """Set an Applied response's reference to the instance or image that the effect targets."""
-    if effect.kind in (PAUSE, *COPY_EFFECTS) or not isinstance(response, Applied):
+    if effect.kind in (PAUSE_OUTPUT, *COPY_EFFECTS) or not isinstance(response, Applied):
         return response
-    if effect.kind in (START_SLOTS, RUN_TASKS, SET_RANK):
+    if effect.kind in (*SLOT_COMMANDS, SET_RANK):
         return Applied(effect.key)
-    return Applied(effect.request["image" if effect.kind == PULL else "instance"], response.detail)
+    return Applied(effect.request["image" if effect.kind == PULL_IMAGE else "instance"], response.detail)
 
 
 def _is_abandoned(effect: EffectRecord, node: ManagedResource[Any, Any], reader: FleetReader) -> bool:
@@ -469,12 +469,10 @@ def _is_abandoned(effect: EffectRecord, node: ManagedResource[Any, Any], reader:
     if node.status.phase != "lost":
         return node.status.phase in ENDED
     job = reader.find(effect.owner)
-    start = effect if effect.kind in (START, START_SLOTS) else None
-    runs = effect.kind in (START, BEGIN, START_SLOTS)
-    waits = (
-        runs and isinstance(job, Job) and not may_replace_lost_instance(job.spec.on_disconnect, is_fenced=fenced(start))
-    )
-    return not waits or node.status.given_up
+    if node.status.given_up or effect.kind not in PROCESS_STARTS or not isinstance(job, Job):
+        return True
+    start = effect if effect.kind in ASSIGNMENTS else None
+    return may_replace_lost_instance(job.spec.on_disconnect, is_fenced=fenced(start))
 
 
 def _instance(effect: EffectRecord, reader: FleetReader) -> Instance | None:

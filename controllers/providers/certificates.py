@@ -16,6 +16,7 @@ from rmctl.resources.extras import install_hint
 from rmctl.resources.kinds.route import CHAIN_KEY, PRIVATE_KEY
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.effect import Absent, Applied, ApplyResult, Deferred, EffectRecord, Observation, Rejected
+from rmctl.resources.records.effect_kinds import FINISH_ORDER, IMPORT_CERTIFICATE, OPEN_ORDER, REGISTER_ACCOUNT
 from rmctl.store import listing, queue
 from rmctl.store.auth import certificates, secrets
 from rmctl.store.auth.certificates import KEY, PROJECT, name_for
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
     from rmctl.controllers.providers.acme_client import Authority
 
 PROVIDER = "certificates"
-REGISTER, OPEN_ORDER, FINISH_ORDER, IMPORT = "RegisterAccount", "OpenOrder", "FinishOrder", "ImportCertificate"
 NEXT_KEY = "next"
 """The private key of a host's open order."""
 MIN_RETRY_SECONDS, MAX_RETRY_SECONDS = 5.0, 3600.0
@@ -47,7 +47,7 @@ class CertificateDriver:
     """Every step stores its key before it contacts the authority, and reads an order before it changes it."""
 
     provider = PROVIDER
-    creates = frozenset({REGISTER, OPEN_ORDER, FINISH_ORDER, IMPORT})
+    creates = frozenset({REGISTER_ACCOUNT, OPEN_ORDER, FINISH_ORDER, IMPORT_CERTIFICATE})
     safe: Mapping[str, Safety] = MappingProxyType(dict.fromkeys(creates, "condition"))
 
     def __init__(
@@ -75,7 +75,12 @@ class CertificateDriver:
         return Absent()
 
     def apply(self, effect: EffectRecord) -> ApplyResult:
-        steps = {REGISTER: self._register, OPEN_ORDER: self._open, FINISH_ORDER: self._finish, IMPORT: self._import}
+        steps = {
+            REGISTER_ACCOUNT: self._register,
+            OPEN_ORDER: self._open,
+            FINISH_ORDER: self._finish,
+            IMPORT_CERTIFICATE: self._import,
+        }
         backoff = exponential_delay(effect.attempts, MIN_RETRY_SECONDS, MAX_RETRY_SECONDS)
         try:
             return Applied(steps[effect.kind](effect))
@@ -86,7 +91,9 @@ class CertificateDriver:
             return Rejected(str(error), "REFUSED")
         except Unusable as error:
             return (
-                Deferred(str(error), backoff, "REFUSED") if effect.kind == REGISTER else Rejected(str(error), "REFUSED")
+                Deferred(str(error), backoff, "REFUSED")
+                if effect.kind == REGISTER_ACCOUNT
+                else Rejected(str(error), "REFUSED")
             )
 
     def _register(self, effect: EffectRecord) -> str:

@@ -11,8 +11,9 @@ from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.controllers.runtime.driver import Safety
 from rmctl.controllers.runtime.retry import exponential_delay
 from rmctl.resources.records.effect import Absent, Applied, ApplyResult, Deferred, EffectRecord, Observation
+from rmctl.resources.records.effect_kinds import ASSOCIATE_ADDRESS
 
-PROVIDER, ASSOCIATE = "addresses", "AssociateAddress"
+PROVIDER = "addresses"
 MIN_RETRY_SECONDS, MAX_RETRY_SECONDS = 1.0, 60.0
 Calling = Callable[[str, str], AbstractContextManager[Any]]
 
@@ -21,8 +22,8 @@ class ElasticIpDriver:
     """`calling` yields an AWS client for a service and a region. It is None if the server has no AWS settings."""
 
     provider = PROVIDER
-    creates = frozenset({ASSOCIATE})
-    safe: Mapping[str, Safety] = MappingProxyType({ASSOCIATE: "condition"})
+    creates = frozenset({ASSOCIATE_ADDRESS})
+    safe: Mapping[str, Safety] = MappingProxyType({ASSOCIATE_ADDRESS: "condition"})
 
     def __init__(self, calling: Calling | None) -> None:
         self._calling = calling

@@ -11,6 +11,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
+from rmctl.resources.records.effect_kinds import START_JOB
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.resource_usage import Consumption
 from rmctl.resources.records.task_report import SlotProgress
@@ -119,7 +120,7 @@ def put_instance(tx: Tx, instance: Instance, progress: SlotProgress | None = Non
 def _awaits_start_result(tx: Tx, instance: Instance) -> bool:
     """Return True if the first attempt to start the instance is in progress."""
     return any(
-        (effect.kind, effect.state, effect.attempts, effect.error) == ("StartJob", "pending", 1, None)
+        (effect.kind, effect.state, effect.attempts, effect.error) == (START_JOB, "pending", 1, None)
         and effect.request.get("instance") == instance.id
         for effect in effects.list_of(tx, instance.uid)
     )

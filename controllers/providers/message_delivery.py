@@ -25,7 +25,7 @@ import structlog
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.providers.hook_formats import ROUTING_KEY_LENGTH, BadRoutingKey, requests_for
-from rmctl.controllers.providers.message_effect import PROVIDER, SEND
+from rmctl.controllers.providers.message_effect import PROVIDER
 from rmctl.controllers.runtime.driver import Safety
 from rmctl.controllers.runtime.retry import exponential_delay
 from rmctl.resources.canonical_json import Document
@@ -33,6 +33,7 @@ from rmctl.resources.commands import set_secret
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.alert import mail_recipients
 from rmctl.resources.records.effect import Absent, Applied, ApplyResult, Deferred, EffectRecord, Observation, Rejected
+from rmctl.resources.records.effect_kinds import SEND_MESSAGE
 from rmctl.store.environment import Environment
 
 log = structlog.get_logger("rmctl.effect")
@@ -105,8 +106,8 @@ class MessageDriver:
     """
 
     provider = PROVIDER
-    creates = frozenset({SEND})
-    safe: Mapping[str, Safety] = MappingProxyType({SEND: "token"})
+    creates = frozenset({SEND_MESSAGE})
+    safe: Mapping[str, Safety] = MappingProxyType({SEND_MESSAGE: "token"})
     """Emails and webhook calls both carry the effect id, which lets the receiver deduplicate them."""
 
     def __init__(

@@ -10,11 +10,11 @@ from __future__ import annotations
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.alert import Destination
 from rmctl.resources.records.effect import Effect
+from rmctl.resources.records.effect_kinds import SEND_MESSAGE
 
-SEND = "SendMessage"
 PROVIDER = "messages"
 
 
 def send(number: int, to: Destination, project: str, message: Document) -> Effect:
     request = {"to": to.model_dump(mode="json", exclude_defaults=True), "project": project, **message}
-    return Effect(SEND, f"send/{number}", PROVIDER, request, target=to.label)
+    return Effect(SEND_MESSAGE, f"send/{number}", PROVIDER, request, target=to.label)

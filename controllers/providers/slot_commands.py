@@ -10,9 +10,8 @@ from dataclasses import dataclass
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.effect_kinds import RUN_TASKS
 from rmctl.resources.records.task_report import Task, TaskBatch
-
-START_SLOTS, RUN_TASKS = "StartSlots", "RunTasks"
 
 
 @dataclass(frozen=True)

@@ -9,21 +9,14 @@ from rmctl.controllers.messages import missing_secret
 from rmctl.resources.records.copies import OPERATION_FAILED
 from rmctl.resources.records.copy_requests import (
     BackUp,
-    CheckCopy,
     CopyRequest,
     FillCopy,
-    InspectCopy,
     ListBackups,
-    RemoveCopy,
     Repository,
-    SetCopy,
     parse,
 )
 from rmctl.resources.records.effect import EffectRecord, Rejected
 
-COPY_EFFECTS = frozenset(
-    kind.__name__ for kind in (FillCopy, SetCopy, BackUp, ListBackups, CheckCopy, InspectCopy, RemoveCopy)
-)
 SECRET_KEYS = ("password", "oldPassword", "accessKey", "secretKey", "region", "sshKey", "knownHosts")
 Secrets = Callable[[str, str, str], str | None]
 """Returns the value for (project, secret, key)."""

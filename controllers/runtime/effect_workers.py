@@ -16,7 +16,6 @@ from rmctl.controllers.runtime.driver import EffectDriver, PostingDriver
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.controllers.runtime.worker_pool import ClaimSource, WorkerPool
 from rmctl.resources.records.effect import (
-    ROUTINE_KINDS,
     Absent,
     Applied,
     ApplyResult,
@@ -26,6 +25,7 @@ from rmctl.resources.records.effect import (
     Rejected,
     Unknown,
 )
+from rmctl.resources.records.effect_kinds import ROUTINE_KINDS
 from rmctl.resources.records.event import Event
 from rmctl.store import effects, events, pauses, resource_rows, resources
 from rmctl.store.db.transaction import Tx

@@ -46,8 +46,6 @@ NOT_CONNECTED = "HANDOVER_NOT_CONNECTED"
 """The job cannot hand over its output, because it has never connected to its socket."""
 NODE_SPECIFIC_ERRORS = (NO_PROGRAM, NO_IMAGE, NOT_SHARED, NO_PATH, NO_ACCOUNT)
 """Start errors caused by something that is missing on this node but may exist on others."""
-ROUTINE_KINDS = frozenset({"StartSlots", "RunTasks", "AssociateAddress"})
-"""Effects that are too frequent for events. Their owner deletes each record once it has seen the outcome."""
 EFFECTS_FINALIZER = "rmctl/effects"
 """Delays the owner's deletion while any of its effects is pending or indeterminate."""
 

@@ -22,6 +22,7 @@ from rmctl.controllers.fleet.status_index import ConditionKey, StatusSnapshot
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import to_display_name
+from rmctl.resources.records.effect_kinds import PREPARE_JOB, START_JOB
 from rmctl.resources.records.problem import SERVER_DELAYS
 from rmctl.store import changes, effects, pauses, queue, resources, server_problems
 from rmctl.store.capacity import fleet_capacity
@@ -67,7 +68,7 @@ COUNTERS_BY_EVENT = {
 }
 COUNTED_NOTIFICATIONS = frozenset({Reserved, EventRecorded, EffectFinished})
 RESTART_CAUSES = ("failed", "lost", "reclaimed", "moved")
-DISPATCHES = frozenset({"StartJob", "PrepareJob", "RunNode"})
+DISPATCHES = frozenset({START_JOB, PREPARE_JOB, "RunNode"})
 REJECTED_BY_AGENT = "JOB_REJECTED"
 
 

@@ -33,6 +33,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import LogTail
 from rmctl.resources.records.attempts import generation_of, owner_generations
+from rmctl.resources.records.effect_kinds import INSTANCE_STARTS
 from rmctl.resources.status.endings import ending_of
 from rmctl.store import effects, nodes, resources
 from rmctl.store.db.transaction import Tx
@@ -43,7 +44,6 @@ OVERLAP_BYTES = 1024
 """How much of the previously sent output is used to find the resume point in newer output."""
 GAP_NOTICE = b"[rmctl: output skipped: the job is writing more than 64 KiB per second]\n"
 TEXT = "text/plain; charset=utf-8"
-START_EFFECTS = ("StartJob", "PrepareJob")
 
 
 @dataclass(frozen=True)
@@ -467,7 +467,7 @@ def _find(tx: Tx, ref: Ref, attempt: int | str | None) -> JobLogInfo:
     tail = next((tail for tail in tails if attempt != "previous" or tail.instance != running), None)
     is_replaced = tail is not None and (generation_of(tail.instance) or math.inf) < job.status.run_generation
     current = running or (f"{job.uid}.{job.status.run_generation}.{job.status.attempt}" if is_replaced else None)
-    starts = (effect.request for effect in effects.list_of(tx, job.uid) if effect.kind in START_EFFECTS)
+    starts = (effect.request for effect in effects.list_of(tx, job.uid) if effect.kind in INSTANCE_STARTS)
     images = {start["instance"]: image for start in starts if (image := start.get("spec", {}).get("image"))}
     generations = owner_generations(effects.list_of(tx, job.uid))
     if current is not None and running is None:
@@ -493,7 +493,7 @@ def _newest(tx: Tx, uid: str) -> LatestInstance:
     older = [
         effect.target
         for effect in reversed(effects.list_of(tx, uid))
-        if effect.kind in START_EFFECTS and effect.attempts
+        if effect.kind in INSTANCE_STARTS and effect.attempts
     ]
     node_names = tuple(dict.fromkeys([*(instance.node for instance in latest), *older]))
     return LatestInstance(latest[0].id if latest else None, node_names)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from rmctl.api.http.presenters.report import Section
-from rmctl.controllers.providers.agent_driver import PREPARE, START
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import utc_time
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_entry import DEFAULT_READY_GRACE_SECONDS, DEFAULT_STOP_GRACE_SECONDS
+from rmctl.resources.records.effect_kinds import INSTANCE_STARTS
 from rmctl.store import effects
 from rmctl.store.db.transaction import Tx
 
@@ -38,5 +38,5 @@ def _describe_deadline(tx: Tx, job: Job) -> str:
 
 def _started_spec(tx: Tx, job: Job) -> Document:
     """Return the spec that the current instance was started with. Both limits change only at the next start."""
-    starts = (effect.request for effect in effects.list_of(tx, job.uid) if effect.kind in (START, PREPARE))
+    starts = (effect.request for effect in effects.list_of(tx, job.uid) if effect.kind in INSTANCE_STARTS)
     return next((start["spec"] for start in starts if start["instance"] == job.status.instance_id), {})

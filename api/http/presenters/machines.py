@@ -15,12 +15,12 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool, Tier, TierStatus
 from rmctl.resources.quantities import format_price
 from rmctl.resources.records.backoff_groups import BackoffRow, group_backoffs
+from rmctl.resources.records.effect_kinds import RUN_MACHINE
 from rmctl.resources.records.machine import BOOT_TIMEOUT
 from rmctl.store import effects, events, nodes, resources
 from rmctl.store.capacity import machines
 from rmctl.store.db.transaction import Tx
 
-LAUNCH = "RunMachine"
 MAX_BACKOFF_ROWS = 12
 UNREACHABLE_PHASES = ("silent", "lost")
 
@@ -51,7 +51,7 @@ def _launch_steps(tx: Tx, node: Node) -> tuple[Row, ...]:
     record = node.status.machine
     if record is None:
         return ()
-    launch = next((effect for effect in effects.list_of(tx, node.uid) if effect.kind == LAUNCH), None)
+    launch = next((effect for effect in effects.list_of(tx, node.uid) if effect.kind == RUN_MACHINE), None)
     pool = resources.by_name(tx, Pool, node.spec.pool)
     instance = description_of(node, pool.spec if pool else None)
     price = None if instance is None else instance.shape.price_per_hour

@@ -9,11 +9,11 @@ from __future__ import annotations
 import math
 
 from rmctl.controllers.kinds.address.view import AddressView
-from rmctl.controllers.providers.agent_driver import SET_RANK
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.resources.kinds.address import Address, AddressStatus, ClosingHolder
 from rmctl.resources.model import updated
 from rmctl.resources.records.effect import Effect
+from rmctl.resources.records.effect_kinds import SET_RANK
 from rmctl.resources.records.proxies import PROXY_DRAIN_SECONDS
 from rmctl.store import effects
 

@@ -11,8 +11,7 @@ from rmctl.controllers.fleet.traffic import describe_obstacles
 from rmctl.controllers.kinds.address.closing import awaited_holder, follow_closing
 from rmctl.controllers.kinds.address.ranks import next_ranks
 from rmctl.controllers.kinds.address.view import AddressView, is_about_to_stop, is_drained, is_heard, observe
-from rmctl.controllers.providers.agent_driver import SET_RANK
-from rmctl.controllers.providers.elastic_ips import ASSOCIATE, PROVIDER
+from rmctl.controllers.providers.elastic_ips import PROVIDER
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, Facts, ForgetEffects
 from rmctl.controllers.runtime.watches import Watches
@@ -30,6 +29,7 @@ from rmctl.resources.labels import ADDRESS_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.reasons import AddressReason, CommonReason, is_ready_reason
 from rmctl.resources.records.effect import Effect
+from rmctl.resources.records.effect_kinds import ASSOCIATE_ADDRESS, SET_RANK
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.floating import Rank, unit_name
 from rmctl.store import effects, listing
@@ -152,7 +152,7 @@ def _associate(state: State, ip: ElasticIp, view: AddressView) -> State:
         return state.requeue_at(due)
     instance = (view.nodes[target].status.provider_id or "").rpartition("/")[2]
     request = {"region": ip.region, "allocation": ip.allocation, "instance": instance}
-    return _send(state, ASSOCIATE, PROVIDER, request, target)
+    return _send(state, ASSOCIATE_ADDRESS, PROVIDER, request, target)
 
 
 def _send(state: State, kind: str, provider: str, request: Document, node: str) -> State:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from rmctl.controllers.cloud.provider_requests import TERMINATE
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.traffic import find_edge_address
 from rmctl.controllers.fleet.volumes.retained_volumes import must_stay
@@ -26,6 +25,7 @@ from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.labels import USES_OTHERS
 from rmctl.resources.names import ROLES, Ref, job_key, job_ref
 from rmctl.resources.records.allocation import DRAINING
+from rmctl.resources.records.effect_kinds import TERMINATE_MACHINE
 
 
 @dataclass(frozen=True)
@@ -152,6 +152,6 @@ def _termination_error(node: Node, reader: FleetReader) -> str | None:
     if node.status.terminate is None:
         return None
     rejected = (
-        effect for effect in reader.effects(node.uid) if effect.kind == TERMINATE and effect.state == "rejected"
+        effect for effect in reader.effects(node.uid) if effect.kind == TERMINATE_MACHINE and effect.state == "rejected"
     )
     return next((effect.error or effect.code or "no reason given" for effect in rejected), None)

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from rmctl.controllers.messages import counted
-from rmctl.controllers.providers.agent_driver import PULL
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.instants import next_after
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.records.effect import CANCELLED, Effect, EffectRecord
+from rmctl.resources.records.effect_kinds import PULL_IMAGE
 from rmctl.resources.records.event import Event
 
 PREFETCHED: Final = "ImagesPrefetched"
@@ -93,7 +93,7 @@ def _due(pull: EffectRecord | None) -> float | None:
 
 def _last_pulls(effects: Mapping[str, EffectRecord]) -> dict[str, EffectRecord]:
     """Return the most recent pull of each image."""
-    pulls = sorted((record for record in effects.values() if record.kind == PULL), key=_number)
+    pulls = sorted((record for record in effects.values() if record.kind == PULL_IMAGE), key=_number)
     return {record.request["image"]: record for record in pulls}
 
 
@@ -103,4 +103,4 @@ def _number(pull: EffectRecord) -> int:
 
 def _pull(node: str, image: str, last: EffectRecord | None) -> Effect:
     number = 1 if last is None else _number(last) + 1
-    return Effect(PULL, f"pull/{number}/{image}", "agents", {"image": image}, node)
+    return Effect(PULL_IMAGE, f"pull/{number}/{image}", "agents", {"image": image}, node)

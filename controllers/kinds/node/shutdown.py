@@ -10,7 +10,6 @@ from dataclasses import dataclass
 
 from rmctl.controllers.cloud.effect_keys import LAUNCH_KEY
 from rmctl.controllers.cloud.provider_requests import (
-    CHECK,
     ENDED_ANNOTATION,
     POWERED_OFF,
     SHUTTING_DOWN,
@@ -22,6 +21,7 @@ from rmctl.controllers.kinds.node.phases import Liveness
 from rmctl.controllers.kinds.node.view import ObservedNode
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.records.effect import Effect
+from rmctl.resources.records.effect_kinds import CHECK_MACHINE
 
 
 @dataclass(frozen=True)
@@ -61,5 +61,5 @@ def assess(node: Node, view: ObservedNode, liveness: Liveness) -> Shutdown:
 def obsolete_checks(shutdown: Shutdown, effects: machine.Effects) -> tuple[str, ...]:
     """Return the keys of the open checks whose answer no longer matters."""
     wanted = None if shutdown.check is None else shutdown.check.key
-    checks = (effect for effect in effects.values() if effect.kind == CHECK and effect.key != wanted)
+    checks = (effect for effect in effects.values() if effect.kind == CHECK_MACHINE and effect.key != wanted)
     return tuple(check.key for check in checks if not (check.final or check.cancelled))

@@ -6,12 +6,13 @@ from typing import NamedTuple
 
 from rmctl.controllers.fleet.traffic import CHALLENGES
 from rmctl.controllers.kinds.route.view import RouteView
-from rmctl.controllers.providers.certificates import FINISH_ORDER, IMPORT, OPEN_ORDER, PROVIDER
+from rmctl.controllers.providers.certificates import PROVIDER
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import set_secret
 from rmctl.resources.kinds.route import CHAIN_KEY, PRIVATE_KEY, Issuance, Route
 from rmctl.resources.model import updated
 from rmctl.resources.records.effect import CANCELLED, Effect, EffectRecord
+from rmctl.resources.records.effect_kinds import FINISH_ORDER, IMPORT_CERTIFICATE, OPEN_ORDER
 
 RETRY_SECONDS = (60.0, 300.0, 900.0, 3600.0)
 """Four failed orders per hour stay below Let's Encrypt's limit of five failed validations."""
@@ -47,14 +48,14 @@ def advance(route: Route, view: RouteView, now: float) -> IssuanceStep:
     if obstacle := _find_obstacle(route, view):
         return IssuanceStep(updated(issuance, state="Pending", message=obstacle))
     if (own := route.spec.certificate) is not None:
-        return _start(issuance, IMPORT, route, request | {"project": route.project, "from": own.secret})
+        return _start(issuance, IMPORT_CERTIFICATE, route, request | {"project": route.project, "from": own.secret})
     return _start(issuance, OPEN_ORDER, route, request)
 
 
 def _start(issuance: Issuance, kind: str, route: Route, request: Document) -> IssuanceStep:
     steps = issuance.steps + 1
     effect = Effect(kind, f"certificate/{steps}", PROVIDER, request, target=route.name)
-    message = "reading its secret" if kind == IMPORT else "ordering a certificate"
+    message = "reading its secret" if kind == IMPORT_CERTIFICATE else "ordering a certificate"
     return IssuanceStep(updated(issuance, state="Ordering", message=message, steps=steps, retry_at=None), (effect,))
 
 

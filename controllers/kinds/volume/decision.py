@@ -8,7 +8,6 @@ from typing import Any
 from rmctl.controllers.fleet.volumes.lookup import Site
 from rmctl.controllers.kinds.volume.view import VolumeView
 from rmctl.controllers.providers.agent_commands import pull_request
-from rmctl.controllers.providers.agent_driver import PULL
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, ForgetEffects
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
@@ -18,6 +17,7 @@ from rmctl.resources.kinds.volume import Action, Copy, Operation, Volume, Volume
 from rmctl.resources.model import updated
 from rmctl.resources.records.copy_requests import CopyRequest, to_document
 from rmctl.resources.records.effect import CANCELLED, PULL_REFUSED, Effect, EffectRecord
+from rmctl.resources.records.effect_kinds import PULL_IMAGE
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 
@@ -77,7 +77,7 @@ class VolumeDecisionBuilder(Builder[VolumeStatus]):
         if any(name.startswith(f"{subject}/") for name in open_keys):
             return builder, None
         kind, body = (
-            (PULL, pull_request(request, _restart_digest(request)))
+            (PULL_IMAGE, pull_request(request, _restart_digest(request)))
             if isinstance(request, Job)
             else (type(request).__name__, to_document(request))
         )

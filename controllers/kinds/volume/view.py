@@ -13,7 +13,6 @@ from rmctl.controllers.fleet.volumes.lookup import Site, list_neighbors, list_us
 from rmctl.controllers.kinds.volume import drill_job
 from rmctl.controllers.kinds.volume.clearance import Clearance, read_clearance
 from rmctl.controllers.kinds.volume.targets import TargetNode, choose_target
-from rmctl.controllers.providers.agent_driver import PREPARE, START
 from rmctl.placement import CONTAINER
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
@@ -23,6 +22,7 @@ from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.clock_jump import ClockJump
 from rmctl.resources.records.copies import CopyReport
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
+from rmctl.resources.records.effect_kinds import INSTANCE_STARTS
 
 MAX_READING_NODES = 3
 
@@ -192,7 +192,7 @@ def _creating_starts(volume: Volume, users: Sequence[Job], reader: FleetReader) 
 
 def _may_be_writing(job: Job, site: Site, reader: FleetReader) -> bool:
     """Return True if an instance of the job may still be running on a lost node."""
-    records = (record for record in reader.effects(job.uid) if record.kind in (START, PREPARE))
+    records = (record for record in reader.effects(job.uid) if record.kind in INSTANCE_STARTS)
     starts = {record.request["instance"]: record for record in records if record.target == site.name}
     rows = {row.id: row for row in reader.instances(uid=job.uid) if row.node == site.name}
     heard_at = 0.0 if (facts := reader.facts(site.name)) is None else facts.last_heartbeat

@@ -10,13 +10,10 @@ from threading import Lock
 from types import MappingProxyType
 
 from rmctl.controllers.cloud.provider_requests import (
-    CHECK,
     JOIN_TOKEN,
     POWERED_OFF,
-    RUN,
     SHUTTING_DOWN,
     STOPPED,
-    TERMINATE,
     CloudInstance,
     MachineRequest,
     RejectionCode,
@@ -37,11 +34,10 @@ from rmctl.resources.records.effect import (
     Rejected,
     Unknown,
 )
+from rmctl.resources.records.effect_kinds import CHECK_MACHINE, RUN_MACHINE, TERMINATE, TERMINATE_MACHINE
 from rmctl.resources.validation import Invalid, parse
 from rmctl.store.environment import Environment
 
-END = "Terminate"
-"""An alternative effect kind for terminations, whose request specifies neither a region nor an attempt number."""
 SETTLE_SECONDS = 300.0
 """The maximum time for a call whose response was lost to take effect, and for its instance to be listed."""
 TOKEN_TTL_SECONDS = 23 * 3600.0
@@ -99,9 +95,9 @@ class MachineDriver:
     A termination is never rejected. It is retried until the provider confirms that the instance is gone.
     """
 
-    creates = frozenset({RUN})
+    creates = frozenset({RUN_MACHINE})
     safe: Mapping[str, Safety] = MappingProxyType(
-        {RUN: "token", CHECK: "observation", TERMINATE: "condition", END: "condition"}
+        {RUN_MACHINE: "token", CHECK_MACHINE: "observation", TERMINATE_MACHINE: "condition", TERMINATE: "condition"}
     )
 
     def __init__(
@@ -151,21 +147,21 @@ class MachineDriver:
         Absent would close the effect while an earlier call, whose response was lost, could still create an instance.
         To avoid leaking that instance, the result is Unknown until `settle_seconds` have passed since that call.
         """
-        if effect.kind == CHECK:
+        if effect.kind == CHECK_MACHINE:
             return Absent()
         calls = self._history_of(effect)
-        if effect.kind == RUN and effect.cancelled and not calls.unsettled:  # no call has reached the provider
+        if effect.kind == RUN_MACHINE and effect.cancelled and not calls.unsettled:  # no call has reached the provider
             self._forget(effect)
             return Absent()
         try:
-            provider_id = self._find_launched(effect, calls) if effect.kind == RUN else self._find_ended(effect)
+            provider_id = self._find_launched(effect, calls) if effect.kind == RUN_MACHINE else self._find_ended(effect)
         except CallFailed as error:
-            call = "launch" if effect.kind == RUN else "termination"
+            call = "launch" if effect.kind == RUN_MACHINE else "termination"
             return Unknown(f"cannot check whether the {call} succeeded: {error}", error.kind)
         if provider_id is not None:
             self._forget(effect)
             return Applied(provider_id)
-        wanted = not effect.cancelled and (effect.kind != RUN or _owner_exists(effect, reader))
+        wanted = not effect.cancelled and (effect.kind != RUN_MACHINE or _owner_exists(effect, reader))
         remaining = self._unsettled_seconds(calls)
         if remaining and (not wanted or calls.rejection is not None or self._expired(effect)):
             message = f"not found; an earlier call may still succeed for {format_duration(remaining)}"
@@ -180,7 +176,7 @@ class MachineDriver:
         If a launch is rejected while an earlier attempt might still create an instance, the result is Unknown. The
         rejection is saved, and returned by a later call once that is no longer possible.
         """
-        if effect.kind == CHECK:
+        if effect.kind == CHECK_MACHINE:
             return self._check(effect)
         calls = self._history_of(effect)
         if calls.rejection is not None:
@@ -188,14 +184,14 @@ class MachineDriver:
             return calls.rejection
         calls.unsettled[effect.attempts] = math.inf
         try:
-            result = self._launch(effect, calls) if effect.kind == RUN else self._terminate(effect, calls)
+            result = self._launch(effect, calls) if effect.kind == RUN_MACHINE else self._terminate(effect, calls)
         finally:
             calls.unsettled[effect.attempts] = self._settled_at()
         if isinstance(result, Unknown):
             return result
         calls.unsettled.pop(effect.attempts, None)
         remaining = self._unsettled_seconds(calls)
-        if effect.kind == RUN and isinstance(result, Rejected) and remaining:
+        if effect.kind == RUN_MACHINE and isinstance(result, Rejected) and remaining:
             calls.rejection = result
             return _unsettled(result)
         if not isinstance(result, Deferred):
@@ -385,7 +381,7 @@ class MachineDriver:
 
     def _expired(self, effect: EffectRecord) -> bool:
         """Return True if the provider may have expired the launch's idempotency token."""
-        return effect.kind == RUN and self._environment.now() - effect.created_at > TOKEN_TTL_SECONDS
+        return effect.kind == RUN_MACHINE and self._environment.now() - effect.created_at > TOKEN_TTL_SECONDS
 
     def _throttled(self, region: str) -> Deferred | None:
         with self._lock:

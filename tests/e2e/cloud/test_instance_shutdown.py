@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from rmctl.controllers.cloud.provider_requests import CHECK
 from rmctl.controllers.fleet import drains, interruptions
 from rmctl.controllers.providers.machines.driver import SETTLE_SECONDS
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
+from rmctl.resources.records.effect_kinds import CHECK_MACHINE
 from rmctl.store import effects, resources
 from tests.simulation.model.cloud import Odds
 from tests.support.builders import POOL, a_job_entry
@@ -56,7 +56,7 @@ def outcome(stage: CloudFleet) -> tuple[str, str, int]:
 
 def checks(stage: CloudFleet) -> list[str]:
     with stage.store.read() as tx:
-        return [effect.state for effect in effects.list_all(tx) if effect.kind == CHECK]
+        return [effect.state for effect in effects.list_all(tx) if effect.kind == CHECK_MACHINE]
 
 
 @pytest.mark.parametrize(

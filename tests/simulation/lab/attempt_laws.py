@@ -7,11 +7,12 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from rmctl.controllers.providers.agent_commands import StartJob
-from rmctl.controllers.providers.slot_commands import RUN_TASKS, slot_commands
+from rmctl.controllers.providers.slot_commands import slot_commands
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool_queue import QueuePolicy
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.effect_kinds import RUN_TASKS
 from rmctl.resources.records.task_report import Task
 from rmctl.store.notifications import Reserved
 from tests.simulation.batch.queue_laws import is_queued, is_within_limit, nomination_of, order_of, vcpu_of

@@ -7,9 +7,10 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.providers.message_effect import PROVIDER, SEND
+from rmctl.controllers.providers.message_effect import PROVIDER
 from rmctl.controllers.runtime.driver import Safety
 from rmctl.resources.records.effect import Absent, Applied, ApplyResult, Deferred, EffectRecord, Observation, Unknown
+from rmctl.resources.records.effect_kinds import SEND_MESSAGE
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -22,8 +23,8 @@ class Mailbox:
     """
 
     provider = PROVIDER
-    creates = frozenset({SEND})
-    safe: Mapping[str, Safety] = MappingProxyType({SEND: "token"})
+    creates = frozenset({SEND_MESSAGE})
+    safe: Mapping[str, Safety] = MappingProxyType({SEND_MESSAGE: "token"})
 
     def __init__(self, world: World) -> None:
         self._world = world

@@ -10,17 +10,17 @@ from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import MAX_SLOTS_PER_RECONCILE
 from rmctl.controllers.kinds.job.core import restart_policy
 from rmctl.controllers.kinds.job.core.decision import is_draining_node
-from rmctl.controllers.kinds.job.core.effects import SET_LIMIT, SIGNAL
 from rmctl.controllers.kinds.job.core.restart_policy import RESTART_BACKOFF_SECONDS, SlotRefusal
 from rmctl.controllers.kinds.job.place import launches, member_turns
 from rmctl.controllers.kinds.job.replace import preemption
 from rmctl.controllers.kinds.job.stop.stopping import KILL_GRACE_SECONDS
 from rmctl.controllers.messages import counted
-from rmctl.controllers.providers.slot_commands import START_SLOTS, instances_of, is_stop, slot_number
+from rmctl.controllers.providers.slot_commands import instances_of, is_stop, slot_number
 from rmctl.controllers.runtime.decision import ForgetEffects
 from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import CANCELLED, STOPPED_FIRST, EffectRecord
+from rmctl.resources.records.effect_kinds import SET_TIME_LIMIT, SIGNAL_JOB, START_SLOTS
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.task_rows import Slot
 from rmctl.resources.values import changed
@@ -52,9 +52,11 @@ def settle_effects(array: ArrayState) -> None:
         known = (array.slots.get(slot_number(instance)) for instance in instances_of(effect))
         slots = [slot for slot in known if slot is not None and slot.state != "ended"]
         unreported = [slot for slot in slots if slot.number not in array.reported]
-        if effect.kind == SET_LIMIT and (not effect.final or slot_number(effect.request["instance"]) in array.slots):
+        if effect.kind == SET_TIME_LIMIT and (
+            not effect.final or slot_number(effect.request["instance"]) in array.slots
+        ):
             continue  # the record says which limit the slot has
-        if effect.kind == SIGNAL and not effect.final and slot_number(effect.request["instance"]) in array.slots:
+        if effect.kind == SIGNAL_JOB and not effect.final and slot_number(effect.request["instance"]) in array.slots:
             continue
         if not effect.final:
             is_obsolete = effect.kind == START_SLOTS and any(_is_unwanted(array, slot) for slot in unreported)

@@ -23,7 +23,6 @@ from rmctl.controllers.kinds.job.start import addresses
 from rmctl.controllers.kinds.job.start.running import trust_image
 from rmctl.controllers.kinds.job.stop import stopping
 from rmctl.controllers.messages import counted, node_lost_command
-from rmctl.controllers.providers.slot_commands import START_SLOTS
 from rmctl.controllers.scheduling.queue_messages import describe_victims
 from rmctl.controllers.workloads.task_ledger import retry_limit
 from rmctl.resources import deletion
@@ -31,6 +30,7 @@ from rmctl.resources.conditions import COMPLETED, Condition, condition
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import JobStatus, Verdict
 from rmctl.resources.model import updated
+from rmctl.resources.records.effect_kinds import START_SLOTS
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.status.fallback_directories import fallback_clause

@@ -8,7 +8,7 @@ from rmctl.controllers.kinds.job.array.view import NO_PROGRESS, ArrayView
 from rmctl.controllers.kinds.job.core import effects
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import InstanceId
-from rmctl.controllers.providers.slot_commands import RUN_TASKS, START_SLOTS, SlotCommand
+from rmctl.controllers.providers.slot_commands import SlotCommand
 from rmctl.controllers.runtime.decision import Facts
 from rmctl.controllers.workloads.disruption.stop_chain import dependency_names
 from rmctl.controllers.workloads.task_ledger import TaskLedger
@@ -19,6 +19,7 @@ from rmctl.resources.kinds.job_fields.tasks import MAX_SLOTS
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Effect
+from rmctl.resources.records.effect_kinds import RUN_TASKS, START_SLOTS
 from rmctl.resources.records.task_rows import SLOT_KEY, Slot
 
 

@@ -13,6 +13,21 @@ from rmctl.resources.kinds.job_fields.control import Control
 from rmctl.resources.kinds.job_fields.references import Place, first_port, reference_values
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import Effect
+from rmctl.resources.records.effect_kinds import (
+    APPLY_POSITION,
+    CHECK_PROGRAM,
+    PAUSE_OUTPUT,
+    PREPARE_JOB,
+    PULL_IMAGE,
+    RESUME_OUTPUT,
+    SET_TIME_LIMIT,
+    SIGNAL_JOB,
+    START_JOB,
+    START_PREPARED_JOB,
+    STOP_JOB,
+    TRY_PROBES,
+    WRITE_FILES,
+)
 from rmctl.resources.substitution import (
     EACH_ADDRESS,
     EACH_PORT,
@@ -25,14 +40,7 @@ from rmctl.resources.substitution import (
 from rmctl.resources.values import changed
 
 PROVIDER = "agents"
-STOP = "StopJob"
-BEGIN = "StartPreparedJob"
-PULL = "PullImage"
-CHECK = "CheckProgram"
-SIGNAL = "SignalJob"
-SET_LIMIT = "SetTimeLimit"
-TRY_PROBES = "TryProbes"
-HANDOVER = {"pause": "PauseOutput", "apply": "ApplyPosition", "resume": "ResumeOutput"}
+HANDOVER = {"pause": PAUSE_OUTPUT, "apply": APPLY_POSITION, "resume": RESUME_OUTPUT}
 
 
 def start(
@@ -86,16 +94,16 @@ def start(
     document |= {ready_lists.TABLE: table} if table else {}
     if values := _addresses(job.spec) | ({} if run is None else {RUN_TIME: request.run_time}):
         document["spec"] = with_values(document["spec"], values)
-    return Effect("StartJob", instance.start_key, PROVIDER, document, target=node)
+    return Effect(START_JOB, instance.start_key, PROVIDER, document, target=node)
 
 
 def prepare(start: Effect, instance: instances.InstanceId) -> Effect:
     """Convert a StartJob effect to PrepareJob, which sets up the instance so that `begin` can start it instantly."""
-    return changed(start, kind="PrepareJob", key=instance.prepare_key)
+    return changed(start, kind=PREPARE_JOB, key=instance.prepare_key)
 
 
 def begin(job: Job, instance: instances.InstanceId, node: str) -> Effect:
-    return Effect(BEGIN, instance.begin_key, PROVIDER, _instance_fields(job, str(instance)), target=node)
+    return Effect(START_PREPARED_JOB, instance.begin_key, PROVIDER, _instance_fields(job, str(instance)), target=node)
 
 
 def stop(
@@ -123,14 +131,14 @@ def stop(
         request |= {"drainSeconds": drain.seconds, "drainPorts": list(drain.ports)}
         if drain.restarts:
             request["restarts"] = True
-    return Effect(STOP, key, PROVIDER, request, target=node)
+    return Effect(STOP_JOB, key, PROVIDER, request, target=node)
 
 
 def signal(job: Job, instance: str, node: str, control: Control) -> Effect:
     """The job's resource version tells repeated signals apart, since each request changes it."""
     key = f"signal/{job.resource_version}/{instance.partition('.')[2]}/{control.signal}/{control.task}"
     request = _instance_fields(job, instance) | {"signal": control.signal, "task": control.task}
-    return Effect(SIGNAL, key, PROVIDER, request, target=node)
+    return Effect(SIGNAL_JOB, key, PROVIDER, request, target=node)
 
 
 def warning(job: Job, allocation: Allocation) -> Effect:
@@ -138,12 +146,14 @@ def warning(job: Job, allocation: Allocation) -> Effect:
     assert job.spec.warning is not None
     key = f"warning/{allocation.instance.partition('.')[2]}/{int(allocation.ends_at or 0)}"
     request = _instance_fields(job, allocation.instance) | {"signal": job.spec.warning.signal, "task": None}
-    return Effect(SIGNAL, key, PROVIDER, request, target=allocation.node)
+    return Effect(SIGNAL_JOB, key, PROVIDER, request, target=allocation.node)
 
 
 def set_time_limit(job: Job, instance: str, node: str) -> Effect:
     request = _instance_fields(job, instance) | {"seconds": job.spec.time_limit_seconds or 0}
-    return Effect(SET_LIMIT, f"limit/{instance.partition('.')[2]}/{job.generation}", PROVIDER, request, target=node)
+    return Effect(
+        SET_TIME_LIMIT, f"limit/{instance.partition('.')[2]}/{job.generation}", PROVIDER, request, target=node
+    )
 
 
 def try_probes(job: Job, instance: str, node: str, probes: Document, generation: int) -> Effect:
@@ -160,7 +170,7 @@ def write_files(job: Job, instance: instances.InstanceId, node: str, key: str) -
         | filled_values(job.spec)
     )
     request |= ready_lists.request_fields(job.spec)
-    return Effect("WriteFiles", key, PROVIDER, request, target=node)
+    return Effect(WRITE_FILES, key, PROVIDER, request, target=node)
 
 
 def filled_values(spec: JobSpec) -> Document:
@@ -193,13 +203,13 @@ def _endpoint_values(place: Place) -> Document:
 
 def pull(job: Job, node: str) -> Effect:
     """Build the command that fetches the current spec's image and blobs ahead of the next run."""
-    return Effect(PULL, f"{pull_key_prefix(job)}{node}", PROVIDER, pull_request(job), target=node)
+    return Effect(PULL_IMAGE, f"{pull_key_prefix(job)}{node}", PROVIDER, pull_request(job), target=node)
 
 
 def check_program(job: Job, node: str) -> Effect:
     """Build the command that checks whether the node could execute the current spec's program."""
     first = instances.InstanceId(job.uid, job.generation, 1)
-    return changed(start(job, first, node), kind=CHECK, key=f"{pull_key_prefix(job)}{node}/program")
+    return changed(start(job, first, node), kind=CHECK_PROGRAM, key=f"{pull_key_prefix(job)}{node}/program")
 
 
 def pull_key_prefix(job: Job) -> str:

@@ -6,11 +6,12 @@ from typing import NamedTuple
 
 from rmctl.controllers.fleet import node_loss
 from rmctl.controllers.fleet.node_loss import may_replace_lost_instance
-from rmctl.controllers.kinds.job.core.view import START, JobView, NodeState
+from rmctl.controllers.kinds.job.core.view import JobView, NodeState
 from rmctl.resources.kinds.job import JobSpec, JobStatus
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.effect_kinds import START_JOB
 
 REPORT_TIMEOUT_SECONDS = 60.0
 """How long to wait for an agent to report an instance that it has started, before treating the instance as missing."""
@@ -195,7 +196,7 @@ def unconfirmed_starts(view: JobView) -> list[EffectRecord]:
     return [
         start
         for start in view.effects.values()
-        if start.kind == START and view.instance(start.request["instance"]) is None
+        if start.kind == START_JOB and view.instance(start.request["instance"]) is None
         if not (node := view.node(start.target)).connected and node_loss.is_unconfirmed(start, node.heard_at)
         if not _cannot_have_arrived(node, start)
     ]

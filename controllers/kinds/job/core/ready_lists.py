@@ -22,9 +22,9 @@ from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_fields.references import READY, Place
 from rmctl.resources.names import Ref, job_key
 from rmctl.resources.records.effect import CANCELLED, INVALID_SPEC, Effect, EffectRecord
+from rmctl.resources.records.effect_kinds import WRITE_FILES
 from rmctl.resources.substitution import REPLICA_STATE, REPLICA_TERM
 
-WRITE = "WriteFiles"
 KEY_PREFIX = "lists/"
 KEPT_SUFFIX = "/kept"
 """Ends the key of a write of the kept spec's files, which the same generation's own files may follow."""
@@ -54,9 +54,9 @@ def send_changes(builder: DecisionBuilder) -> DecisionBuilder:
     if not isinstance(state, Running) or state.row.state != "ready":
         is_stopping = isinstance(state, Running) and state.row.state == "stopping"
         return _record(builder, () if is_stopping or spec.proxy else [record.request for record in sent])
-    if sent and not any(effect.kind == WRITE for effect in builder.effects):
+    if sent and not any(effect.kind == WRITE_FILES for effect in builder.effects):
         builder = _report_error(_write(builder, sent), sent[0])
-    new_writes = (effect.request for effect in builder.effects if effect.kind == WRITE)
+    new_writes = (effect.request for effect in builder.effects if effect.kind == WRITE_FILES)
     return _record(builder, [*new_writes, *(record.request for record in sent)])
 
 
@@ -97,7 +97,7 @@ def writes_to(builder: DecisionBuilder, instance: str) -> list[EffectRecord]:
 
     Within one generation, an update of the ready lists is considered older than an update of the files.
     """
-    records = (record for record in builder.view.effects.values() if record.kind == WRITE)
+    records = (record for record in builder.view.effects.values() if record.kind == WRITE_FILES)
     writes = (record for record in records if record.request["instance"] == instance)
     return sorted(writes, key=lambda write: (write.generation, not is_list_write(write), _number(write)), reverse=True)
 
@@ -155,7 +155,7 @@ def _write(builder: DecisionBuilder, sent: Sequence[EffectRecord]) -> DecisionBu
         "files": request.get("spec", request).get("files", {}),
         "signal": request["spec"].get("reloadSignal") if "spec" in request else request["signal"],
     }
-    return builder.adding(effects=(Effect(WRITE, key, base.provider, repeated | fields, target=base.target),))
+    return builder.adding(effects=(Effect(WRITE_FILES, key, base.provider, repeated | fields, target=base.target),))
 
 
 def _has_been_tried(writes: Sequence[EffectRecord], table: Document | None, generation: int) -> bool:

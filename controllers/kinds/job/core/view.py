@@ -53,10 +53,10 @@ from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.agent_report import Instance, NodeFacts
 from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.records.effect import DISK_FULL, EffectRecord
+from rmctl.resources.records.effect_kinds import INSTANCE_STARTS, START_JOB
 from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.values import IdentityCache, changed
 
-START = "StartJob"
 DEFAULT_BUDGET = Budget()
 RECONNECT_SECONDS = 10.0
 """Running agents reconnect to a restarted server within this time."""
@@ -387,7 +387,7 @@ def _with_image_volumes(job: Job, view: JobView, reader: FleetReader) -> JobView
 
 
 def _find_start(job: Job, reader: FleetReader) -> EffectRecord | None:
-    starts = (record for record in reader.effects(job.uid) if record.kind in (START, "PrepareJob"))
+    starts = (record for record in reader.effects(job.uid) if record.kind in INSTANCE_STARTS)
     return next((record for record in starts if record.request["instance"] == job.status.instance_id), None)
 
 
@@ -520,7 +520,7 @@ def _node_names(
         instance.node for instance in instances if instance.alive
     }
     if job.spec.on_disconnect != "replace":
-        names |= {record.target for record in effects.values() if record.kind == START and record.attempts}
+        names |= {record.target for record in effects.values() if record.kind == START_JOB and record.attempts}
     return names.union(filter(None, (job.status.data_node, job.spec.data_node)))
 
 

@@ -29,6 +29,7 @@ from rmctl.resources.kinds.job_fields.gang import GangStage
 from rmctl.resources.model import updated
 from rmctl.resources.names import job_display_name
 from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.effect_kinds import START_PREPARED_JOB
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 
@@ -177,7 +178,7 @@ def cancel_obsolete_starts(builder: DecisionBuilder) -> DecisionBuilder:
     if builder.job.status.gang is None:
         return builder
     keep = builder.protected_instances
-    records = (record for record in builder.view.effects.values() if record.kind == effects.BEGIN)
+    records = (record for record in builder.view.effects.values() if record.kind == START_PREPARED_JOB)
     return builder.adding(
         cancel=(r.key for r in records if r.request["instance"] not in keep and not (r.final or r.cancelled))
     )

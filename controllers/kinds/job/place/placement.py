@@ -16,7 +16,6 @@ from rmctl.controllers.kinds.job.core.conversions import (
     with_placement,
 )
 from rmctl.controllers.kinds.job.core.decision import LARGE_BACKLOG, DecisionBuilder
-from rmctl.controllers.kinds.job.core.effects import CHECK
 from rmctl.controllers.kinds.job.core.exits import find_breaking_job, with_last_exit
 from rmctl.controllers.kinds.job.core.restart_policy import (
     FAILURE,
@@ -51,6 +50,7 @@ from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.kinds.reservation import ref_within
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.reasons import Reason
+from rmctl.resources.records.effect_kinds import CHECK_PROGRAM
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import SKIPPED
 from rmctl.resources.values import changed
@@ -136,9 +136,11 @@ def _wait_for_program_check(builder: DecisionBuilder) -> DecisionBuilder | None:
     """The kept spec is not started on another node if a moment later the update would replace it there."""
     if builder.stored is None or builder.keeping_allocations().status.node is not None:
         return None
-    records = (record for record in builder.view.effects.values() if record.kind == CHECK)
+    records = (record for record in builder.view.effects.values() if record.kind == CHECK_PROGRAM)
     is_checking = any(not (each.final or each.error or each.cancelled) for each in records)
-    if not (builder.is_about_to_update and (is_checking or any(each.kind == CHECK for each in builder.effects))):
+    if not (
+        builder.is_about_to_update and (is_checking or any(each.kind == CHECK_PROGRAM for each in builder.effects))
+    ):
         return None
     return _pending(builder).holding("Pulling", "is waiting to learn whether its update can start")
 

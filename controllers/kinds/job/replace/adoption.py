@@ -23,7 +23,6 @@ from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import Running, parse_id, start_of
 from rmctl.controllers.kinds.job.core.restart_policy import NO_EXCLUSION, with_new_run
 from rmctl.controllers.kinds.job.core.transitions import to_pending_without_backoff, to_starting
-from rmctl.controllers.kinds.job.core.view import START
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.kinds.job.replace import cron
@@ -41,6 +40,7 @@ from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Effect, EffectRecord
+from rmctl.resources.records.effect_kinds import START_JOB
 from rmctl.resources.records.event import Event
 from rmctl.resources.resource import ManagedResource
 from rmctl.resources.values import changed
@@ -103,7 +103,7 @@ def _is_obsolete(builder: DecisionBuilder, row: Instance) -> bool:
         return True
     if job.deleting or job.status.cancellation is not None or job.spec.is_over(builder.now):
         return True
-    sent = (each.request["instance"] for each in view.effects.values() if each.kind == START and _was_sent(each))
+    sent = (each.request["instance"] for each in view.effects.values() if each.kind == START_JOB and _was_sent(each))
     if any(parse_id(instance) > parse_id(row.id) for instance in sent):
         return True
     return any(view.node(other.node).connected for other in _list_recorded(builder))

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from rmctl.controllers.kinds.job.core import exits, kept_spec, messages
 from rmctl.controllers.kinds.job.core.conversions import placement_request
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.core.effects import CHECK, HANDOVER, PULL, check_program, pull, pull_key_prefix
+from rmctl.controllers.kinds.job.core.effects import HANDOVER, check_program, pull, pull_key_prefix
 from rmctl.controllers.kinds.job.core.instances import InstanceId, Running
 from rmctl.controllers.kinds.job.core.life import REPLACEABLE
 from rmctl.controllers.kinds.job.core.restart_policy import NO_EXCLUSION, with_new_run, without_failures
@@ -45,6 +45,7 @@ from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.reasons import JobReason, nature_of
 from rmctl.resources.records.effect import CANCELLED, NO_PROGRAM, NOT_CONNECTED, PULL_REFUSED, UNSUPPORTED, EffectRecord
+from rmctl.resources.records.effect_kinds import CHECK_PROGRAM, PULL_IMAGE
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.images import SHORT_DIGEST, short_reference
 from rmctl.resources.values import changed
@@ -280,10 +281,10 @@ def _prepare_node(
     builder: DecisionBuilder, cause: DisruptionCause, verdict: Proceed | Wait
 ) -> tuple[DecisionBuilder, str | None]:
     """Defer the update until a node can run the new instance. Return that node if the instance should prefer it."""
-    pulls = _current_records(builder, PULL)
+    pulls = _current_records(builder, PULL_IMAGE)
     lacking = _program_refusals(builder)
     image = short_reference(builder.job.spec.image or "")
-    applied = (record for record in (*_current_records(builder, CHECK), *pulls) if record.state == "applied")
+    applied = (record for record in (*_current_records(builder, CHECK_PROGRAM), *pulls) if record.state == "applied")
     pulled = next((record.target for record in applied if record.target not in _exclusions(lacking)), None)
     pulling = next((record for record in pulls if not record.final and record.code != PULL_REFUSED), None)
     if pulled is None and pulling is not None:
@@ -366,7 +367,7 @@ def _program_refusals(builder: DecisionBuilder) -> list[Refusal]:
     """Return the nodes that cannot execute the program. Each repeats its check, so installing it resumes the update."""
     return [
         Refusal(node=record.target, reason=record.error or NO_PROGRAM, at=builder.now)
-        for record in _current_records(builder, CHECK)
+        for record in _current_records(builder, CHECK_PROGRAM)
         if record.code == NO_PROGRAM and not record.final
     ]
 
@@ -504,7 +505,7 @@ def cancel_pulls(builder: DecisionBuilder) -> DecisionBuilder:
     obsolete = tuple(
         record.key
         for record in builder.view.effects.values()
-        if record.kind in (PULL, CHECK) and not (record.final or record.cancelled)
+        if record.kind in (PULL_IMAGE, CHECK_PROGRAM) and not (record.final or record.cancelled)
         if wanted is None or not record.key.startswith(wanted)
     )
     return builder.adding(cancel=obsolete) if obsolete else builder

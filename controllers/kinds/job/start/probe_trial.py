@@ -19,6 +19,7 @@ from rmctl.resources.commands import quoted
 from rmctl.resources.kinds.job_fields.probe_trial import ProbeTrial, TrialState
 from rmctl.resources.model import updated
 from rmctl.resources.records.effect import PROBE_FAILED, Effect, EffectRecord
+from rmctl.resources.records.effect_kinds import TRY_PROBES
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 from rmctl.resources.version import is_older
@@ -65,7 +66,7 @@ def try_new_probes(builder: DecisionBuilder) -> DecisionBuilder:
         builder, key = _try(builder, trial, untried)
     if untried and _awaits_old_probe(builder):
         builder = _with_restart_advice(builder)
-    records = (record for record in builder.view.effects.values() if record.kind == effects.TRY_PROBES)
+    records = (record for record in builder.view.effects.values() if record.kind == TRY_PROBES)
     return builder.adding(cancel=[r.key for r in records if r.key != key and not (r.final or r.cancelled)])
 
 

@@ -25,6 +25,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.records.effect_kinds import SET_TIME_LIMIT
 
 RECHECK_SECONDS = 30.0
 """Nothing enqueues the job when a reservation that was in the way is deleted."""
@@ -55,7 +56,7 @@ def send_to_instances(
     builder: DecisionBuilder, instances: Iterable[Limited], records: Iterable[EffectRecord]
 ) -> DecisionBuilder:
     sent: dict[str, list[EffectRecord]] = {}
-    for record in sorted((r for r in records if r.kind == effects.SET_LIMIT), key=lambda r: r.generation):
+    for record in sorted((r for r in records if r.kind == SET_TIME_LIMIT), key=lambda r: r.generation):
         sent.setdefault(record.request["instance"], []).append(record)
     limits = []
     obstacles = []

@@ -31,6 +31,7 @@ from rmctl.resources.kinds.job import DisruptionCause
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import Effect, EffectRecord
+from rmctl.resources.records.effect_kinds import SIGNAL_JOB, STOP_JOB
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 
@@ -71,7 +72,7 @@ def request_stops(builder: DecisionBuilder, *, kill: frozenset[str]) -> Decision
             stops += _stop(builder, row.id, row.node, kill=row.id in kill)
             builder = _retry_rejected_stop(builder, row.id)
     cancel += _stops_on_lost_nodes(builder)
-    signals = (r for r in view.effects.values() if r.kind == effects.SIGNAL and not (r.final or r.cancelled))
+    signals = (r for r in view.effects.values() if r.kind == SIGNAL_JOB and not (r.final or r.cancelled))
     cancel += [record.key for record in signals if record.request["instance"] not in keep]
     return builder.adding(effects=stops, cancel=cancel) if stops or cancel else builder
 
@@ -110,7 +111,7 @@ def _is_cut_short_unwarned(builder: DecisionBuilder, instance: str) -> bool:
 def _stops_on_lost_nodes(builder: DecisionBuilder) -> list[str]:
     """Return the keys of pending stop commands for lost nodes, which would block deletion unless cancelled."""
     view = builder.view
-    stops = [record for record in view.effects.values() if record.kind == effects.STOP]
+    stops = [record for record in view.effects.values() if record.kind == STOP_JOB]
     if not stops:
         return []
     lost = {instance for instance in builder.states if _has_lost_its_node(builder, instance)}

@@ -10,10 +10,11 @@ from types import SimpleNamespace
 import pytest
 
 from rmctl.controllers.providers import acme_client, certificates
-from rmctl.controllers.providers.certificates import FINISH_ORDER, OPEN_ORDER, PROVIDER, REGISTER, CertificateDriver
+from rmctl.controllers.providers.certificates import PROVIDER, CertificateDriver
 from rmctl.resources.names import Ref
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.effect import Applied, Deferred, EffectRecord, Rejected
+from rmctl.resources.records.effect_kinds import FINISH_ORDER, OPEN_ORDER, REGISTER_ACCOUNT
 from rmctl.store.auth.certificates import find_account, put
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.cluster.sealed_secrets import SealedSecrets
@@ -46,7 +47,7 @@ class Server:
         """Open an order, and return the effect that finishes it."""
         if self.store.write(find_account) is None:
             account = {"directory": f"{authority.url}/directory", "email": "ops@example.com", "caCertificate": ""}
-            assert isinstance(self.driver.apply(an_effect(REGISTER, account)), Applied)
+            assert isinstance(self.driver.apply(an_effect(REGISTER_ACCOUNT, account)), Applied)
         request = {"name": "acme-app", "host": HOST, "source": self.store.write(find_account)["thumbprint"]}
         return an_effect(FINISH_ORDER, request | {"order": self.driver.apply(an_effect(OPEN_ORDER, request)).ref})
 
