@@ -22,7 +22,7 @@ from rmctl.controllers.fleet.status_index import ConditionKey, StatusSnapshot
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import to_display_name
-from rmctl.resources.records.effect_kinds import PREPARE_JOB, START_JOB
+from rmctl.resources.records.effect_kinds import ASSIGNMENTS, RUN_MACHINE
 from rmctl.resources.records.problem import SERVER_DELAYS
 from rmctl.store import changes, effects, pauses, queue, resources, server_problems
 from rmctl.store.capacity import fleet_capacity
@@ -46,9 +46,9 @@ GPU_GAUGES = (
 )
 COUNTERS = {
     "rm_placements_attempted_total": "Job placement attempts.",
-    "rm_placements_succeeded_total": "Job starts accepted by a node or cloud.",
+    "rm_placements_succeeded_total": "Job starts accepted by a node.",
     "rm_placements_failed_total": "Placement attempts that found no suitable node.",
-    "rm_placements_dispatch_failed_total": "Job starts that could not be dispatched to a node or cloud.",
+    "rm_placements_dispatch_failed_total": "Job starts that did not reach a node, and cloud launches that failed.",
     "rm_jobs_rejected_total": "Job starts rejected by a node.",
     "rm_jobs_dropped_total": "Jobs that failed permanently, excluding essential jobs that hit their restart limit.",
     "rm_bundles_broken_total": "Bundles marked as broken because an essential job failed permanently.",
@@ -68,7 +68,7 @@ COUNTERS_BY_EVENT = {
 }
 COUNTED_NOTIFICATIONS = frozenset({Reserved, EventRecorded, EffectFinished})
 RESTART_CAUSES = ("failed", "lost", "reclaimed", "moved")
-DISPATCHES = frozenset({START_JOB, PREPARE_JOB, "RunNode"})
+DISPATCHES = ASSIGNMENTS | {RUN_MACHINE}
 REJECTED_BY_AGENT = "JOB_REJECTED"
 
 
@@ -162,14 +162,14 @@ def counter_names(notification: object) -> tuple[str, ...]:
     """Return the names of the counters that a notification increments.
 
     A placement counts as attempted when capacity is allocated or no node fits, and as succeeded when the agent accepts
-    the start request.
+    the start request. A launch can fail a placement, but only the start on the new instance completes it.
     """
     match notification:
         case Reserved():
             return ("rm_placements_attempted_total",)
         case EventRecorded(type=type_):
             return COUNTERS_BY_EVENT.get(type_, ())
-        case EffectFinished(kind=kind, state="applied") if kind in DISPATCHES:
+        case EffectFinished(kind=kind, state="applied") if kind in ASSIGNMENTS:
             return ("rm_placements_succeeded_total",)
         case EffectFinished(kind=kind, state="rejected", code=code) if kind in DISPATCHES and code != "cancelled":
             rejected = code.startswith(REJECTED_BY_AGENT)

@@ -16,6 +16,7 @@ from rmctl.store import resources
 from rmctl.store.notifications import EffectFinished, EventRecorded, Released, Reserved
 from rmctl.store.store import Store
 from tests.support.builders import a_job_spec
+from tests.support.cloud_fleet import cloud_fleet
 from tests.support.fake_environment import FakeClock
 
 JOB = Ref("job", "ch-1.primary.web", "default")
@@ -39,11 +40,28 @@ ALLOCATION = Allocation("a", "u", JOB, "i", "local", "node-a", 1000)
         (EffectFinished("StartJob", "rejected", "JOB_REJECTED_NO_CAPACITY"), ("rm_jobs_rejected_total",)),
         (EffectFinished("StartJob", "rejected", "UNSUPPORTED"), ("rm_placements_dispatch_failed_total",)),
         (EffectFinished("StopJob", "rejected", "UNSUPPORTED"), ()),
+        (EffectFinished("PrepareJob", "applied", ""), ("rm_placements_succeeded_total",)),
+        (EffectFinished("StartPreparedJob", "applied", ""), ()),
+        (EffectFinished("StartSlots", "applied", ""), ("rm_placements_succeeded_total",)),
+        (EffectFinished("StartSlots", "rejected", "UNSUPPORTED"), ("rm_placements_dispatch_failed_total",)),
+        (EffectFinished("RunMachine", "rejected", "cancelled"), ()),
     ],
 )
 def test_each_notification_increments_its_counters_once(notification, names):
     assert counter_names(notification) == names
     assert set(names) <= set(COUNTERS)
+
+
+@pytest.mark.req("F340", "F341")
+def test_a_failed_launch_is_a_failed_dispatch_and_the_start_on_the_next_instance_succeeds_once(tmp_path, clouds):
+    with cloud_fleet(tmp_path, clouds, "aws") as fleet:
+        counters = Counters(fleet.store)
+        fleet.cloud.full.add(fleet.zones[0])
+        fleet.deploy(fleet.tier("sold-out"), fleet.tier("other", zones=slice(1, 2)))
+        fleet.run(300, until=fleet.is_running)
+    counts = {sample.name: sample.value for metric in counters.metrics() for sample in metric.samples}
+    assert counts["rm_placements_dispatch_failed_total"] == 1
+    assert counts["rm_placements_succeeded_total"] == 1
 
 
 def test_restarts_are_counted_by_cause(tmp_path: Path) -> None:
