@@ -31,7 +31,7 @@ from rmctl.resources.records.exits import ExitCause
 from rmctl.resources.records.task_rows import SLOT_KEY
 from rmctl.resources.resource import ManagedResource
 from rmctl.store import edge_reports, events, listing, nodes, pauses, queue, resource_rows, resources
-from rmctl.store.capacity import device_bookings, ledger, unheard
+from rmctl.store.capacity import device_bookings, ledger
 from rmctl.store.capacity.ledger import JobAllocation
 from rmctl.store.cluster import streams
 from rmctl.store.db.transaction import Tx
@@ -156,7 +156,7 @@ def accept_hello(
     retry_refused_jobs(tx, hello, before)
     enqueue_new_volumes(tx, hello, allocations)
     unchanged = before is not None and not restarted and before.inventory == hello.inventory
-    is_current = unchanged and node.status.phase == "running" and not unheard.is_marked(node.status.conditions)
+    is_current = unchanged and node.status.phase == "running" and not node.status.is_unheard
     queue.enqueue(tx, node.ref, tx.now + (UNCHANGED_NODE_DELAY_SECONDS if is_current else 0.0))
     existing_jobs, stale_directories = _partition_directories(tx, hello.directories, allocations)
     is_old = forgets_volumes(tx, hello.node, hello.inventory)

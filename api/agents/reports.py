@@ -48,7 +48,6 @@ from rmctl.store.store import Store, notifications_of
 
 MAX_IMAGES_PER_EVENT = 5
 """The maximum number of images that an event lists by name."""
-UNRESPONSIVE_PHASES = frozenset({"silent", "lost"})
 MAX_TAKEOVERS, TAKEOVER_WINDOW_SECONDS = 5, 60.0
 """A reconnecting agent replaces its old stream once. Two agents that share a credential do so repeatedly."""
 DUPLICATE_AGENT = (
@@ -299,7 +298,7 @@ class AgentFacts:
         self._needed_images = frozenset()
 
     def _track_unresponsive(self, node: ManagedResource[Any, Any]) -> None:
-        if node.status.phase in UNRESPONSIVE_PHASES:
+        if node.status.is_unresponsive:
             self._unresponsive.add(node.name)
         else:
             self._unresponsive.discard(node.name)

@@ -30,7 +30,7 @@ from rmctl.resources.names import job_display_name
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.copies import Snapshot, find_latest, list_origins
 from rmctl.resources.records.messages import abridged
-from rmctl.resources.status.health import UNHEARD
+from rmctl.resources.status.health import UNHEARD, UNRESPONSIVE_PHASES
 
 DECOMPRESSORS = {b"\x1f\x8b": "zcat", b"\x28\xb5\x2f\xfd": "zstdcat", b"\xfd7zXZ": "xzcat"}
 BUNDLE_RESTORES_SINCE = INCOMPLETE_BACKUPS_SINCE = "0.4.0"
@@ -282,7 +282,7 @@ def _list_silent_nodes(session: Session) -> list[str]:
     return [
         name(node)
         for node in awaited
-        if status(node).get("phase") in ("silent", "lost") or condition(node, "Ready").get("reason") == UNHEARD
+        if status(node).get("phase") in UNRESPONSIVE_PHASES or condition(node, "Ready").get("reason") == UNHEARD
     ]
 
 

@@ -47,7 +47,7 @@ def current_status(node: Node, allocations: Sequence[Allocation], now: float) ->
 
 def is_given_back(node: Node, allocations: Sequence[Allocation]) -> bool:
     """A node that is out of reach may have started something without reporting it."""
-    return node.is_returnable_spare and not allocations and node.status.phase not in ("silent", "lost")
+    return node.is_returnable_spare and not allocations and not node.status.is_unresponsive
 
 
 def _is_active_booking(allocation: Allocation, now: float) -> bool:

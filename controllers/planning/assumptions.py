@@ -79,7 +79,7 @@ class Assumptions:
 
     def __init__(self, fleet: Fleet, launches: Launches) -> None:
         self._fleet, self._launches = fleet, launches
-        self.dead = {name for name, node in fleet.nodes.by_name.items() if node.status.phase in ("silent", "lost")}
+        self.dead = {name for name, node in fleet.nodes.by_name.items() if node.status.is_unresponsive}
         self.lost_zones: set[str] = set()
         self.lost_tiers: set[str] = set()
         self.boot_seconds: set[float] = set()

@@ -46,7 +46,7 @@ def find_victims(
             victims[job.ref] = Victim(job.ref, job.status.last_exit.node, is_down=True)
     is_braked = fleet.nodes.silence_of(pool.name, reader.now).exceeds(pool.spec.brake)
     for node in fleet.nodes.list_all(pool.name):
-        for allocation in reader.allocations(node=node.name) if node.status.phase in ("silent", "lost") else ():
+        for allocation in reader.allocations(node=node.name) if node.status.is_unresponsive else ():
             victim = Victim(allocation.owner, node.name, is_braked or node.status.phase == "lost")
             victims.setdefault(victim.job, victim)
     return [

@@ -6,10 +6,13 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from rmctl.resources import conditions
 from rmctl.resources.kinds.pool import InstanceShape, Machine, RootVolume
 from rmctl.resources.model import Bool, Frozen, Instant, Number, Text
+from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import is_available
 from rmctl.resources.resource import ManagedResource, Spec, Status
+from rmctl.resources.status.health import UNHEARD, UNRESPONSIVE_PHASES
 
 NodePhase = Literal["prospective", "booting", "running", "silent", "stopping", "terminated", "released", "lost"]
 
@@ -289,6 +292,32 @@ class NodeStatus(Status):
     terminated."""
     reclaimed: bool = False
     """Whether the provider is terminating the cloud instance, or has done so, without a request from rmctl."""
+
+    @property
+    def is_unresponsive(self) -> bool:
+        """Whether the node is silent or lost, even if it is known to be gone for good."""
+        return self.phase in UNRESPONSIVE_PHASES
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether the node is unresponsive but has not been given up, so that its jobs may still be running."""
+        return self.is_unresponsive and not self.given_up
+
+    @property
+    def is_unheard(self) -> bool:
+        """Whether the node has not connected since the server started. Its phase may still be `running`."""
+        ready = conditions.find(self.conditions, "Ready")
+        return ready is not None and ready.reason == UNHEARD
+
+    @property
+    def is_out_of_contact(self) -> bool:
+        """Whether nothing is known about the node's current state, whichever side has been down."""
+        return self.is_unresponsive or self.is_unheard
+
+    def is_still_unresponsive(self, facts: NodeFacts | None) -> bool:
+        """Like `is_unresponsive`, but False as soon as a heartbeat has arrived, before the phase has caught up."""
+        has_returned = facts is not None and facts.connected and facts.last_heartbeat > (self.silent_since or 0.0)
+        return self.is_unresponsive and not has_returned
 
     @property
     def is_shutting_down(self) -> bool:

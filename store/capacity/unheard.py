@@ -58,11 +58,6 @@ def mark(tx: Tx, names: Iterable[str]) -> None:
                 resources.replace_status(tx, node, node.status.model_copy(update={"conditions": marked}))
 
 
-def is_marked(node_conditions: Iterable[conditions.Condition]) -> bool:
-    ready = conditions.find(node_conditions, "Ready")
-    return ready is not None and ready.reason == UNHEARD
-
-
 def workloads(tx: Tx) -> Workloads:
     """Return the jobs on unheard nodes, and their owners."""
     return workloads_on(tx, [row.name for row in tx.execute(_unheard, _MARK)])

@@ -199,7 +199,7 @@ def _is_missing(tx: Tx, facts: NodeFacts) -> bool:
         node = resources.find(tx, Ref("node", facts.node))
         if node is None or node.status.given_up:
             return False
-        if node.status.phase in ("silent", "lost"):
+        if node.status.is_unresponsive:
             return True
     return not facts.connected
 

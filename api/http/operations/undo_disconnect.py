@@ -94,7 +94,7 @@ def _find_unheard_job(tx: Tx, bundle: Bundle, entry: str) -> tuple[str, str] | N
     for job in (job for job in list_jobs(tx, bundle.uid) if job.spec.entry == entry):
         for name in sorted(_nodes_of(tx, job)):
             node = resources.by_name(tx, Node, name)
-            if node is not None and node.status.phase in ("silent", "lost") and not node.status.given_up:
+            if node is not None and node.status.is_awaited:
                 return job.name, name
     return None
 

@@ -12,7 +12,6 @@ from rmctl.api.http.pages.calls import call
 from rmctl.api.http.pages.forecast import ActionForecast, forecast
 from rmctl.api.http.pages.target import ActionTarget
 from rmctl.api.http.pages.volume_actions import describe_lost_writes
-from rmctl.api.http.presenters.machines import UNREACHABLE_PHASES
 from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION, LOST_REASON
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import quoted
@@ -69,7 +68,7 @@ def _may_be_declared_lost(target: ActionTarget) -> bool:
     node = target.resource
     if not isinstance(node, Node):
         return False
-    return node.status.phase in UNREACHABLE_PHASES and not node.status.given_up and not node.status.is_shutting_down
+    return node.status.is_awaited and not node.status.is_shutting_down
 
 
 def _lost_patch(target: ActionTarget, form: Form) -> Document:

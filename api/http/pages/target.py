@@ -153,6 +153,6 @@ def _release(owner: Bundle | NodeService) -> list[object]:
 def _liveness(tx: Tx, node: Node) -> list[object]:
     """Heartbeats count only for an unresponsive node, where one means that it has returned. Silent equals lost."""
     facts = nodes.facts(tx, node.name)
-    if facts is None or node.status.phase not in ("silent", "lost"):
+    if facts is None or not node.status.is_unresponsive:
         return [node.status.phase]
     return [facts.last_heartbeat, node.status.given_up]

@@ -88,7 +88,7 @@ class DrainPresenter(Presenter[Drain]):
         if has_ended and node is not None and not node.spec.cordoned:
             return (command("describe", node.ref),)
         is_incomplete = status.phase != "done" and not status.cancelled
-        if is_incomplete and node is not None and node.status.phase in ("silent", "lost"):
+        if is_incomplete and node is not None and node.status.is_unresponsive:
             return (command("why", node.ref), command("uncordon", name))
         if is_incomplete and status.phase in ("waiting", "partial", "failed"):
             return self._steps_when_stuck(tx)

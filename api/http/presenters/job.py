@@ -52,7 +52,7 @@ from rmctl.resources.records.local_times import format_local_time
 from rmctl.resources.records.messages import shortened
 from rmctl.resources.status.health import assess
 from rmctl.store import effects, nodes, resources
-from rmctl.store.capacity import ledger, unheard
+from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 
 OUTPUT_LINES = 5
@@ -482,11 +482,7 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
     """
     node = resources.find(tx, Ref("node", job.status.node)) if job.status.node else None
     ready = conditions.find(job.status.conditions, "Ready")
-    if (
-        node is not None
-        and (node.status.phase in machines.UNREACHABLE_PHASES or unheard.is_marked(node.status.conditions))
-        and (ready is None or ready.status != "True")
-    ):
+    if node is not None and node.status.is_out_of_contact and (ready is None or ready.status != "True"):
         return (command("describe", node.ref), node_data.mark_lost_command(tx, node.name))
     cause = None if ready is None else ready.cause
     return _steps_for_halt(tx, job) or _steps_for_cause(tx, job, cause) or _steps_for_reason(tx, job)

@@ -22,7 +22,6 @@ from rmctl.store.capacity import machines
 from rmctl.store.db.transaction import Tx
 
 MAX_BACKOFF_ROWS = 12
-UNREACHABLE_PHASES = ("silent", "lost")
 
 
 def awaited_node(tx: Tx, job: Job) -> Node | None:

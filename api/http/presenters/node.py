@@ -74,7 +74,7 @@ class NodePresenter(Presenter[Node]):
 
     def facts(self) -> Iterable[Fact]:
         spec, status = self.resource.spec, self.resource.status
-        heartbeat = None if unheard.is_marked(status.conditions) else status.last_heartbeat
+        heartbeat = None if status.is_unheard else status.last_heartbeat
         yield Fact("Pool", spec.pool, Ref("pool", spec.pool))
         yield Fact("Generation", self.generation)
         yield Fact("Address", status.address or "-")
@@ -104,7 +104,7 @@ class NodePresenter(Presenter[Node]):
         node = self.resource
         termination = _failing_termination(tx, node)
         is_rented = node.spec.provider != "agent" and not node_data.is_draining(node) and not node.status.terminate
-        is_reachable = node.status.phase not in machines.UNREACHABLE_PHASES
+        is_reachable = not node.status.is_unresponsive
         stays = tuple(sources.explain_instance(node)) if sources.explain_instance and is_rented and is_reachable else ()
         # The advice comes last, because its preview uses up the copy of the fleet.
         drain_advice = _drain_advice(tx, node, sources.preview_drain) if sources.preview_drain else ()
@@ -151,7 +151,7 @@ def _evidence(tx: Tx, node: Node) -> Iterator[Section]:
         yield from machines.launch_sections(tx, node)
     facts = nodes.facts(tx, node.name)
     silence = facts and f"last heartbeat {format_duration(int(tx.now - facts.last_heartbeat))} ago"
-    if unheard.is_marked(node.status.conditions):
+    if node.status.is_unheard:
         silence = unheard.NOT_CONNECTED
     yield Section("agent", "Agent", (silence or "no agent has connected",))
     yield Section("idle", "If it stays idle", _volume_notice(tx, node) or machines.idle_notice(tx, node))
@@ -192,9 +192,9 @@ def _amount(name: str, value: int) -> str:
 
 
 def _next_steps(tx: Tx, node: Node) -> tuple[str, ...]:
-    if unheard.is_marked(node.status.conditions):  # a running agent reconnects within seconds
+    if node.status.is_unheard:  # a running agent reconnects within seconds
         return (command("get", node.ref, "-w"), node_data.mark_lost_command(tx, node.name))
-    if node.status.phase in machines.UNREACHABLE_PHASES and not node.status.given_up:
+    if node.status.is_awaited:
         is_booked = any(each.reservation for each in ledger.list_allocations(tx, node=node.name))
         if is_drained(node) and not (node.status.jobs or is_booked) and not node_data.holds_data(tx, node.name):
             return (f"{command('delete', node.ref)}   # if it will not come back",)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from rmctl.api.http.presenters.machines import UNREACHABLE_PHASES
 from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION
 from rmctl.resources.commands import command
 from rmctl.resources.kinds.job import Job
@@ -45,7 +44,7 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
     node = resources.by_name(tx, Node, job.data_node) if job.data_node else None
     if node is None or node.status.given_up:
         return ()
-    if node.status.phase in UNREACHABLE_PHASES:
+    if node.status.is_unresponsive:
         return (command("describe", node.ref), mark_lost_command(tx, node.name))
     if node.deleting or node.status.terminate is not None:  # it cannot be uncordoned
         return (command("why", node.ref),)

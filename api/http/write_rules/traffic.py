@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import NoReturn
 
-from rmctl.api.http.presenters.machines import UNREACHABLE_PHASES
 from rmctl.api.http.presenters.node_data import declares_lost
 from rmctl.api.http.problems import conflict, forbidden
 from rmctl.controllers.fleet.proxy_targets import has_targets
@@ -75,7 +74,7 @@ def warn_of_lost_edge_node(tx: Tx, before: Node, after: Node) -> Iterator[str]:
 
 def warn_of_deleted_edge_node(tx: Tx, node: Node, _caller: object) -> Iterator[str]:
     """A responding agent stops its proxies, and a cloud instance is terminated."""
-    if node.spec.provider == "agent" and node.status.phase in UNREACHABLE_PHASES:
+    if node.spec.provider == "agent" and node.status.is_unresponsive:
         yield from _warn_of_freed_ports(tx, node)
 
 

@@ -22,7 +22,7 @@ MAX_NAMED_NODES = 5
 
 def observe(node: Node, allocations: Sequence[Allocation], reader: FleetReader) -> Sequence[NodeData]:
     """Return the data on a cloud instance. The lookup is skipped while the instance cannot be terminated anyway."""
-    in_use = any(not allocation.service for allocation in allocations) and node.status.phase not in ("silent", "lost")
+    in_use = any(not allocation.service for allocation in allocations) and not node.status.is_unresponsive
     is_leaving = in_use and (drain := reader.by_name(Drain, node.name)) is not None and drain.is_active
     may_have_data = node.spec.provider != "agent" and node.status.boot_id is not None
     return reader.data_on(node.name) if may_have_data and (is_leaving or not in_use) else ()

@@ -185,7 +185,7 @@ def _disruption_obstacle(verdict: Proceed | Wait) -> Obstacle | None:
 
 def _unresponsive_node(job: Job, terms: DrainContext) -> Obstacle | None:
     node = terms.node
-    if node is None or node.status.phase not in ("silent", "lost"):
+    if node is None or not node.status.is_unresponsive:
         return None
     if node.status.phase == "lost":
         state = "is lost: waiting for it to return"

@@ -55,7 +55,7 @@ class DrainView:
 
     @property
     def is_node_unresponsive(self) -> bool:
-        return self.node is not None and self.node.status.phase in ("silent", "lost")
+        return self.node is not None and self.node.status.is_unresponsive
 
 
 def keeps_machine(drain: Drain, view: DrainView) -> bool:

@@ -20,6 +20,7 @@ from rmctl.resources.kinds.node import Node, NodePhase
 from rmctl.resources.kinds.pool import Brake, Disconnect, PoolSpec
 from rmctl.resources.reasons import Reason
 from rmctl.resources.records.agent_report import DatabaseMismatch, NodeFacts
+from rmctl.resources.status.health import UNRESPONSIVE_PHASES
 from rmctl.resources.values import changed
 from rmctl.store.capacity import unheard
 
@@ -63,6 +64,10 @@ class Liveness:
     terminated: bool = False
     brake_lifted_at: float | None = None
 
+    @property
+    def is_unresponsive(self) -> bool:
+        return self.phase in UNRESPONSIVE_PHASES
+
 
 def assess_liveness(
     node: Node,
@@ -88,7 +93,7 @@ def assess_liveness(
     if facts is None:
         return Liveness("prospective" if node.spec.provider != "agent" else "booting")
     timeouts = Disconnect() if pool is None else pool.disconnect
-    previous, still_silent = node.status, _is_still_silent(node, facts)
+    previous, still_silent = node.status, node.status.is_still_unresponsive(facts)
     last = max(facts.last_heartbeat, started)
     silent_after = _silent_after(facts, timeouts)
     declared = _is_unheard(node, facts) and LOST_ANNOTATION in node.annotations and _is_abandoned(node, facts)
@@ -123,12 +128,7 @@ def assess_liveness(
 
 def _is_unheard(node: Node, facts: NodeFacts) -> bool:
     """A server that stopped right after a node's first Hello has left it prospective, and so without the mark."""
-    return not facts.connected and (unheard.is_marked(node.status.conditions) or node.status.phase == "prospective")
-
-
-def _is_still_silent(node: Node, facts: NodeFacts) -> bool:
-    returned = facts.connected and facts.last_heartbeat > (node.status.silent_since or 0.0)
-    return node.status.phase in ("silent", "lost") and not returned
+    return not facts.connected and (node.status.is_unheard or node.status.phase == "prospective")
 
 
 def abandon(node: Node, liveness: Liveness, now: float, *, terminated: bool, occupied: bool) -> Liveness:
@@ -136,7 +136,7 @@ def abandon(node: Node, liveness: Liveness, now: float, *, terminated: bool, occ
     if terminated and (occupied or liveness.phase != "running"):
         lost_at, silent_since = node.status.lost_at or now, liveness.silent_since or now
         return Liveness("lost", silent_since, lost_at, abandoned=True, next_check=liveness.next_check, terminated=True)
-    if node.deleting and node.spec.provider == "agent" and liveness.phase in ("silent", "lost"):
+    if node.deleting and node.spec.provider == "agent" and liveness.is_unresponsive:
         return changed(liveness, phase="lost", lost_at=liveness.lost_at or now, abandoned=True)
     return liveness
 

@@ -38,7 +38,7 @@ def unschedulable_reasons(
     An instance accepts jobs as soon as it is launched, unless `late` indicates that its launch is overdue or failed.
     """
     reasons: list[Reason] = []
-    if liveness.phase in ("silent", "lost") or late:
+    if liveness.is_unresponsive or late:
         reasons.append(("unreachable", ""))
     if facts is None and not is_managed(node):
         reasons.append(("no inventory", ""))

@@ -291,7 +291,7 @@ def _ended_machine(
     launch, facts = effects.find(tx, node.uid, LAUNCH_KEY), nodes.facts(tx, node.name)
     if launch is None or launch.state != "applied" or last_termination(effects.list_of(tx, node.uid)) is not None:
         return None
-    is_heard = facts is not None and facts.connected and node.status.phase not in ("silent", "lost")
+    is_heard = facts is not None and facts.connected and not node.status.is_unresponsive
     if is_heard or _is_end_recorded(node, facts):
         return None
     is_recent = (launch.completed_at or tx.now) + settle_seconds > tx.now

@@ -69,4 +69,4 @@ def selects(spec: NodeServiceSpec, node: Node, pool: Pool | None) -> bool:
 
 def is_present(node: NodeStatus) -> bool:
     """Return True if the node's agent has connected, and the node is neither terminated nor permanently lost."""
-    return node.terminate is None and not node.given_up and node.phase in ("running", "silent", "lost")
+    return node.terminate is None and not node.given_up and (node.phase == "running" or node.is_unresponsive)

@@ -22,7 +22,6 @@ from rmctl.resources.records.agent_report import Inventory, NodeFacts
 from rmctl.resources.records.effect import Applied, Effect
 from rmctl.resources.records.resource_usage import Consumption
 from rmctl.store import effects, job_usage, nodes, queue, resources, workflow_runs
-from rmctl.store.capacity import unheard
 from rmctl.store.cluster import commits, roster, servers, streams
 from rmctl.store.cluster.clock import DatabaseClock
 from rmctl.store.cluster.postgres.connection import PostgresConnection
@@ -236,7 +235,7 @@ def test_a_lost_server_cannot_keep_a_node_that_connects_later(a, b, clock) -> No
 
 def test_a_node_is_unheard_only_once_the_server_that_holds_its_stream_is_lost(a, b, clock) -> None:
     def is_unheard(tx) -> bool:
-        return unheard.is_marked(resources.get(tx, Ref("node", "box")).status.conditions)
+        return resources.get(tx, Ref("node", "box")).status.is_unheard
 
     join(a, clock)
     connected = NodeStatus(conditions=(condition("Ready", True, "Connected"),))

@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from rmctl.api.http.job_usage import MIB, read_machine_usage, read_usage_of
 from rmctl.api.http.pages.parts.entries import ResourceEntry, read_rows
-from rmctl.api.http.presenters.machines import UNREACHABLE_PHASES
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
 from rmctl.resources.kinds.node import Node
@@ -62,7 +61,7 @@ class Machine(NamedTuple):
 
 
 def read_machine(tx: Tx, lines: StatusSnapshot, node: Node) -> Machine:
-    is_unreachable = node.status.phase in UNREACHABLE_PHASES
+    is_unreachable = node.status.is_unresponsive
     claims: dict[str, int] = {}
     for allocation in ledger.list_allocations(tx, node=node.name):
         if allocation.owner.kind == "job":
@@ -95,7 +94,7 @@ def _unready_first(job: StatusEntry) -> tuple[bool, str, str]:
 
 def meters(node: Node, sample: wire.MachineUsage | None) -> tuple[Meter, ...]:
     """Return the meters for CPU, memory and disk, and for GPUs if the node has any."""
-    if sample is None or node.status.phase in UNREACHABLE_PHASES:
+    if sample is None or node.status.is_unresponsive:
         sample = wire.MachineUsage()
     claims = {name: Claimed(amount.reserved, amount.cap) for name, amount in node.status.capacity.items()}
     cpu = Meter(

@@ -643,17 +643,15 @@ def _awaited_until(node: Node, reader: FleetReader) -> float | None:
 
 def node_state(node: Node, facts: NodeFacts | None, *, just_started: bool = False) -> NodeState:
     status = node.status
-    since = status.silent_since
     connected = facts is not None and facts.connected
-    returned = connected and facts is not None and (since is None or facts.last_heartbeat > since)
-    silent = status.phase in ("silent", "lost") and not returned
+    silent = status.is_still_unresponsive(facts)
     return NodeState(
         name=node.name,
         silent=silent,
-        lost=status.phase == "lost" and not returned,
+        lost=silent and status.phase == "lost",
         abandoned=status.given_up,
         connected=connected and not silent,
-        silent_since=since,
+        silent_since=status.silent_since,
         address=status.address or "",
         zone=status.zone or "",
         heard_at=0.0 if facts is None else facts.last_heartbeat,
