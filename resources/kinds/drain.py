@@ -207,11 +207,6 @@ class DrainStatus(Status):
     def is_finished(self) -> bool:
         return self.phase in DRAIN_ENDS or self.cancelled
 
-    @property
-    def force_helps(self) -> bool:
-        """False if forcing the drain would stop a job that could not restart on any node."""
-        return all(job.obstacle != "NoSecret" and not job.start_problem for job in self.jobs)
-
 
 class Drain(ManagedResource[DrainSpec, DrainStatus]):
     """A drain resource."""

@@ -6,12 +6,13 @@ from collections.abc import Iterable
 
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, joined
 from rmctl.api.http.presenters.report import Fact, Link, Section
-from rmctl.controllers.kinds.drain.report import retry_command
+from rmctl.controllers.kinds.drain.report import retry_command, should_offer_force
 from rmctl.resources.commands import command
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import utc_time
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import Ref, job_ref
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.store import resources
@@ -79,7 +80,7 @@ class DrainPresenter(Presenter[Drain]):
     def _next_steps(self, tx: Tx) -> tuple[str, ...]:
         """Suggest forcing or cancelling a stuck drain. A deleted or terminating node cannot be uncordoned."""
         name, status = self.resource.spec.node, self.resource.status
-        node = resources.find(tx, Ref("node", name))
+        node = resources.by_name(tx, Node, name)
         if node is None and status.phase == "done":
             return ("rmctl get nodes",)
         if node is not None and node.status.terminate is not None:
@@ -91,18 +92,22 @@ class DrainPresenter(Presenter[Drain]):
         if is_incomplete and node is not None and node.status.is_unresponsive:
             return (command("why", node.ref), command("uncordon", name))
         if is_incomplete and status.phase in ("waiting", "partial", "failed"):
-            return self._steps_when_stuck(tx)
+            return self._steps_when_stuck(tx, node)
         return (command("uncordon", name),) if status.is_finished else (command("get", self.resource.ref, "-w"),)
 
-    def _steps_when_stuck(self, tx: Tx) -> tuple[str, ...]:
-        status, uncordon = self.resource.status, command("uncordon", self.resource.spec.node)
+    def _steps_when_stuck(self, tx: Tx, node: Node | None) -> tuple[str, ...]:
+        spec, status = self.resource.spec, self.resource.status
+        uncordon = command("uncordon", spec.node)
         if status.address is not None:
             return (command("why", status.address.ref), uncordon)
-        if status.force_helps and (protected := self._find_protected(tx)):
-            return (command("why", protected), uncordon, f"{self._remedy()}   # interrupts protected jobs")
-        if status.force_helps and (bundle := self._find_bundle_of_last_ready_job(tx)):
-            return (command("why", bundle), uncordon, f"{self._remedy()}   # causes downtime")
-        return (self._remedy(), uncordon)
+        if not should_offer_force(status, node):
+            return (self._remedy_for_start(), uncordon)
+        force = retry_command(spec, status, "--force", "--reason", "TEXT")
+        if protected := self._find_protected(tx):
+            return (command("why", protected), uncordon, f"{force}   # interrupts protected jobs")
+        if bundle := self._find_bundle_of_last_ready_job(tx):
+            return (command("why", bundle), uncordon, f"{force}   # causes downtime")
+        return (force, uncordon)
 
     def _find_protected(self, tx: Tx) -> Ref | None:
         """Return a stuck job that is protected, or whose move would restart one that is."""
@@ -121,10 +126,9 @@ class DrainPresenter(Presenter[Drain]):
                 return job.belongs_to
         return None
 
-    def _remedy(self) -> str:
+    def _remedy_for_start(self) -> str:
+        """Suggest how to help a job that could not restart on any node."""
         status = self.resource.status
-        if status.force_helps:
-            return retry_command(self.resource.spec, status, "--force", "--reason", "TEXT")
         if any(job.obstacle == "NoSecret" for job in status.jobs):
             return "rmctl secret set NAME KEY"
         blocked = next(job for job in status.jobs if job.start_problem)

@@ -11,6 +11,7 @@ from rmctl.resources.commands import command, quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import Drain, DrainCounts, DrainPhase, DrainSpec, DrainStatus, StayingReservation
+from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.model import updated
 from rmctl.resources.reasons import DrainReason
@@ -104,7 +105,7 @@ def _describe_eviction(drain: Drain, view: DrainView) -> str:
     if not keeps_machine(drain, view):
         return f"is evicting the remaining jobs and terminating {node}"
     eviction = f"is evicting the remaining jobs on {node}"
-    if view.is_node_unresponsive:
+    if view.node is not None and view.node.status.is_unresponsive:
         return f"{eviction}, which is not responding: waiting for it to return, or for {node_lost_command(node)}"
     return eviction
 
@@ -158,13 +159,20 @@ def retry_command(spec: DrainSpec, status: DrainStatus, *extra: str) -> str:
     return command("drain", spec.node, *options, *extra)
 
 
+def should_offer_force(status: DrainStatus, node: Node | None) -> bool:
+    """Return False if forcing the drain would stop a job that could not restart on any node, or would not end it."""
+    # An eviction cannot reach an unresponsive node. It would only kill the jobs when the node returns.
+    if node is not None and node.status.is_unresponsive:
+        return False
+    return all(job.obstacle != "NoSecret" and not job.start_problem for job in status.jobs)
+
+
 def _remedy(drain: Drain, status: DrainStatus, view: DrainView) -> str:
     node = drain.spec.node
     retry = f"Run `{retry_command(drain.spec, status)}` to retry"
     if status.phase == "failed":
         return f"{retry}, or {quoted('why', f'node/{node}')} for details"
-    # An eviction cannot reach an unresponsive node. It would only kill the jobs when the node returns.
-    if view.is_node_unresponsive or not status.force_helps:
+    if not should_offer_force(status, view.node):
         return f"{retry}, or {quoted('uncordon', node)} to make the node schedulable"
     force = "add `--force --reason TEXT` to evict the remaining jobs, even protected ones"
     if status.address is not None and status.counts.moved == status.counts.total:

@@ -53,10 +53,6 @@ class DrainView:
     has_data: bool = False
     edge_address: Address | None = None
 
-    @property
-    def is_node_unresponsive(self) -> bool:
-        return self.node is not None and self.node.status.is_unresponsive
-
 
 def keeps_machine(drain: Drain, view: DrainView) -> bool:
     """Return True if the machine is left running after the drain: by request, or because it must not be terminated."""
