@@ -22,6 +22,14 @@ def find_in_doubt(tx: Tx) -> ClockJump | None:
     return jump if jump is not None and jump.is_in_doubt(tx.now) else None
 
 
+def expiry_cutoff(tx: Tx, retention_seconds: float = 0.0) -> float:
+    """Return the Unix time before which data is old enough to be deleted. Every deletion by age starts from this.
+
+    While a jump is in doubt, the time is 0, so that nothing is old enough.
+    """
+    return tx.now - retention_seconds if find_in_doubt(tx) is None else 0.0
+
+
 def put(tx: Tx, jump: ClockJump | None) -> None:
     if jump is None:
         meta.remove(tx, NAME)

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from rmctl.controllers.fleet.metering import record_usage
-from rmctl.controllers.runtime.housekeeping import DELETE_BATCH_SIZE, Chore
+from rmctl.controllers.runtime.housekeeping import DELETE_BATCH_SIZE
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.labels import SCHEDULE_LABEL
@@ -30,7 +30,7 @@ CRON_RUN_RETENTION_SECONDS = 3600.0
 
 def delete_expired(tx: Tx) -> list[Callable[[Tx], None]]:
     tx.corrupt_rows = {}
-    before = tx.now - MOVE_RETENTION_SECONDS
+    before = clock_jumps.expiry_cutoff(tx, MOVE_RETENTION_SECONDS)
     expired = (*_migrations(tx, before), *_drains_and_interruptions(tx, before), *_bundles(tx))
     return [partial(_delete, ref=ref) for ref in expired[:DELETE_BATCH_SIZE]]
 
@@ -40,18 +40,15 @@ def drop_cron_runs(tx: Tx) -> list[Callable[[Tx], None]]:
 
     A job that runs every minute adds 40,000 effects per month, and every reconcile of that job reads them all.
     """
-    keys = retention.old_effects_of(tx, "job", SCHEDULE_LABEL, tx.now - CRON_RUN_RETENTION_SECONDS)
+    before = clock_jumps.expiry_cutoff(tx, CRON_RUN_RETENTION_SECONDS)
+    keys = retention.old_effects_of(tx, "job", SCHEDULE_LABEL, before)
     return [
         partial(retention.drop_effects, keys=keys[start : start + DELETE_BATCH_SIZE])
         for start in range(0, len(keys), DELETE_BATCH_SIZE)
     ]
 
 
-def _unless_clock_in_doubt(chore: Chore) -> Chore:
-    return lambda tx: chore(tx) if clock_jumps.find_in_doubt(tx) is None else ()
-
-
-CHORES = (record_usage, *map(_unless_clock_in_doubt, (delete_expired, drop_cron_runs, blobs.collect_garbage)))
+CHORES = (record_usage, delete_expired, drop_cron_runs, blobs.collect_garbage)
 
 
 def _migrations(tx: Tx, before: float) -> Iterator[Ref]:
@@ -78,8 +75,9 @@ def _drains_and_interruptions(tx: Tx, before: float) -> Iterator[Ref]:
 def _bundles(tx: Tx) -> Iterator[Ref]:
     """A workflow step's bundle is the only evidence of its outcome, until that has been recorded."""
     awaited = {step.job.bundle for step in job_steps.list_running(tx)}
+    cutoff = rfc3339(clock_jumps.expiry_cutoff(tx))
     for project, name, delete_at in listing.list_fields(tx, "bundle", "status.deleteAt"):
-        if delete_at <= rfc3339(tx.now) and name not in awaited:
+        if delete_at <= cutoff and name not in awaited:
             yield Ref("bundle", name, project)
 
 

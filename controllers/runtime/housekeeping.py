@@ -88,7 +88,7 @@ class Housekeeping:
         self._store_clock_jump()
         with self._store.read() as tx:
             if clock_jumps.find_in_doubt(tx) is not None:
-                return
+                return  # a sweep would delete nothing now, and the next one would be a day away
             swept = retention.swept_at(tx)
         if swept is None or not swept <= self._environment.now() < swept + DAY_SECONDS:
             self.sweep()
@@ -123,8 +123,8 @@ class Housekeeping:
 
     def sweep(self) -> None:
         """Delete all expired and orphaned rows."""
-        before = self._environment.now() - self._policy.days * DAY_SECONDS
         with self._store.read() as tx:
+            before = clock_jumps.expiry_cutoff(tx, self._policy.days * DAY_SECONDS)
             effects, events = retention.old_effects(tx, before), retention.old_events(tx, before)
             orphans, unused = removal.find_orphans(tx), texts.unused(tx)
         self._drop(effects, retention.drop_effects)

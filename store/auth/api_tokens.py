@@ -60,8 +60,8 @@ def issue(
     A user has at most one token, one certificate and one login, so issuing any of them replaces the previous one.
     """
     replaced = 0
-    if clock_jumps.find_in_doubt(tx) is None:
-        tx.write(delete(table).where(table.c.purpose.in_(BROWSER_PURPOSES), table.c.expires_at <= tx.now))
+    has_expired = table.c.expires_at <= clock_jumps.expiry_cutoff(tx)
+    tx.write(delete(table).where(table.c.purpose.in_(BROWSER_PURPOSES), has_expired))
     if purpose in LISTED_PURPOSES:
         previous = delete(table).where(table.c.node == name, table.c.purpose == purpose)
         tx.write(previous.where(table.c.expires_at <= tx.now))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from sqlalchemy import delete
 from sqlalchemy.dialects.sqlite import insert
 
+from rmctl.store import clock_jumps
 from rmctl.store.db import meta
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import credentials as table
@@ -31,6 +32,6 @@ def ensure_key(tx: Tx, candidate: str) -> str:
 
 def spend(tx: Tx, token: str, expires_at: float) -> bool:
     """Record that a form was submitted. Returns True for the first caller only."""
-    tx.write(delete(table).where(table.c.purpose == PURPOSE, table.c.expires_at <= tx.now))
+    tx.write(delete(table).where(table.c.purpose == PURPOSE, table.c.expires_at <= clock_jumps.expiry_cutoff(tx)))
     row = {"hash": hashed(token), "purpose": PURPOSE, "node": "", "labels": "{}", "expires_at": expires_at}
     return bool(tx.write(_insert, {**row, "created_at": tx.now, "spent_at": tx.now}).rowcount)

@@ -10,6 +10,7 @@ from itertools import groupby
 from sqlalchemy import select
 
 from rmctl.resources.secret_references import secret_references, whole_secrets
+from rmctl.store import clock_jumps
 from rmctl.store.auth import secrets
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db.tables import deleted_resources, effects, generations, resources
@@ -71,7 +72,8 @@ def _delete_values(tx: Tx, files: SecretFiles, keys: list[Key]) -> list[Key]:
 
 
 def _list_expired(tx: Tx) -> set[Key]:
-    return {key for key, at in secrets.list_managed(tx).items() if at < tx.now - RETENTION_SECONDS}
+    cutoff = clock_jumps.expiry_cutoff(tx, RETENTION_SECONDS)
+    return {key for key, at in secrets.list_managed(tx).items() if at < cutoff}
 
 
 def _list_documents(tx: Tx) -> Iterator[tuple[str, str]]:

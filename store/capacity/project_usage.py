@@ -48,8 +48,9 @@ def add(tx: Tx, rows: Sequence[DailyUsage], start: Cursor, end: Cursor) -> None:
         tx.write(_add, row._asdict())
     meta.put(tx, CURSOR, list(end))
     first_day = first_retained_day(end.at)
-    if first_day != first_retained_day(start.at) and clock_jumps.find_in_doubt(tx) is None:
-        tx.write(delete(project_usage).where(project_usage.c.day < first_day))
+    if first_day != first_retained_day(start.at):
+        cutoff = min(first_day, first_retained_day(clock_jumps.expiry_cutoff(tx)))
+        tx.write(delete(project_usage).where(project_usage.c.day < cutoff))
     if rows:
         tx.notify(UsageAdded(tuple(rows), first_day))
 

@@ -50,7 +50,7 @@ def record(tx: Tx) -> None:
 
 
 def _record_pools(tx: Tx) -> None:
-    at = int(tx.now // SAMPLE_SECONDS) * SAMPLE_SECONDS
+    at = _sample_time(tx.now)
     samples = {row.pool: row for row in tx.execute(select(pool_usage).where(pool_usage.c.at == at))}
     for pool, by_resource in fleet_capacity.of_pools(tx).items():
         vcpu, row = by_resource.get("vcpu", CapacityUsage()), samples.get(pool)
@@ -67,9 +67,15 @@ def _record_pools(tx: Tx) -> None:
                     claimed_milli=max(vcpu.claimed, row.claimed_milli),
                 )
             )
-    if not samples and clock_jumps.find_in_doubt(tx) is None:
-        tx.write(delete(pool_usage).where(pool_usage.c.at < at - USAGE_DAYS * DAY_SECONDS))
-        tx.write(delete(daily_costs).where(daily_costs.c.day < at - COST_DAYS * DAY_SECONDS))
+    if not samples:
+        usage_cutoff = _sample_time(clock_jumps.expiry_cutoff(tx, USAGE_DAYS * DAY_SECONDS))
+        tx.write(delete(pool_usage).where(pool_usage.c.at < usage_cutoff))
+        cost_cutoff = _sample_time(clock_jumps.expiry_cutoff(tx, COST_DAYS * DAY_SECONDS))
+        tx.write(delete(daily_costs).where(daily_costs.c.day < cost_cutoff))
+
+
+def _sample_time(at: float) -> int:
+    return int(at // SAMPLE_SECONDS) * SAMPLE_SECONDS
 
 
 def _charge_machines(tx: Tx) -> None:

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from sqlalchemy import ColumnElement, bindparam, delete, exists, func, insert, select, true, update
 
 from rmctl.resources.records.blobs import BLOB_DIGEST
+from rmctl.store import clock_jumps
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import blob_chunks as chunks
 from rmctl.store.db.tables import blobs as table
@@ -165,7 +166,8 @@ def _list_expired(tx: Tx) -> list[str]:
 
     A reference from any project counts, because generations do not record their project.
     """
-    old = tx.execute(select(table).where(table.c.at < tx.now - RETENTION_SECONDS).order_by(table.c.id)).all()
+    cutoff = clock_jumps.expiry_cutoff(tx, RETENTION_SECONDS)
+    old = tx.execute(select(table).where(table.c.at < cutoff).order_by(table.c.id)).all()
     if not old:
         return []
     used = _used(tx)

@@ -19,6 +19,7 @@ from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.origin import Origin, Revision
 from rmctl.resources.registry import KINDS
 from rmctl.resources.resource import ManagedResource
+from rmctl.store import clock_jumps
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import deleted_resources as deleted_table
 from rmctl.store.db.tables import generations as table
@@ -398,7 +399,8 @@ def adopt(tx: Tx, ref: Ref, old_uid: str, new_uid: str) -> None:
 
 def drop_deleted(tx: Tx, limit: int) -> int:
     """Purge up to `limit` resources that were deleted more than a day ago, and return the number purged."""
-    old = select(deleted_table.c.uid).where(deleted_table.c.at <= tx.now - DELETED_RETENTION_SECONDS).limit(limit)
+    cutoff = clock_jumps.expiry_cutoff(tx, DELETED_RETENTION_SECONDS)
+    old = select(deleted_table.c.uid).where(deleted_table.c.at <= cutoff).limit(limit)
     uids = list(tx.execute(old).scalars())
     if uids:
         tx.write(delete(table).where(table.c.uid.in_(uids)))

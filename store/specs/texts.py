@@ -14,6 +14,7 @@ from sqlalchemy import bindparam, delete, select
 from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources.canonical_json import Document, digest_of
+from rmctl.store import clock_jumps
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import changes, effects, generations, resources
 from rmctl.store.db.tables import texts as table
@@ -72,7 +73,8 @@ def _digest_of_spec(document: Document) -> str | None:
 
 def unused(tx: Tx) -> Sequence[str]:
     """Return the digests of old texts that no current or retained spec, open effect or revision refers to."""
-    old = set(tx.execute(select(table.c.digest).where(table.c.at < tx.now - RETENTION_SECONDS)).scalars())
+    cutoff = clock_jumps.expiry_cutoff(tx, RETENTION_SECONDS)
+    old = set(tx.execute(select(table.c.digest).where(table.c.at < cutoff)).scalars())
     if not old:
         return ()
     specs = select(resources.c.spec).where(resources.c.spec.contains('"digest"'))
@@ -90,4 +92,5 @@ def unused(tx: Tx) -> Sequence[str]:
 
 def drop(tx: Tx, digests: Sequence[str]) -> None:
     """Delete texts, except those that were assigned to a job after `unused` returned them."""
-    tx.write(delete(table).where(table.c.digest.in_(digests), table.c.at < tx.now - RETENTION_SECONDS))
+    cutoff = clock_jumps.expiry_cutoff(tx, RETENTION_SECONDS)
+    tx.write(delete(table).where(table.c.digest.in_(digests), table.c.at < cutoff))

@@ -86,8 +86,7 @@ def replace(tx: Tx, guard: Guard) -> None:
 def end(tx: Tx, guard: Guard, outcome: GuardOutcome) -> None:
     """Store the outcome, and drop the guards that ended long ago."""
     tx.write(_update, {"b_id": guard.id, "outcome": outcome.model_dump_json(), "ended_at": tx.now})
-    if clock_jumps.find_in_doubt(tx) is None:
-        tx.write(_drop_old, {"before": tx.now - RETENTION_SECONDS})
+    tx.write(_drop_old, {"before": clock_jumps.expiry_cutoff(tx, RETENTION_SECONDS)})
 
 
 def find(tx: Tx, guard_id: str) -> Guard | None:
