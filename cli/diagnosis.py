@@ -17,13 +17,12 @@ from rmctl.cli.messages import LOOPBACK_ONLY
 from rmctl.cli.views.wire import parse_timestamp
 from rmctl.resources.commands import quoted
 from rmctl.resources.durations import format_duration
-from rmctl.resources.quantities import format_bytes
+from rmctl.resources.quantities import MIB, format_bytes
 from rmctl.resources.records.image_volumes import MOVE_TO_NAMED_VOLUME
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.records.problem import CLOCK_CHANGED
 from rmctl.resources.version import is_older
 
-MIB = 1024 * 1024
 LOW_DISK_BYTES = 256 * MIB
 MIN_DISK_BYTES = 32 * MIB
 MAX_BACKUP_AGE_HOURS = 26

@@ -10,7 +10,7 @@ from rmctl.placement.amounts import NOTHING, Amounts, total_of
 from rmctl.placement.devices.topology import WHOLE, NodeDevices
 from rmctl.placement.request import SYSTEM_PREFIX, Request
 from rmctl.resources.intervals import Hold, effective_end, overlap, peak
-from rmctl.resources.labels import NODE_NAME
+from rmctl.resources.names import NODE_NAME
 from rmctl.resources.ports import find_conflict
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.selectors import Expression

@@ -8,7 +8,7 @@ from rmctl.placement.devices.matching import aliases_of
 from rmctl.placement.devices.selection import bits
 from rmctl.placement.node import NodeView
 from rmctl.placement.request import Request
-from rmctl.resources.labels import NODE_NAME
+from rmctl.resources.names import NODE_NAME
 from rmctl.resources.selectors import Expression
 from rmctl.resources.suggestions import closest, did_you_mean
 

@@ -14,7 +14,8 @@ import zlib
 from collections.abc import Iterator
 from typing import IO, Literal, NamedTuple, cast
 
-from rmctl.resources.records.blobs import MAX_ENTRIES, MAX_UNPACKED_BYTES, MIB, ROOT, blob_digest
+from rmctl.resources.quantities import MIB
+from rmctl.resources.records.blobs import MAX_ENTRIES, MAX_UNPACKED_BYTES, ROOT, blob_digest
 
 MAX_HEADER_BYTES = 64 * 1024
 """Limits an entry's extended headers, which are read into memory, and the padding at the end of the archive."""

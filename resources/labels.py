@@ -10,8 +10,6 @@ from rmctl.resources.selectors import KEY, VALUE
 SYSTEM = "rmctl/"
 """The prefix of system labels. Callers may send them back unchanged, but cannot set or modify them."""
 BUNDLE_LABEL = "rmctl/bundle"
-NODE_NAME = "rmctl/name"
-"""No node carries this label, but a `nodeSelector` matches it against the node's name."""
 USES_VOLUMES = "rmctl/uses-volumes"
 """Set on jobs that mount a volume with `use`."""
 SCHEDULE_LABEL = "rmctl/schedule"

@@ -14,6 +14,12 @@ KIND = re.compile(r"[a-z][a-z0-9-]{0,62}", re.ASCII)
 KIND_RULE = "expected at most 63 lower-case letters, digits and hyphens, starting with a letter"
 ONE_OFF_JOB = "run"
 """The name of the only job entry in a bundle that `rmctl run` or `sbatch` has created."""
+PERSONAL_PREFIX = "user--"
+"""Begins the name of a member's personal project."""
+NODE_NAME = "rmctl/name"
+"""No node carries this label, but a `nodeSelector` matches it against the node's name."""
+MAX_DEPENDENCIES = 64
+"""The number of entries that a job's `after` may name."""
 CUSTOM_PREFIX = "custom-"
 BUILT_IN_PREFIX = "builtin-"
 """These prefixes distinguish a custom kind from a built-in kind with the same name."""

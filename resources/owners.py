@@ -7,14 +7,13 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from rmctl.resources.labels import PERSONAL_LABEL
-from rmctl.resources.names import label_problem
+from rmctl.resources.names import PERSONAL_PREFIX, label_problem
 
 if TYPE_CHECKING:
     from rmctl.resources.resource import ManagedResource
 
 PERSONAL_KINDS = frozenset({"bundle", "job", "migration", "reservation"})
 """The kinds that a personal project may hold."""
-PERSONAL_PREFIX = "user--"
 LOGIN_SOCKET = "/run/rmctl/login.sock"
 
 

@@ -8,6 +8,8 @@ from functools import lru_cache
 from typing import Any
 
 KIB = 1024
+MIB = 1024 * KIB
+GIB = 1024 * MIB
 SIZE_UNITS = ("KiB", "MiB", "GiB")
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from rmctl.resources.canonical_json import Document, first_difference
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
+from rmctl.resources.quantities import MIB
 
 
 class StoreError(Exception):
@@ -80,9 +81,6 @@ class InsufficientCapacity(StoreError):
         super().__init__(reason)
         self.node = node
         self.reason = reason
-
-
-MIB = 1024 * 1024
 
 
 class TooLarge(StoreError):

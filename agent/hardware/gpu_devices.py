@@ -7,10 +7,10 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from rmctl.resources.devices import Device, gpu_model
+from rmctl.resources.quantities import GIB
 from rmctl.resources.selectors import to_comparable_string
 
 GPU = "gpu"
-GIB = 1 << 30
 NO_LINKS: Mapping[str, str] = MappingProxyType({})
 
 

@@ -14,13 +14,12 @@ from rmctl.agent.errors import InvalidSettings
 from rmctl.agent.settings import AgentSettings
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.agent_features import FEATURE_DRIVERS
-from rmctl.resources.quantities import milli
+from rmctl.resources.quantities import MIB, milli
 from rmctl.resources.records.images import ARCHITECTURE_DRIVER
 from rmctl.resources.records.permissions import EDGE
 from rmctl.resources.version import VERSION
 
 DEVICE_LIMITS = "devices.limits"
-MIB = 1024 * 1024
 MACHINE_IDS = (Path("/etc/machine-id"), Path("/var/lib/dbus/machine-id"))
 
 

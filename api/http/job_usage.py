@@ -11,12 +11,11 @@ from typing import Any, NamedTuple
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import consumption_from_wire
 from rmctl.resources.names import Ref
+from rmctl.resources.quantities import MIB
 from rmctl.resources.records.gpu_variables import GPU_UUID
 from rmctl.resources.records.resource_usage import Amounts, Consumption
 from rmctl.store import job_usage
 from rmctl.store.db.transaction import Tx
-
-MIB = 1024 * 1024
 
 
 class JobUsage(NamedTuple):

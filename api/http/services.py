@@ -19,10 +19,11 @@ from rmctl.resources.kind import KindSchema
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool
-from rmctl.resources.names import Ref
-from rmctl.resources.owners import PERSONAL_PREFIX, personal_project
+from rmctl.resources.names import PERSONAL_PREFIX, Ref
+from rmctl.resources.owners import personal_project
+from rmctl.resources.quantities import MIB
 from rmctl.resources.records.agent_report import Instance
-from rmctl.resources.records.blobs import DEFAULT_MAX_MIB, DEFAULT_TOTAL_MIB, MIB
+from rmctl.resources.records.blobs import DEFAULT_MAX_MIB, DEFAULT_TOTAL_MIB
 from rmctl.resources.records.effect import ApplyResult
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store.auth.secrets import SecretFiles

@@ -14,7 +14,7 @@ from rmctl.cli.errors import CliError, Stalled
 from rmctl.cli.output.formats import label
 from rmctl.cli.output.terminal import warn
 from rmctl.cli.views.wire import parse_timestamp, spec, status
-from rmctl.resources.owners import PERSONAL_PREFIX
+from rmctl.resources.names import PERSONAL_PREFIX
 from rmctl.resources.status.fallback_directories import describe_fallback
 
 

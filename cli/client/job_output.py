@@ -11,6 +11,7 @@ from itertools import chain
 from rmctl.cli import messages
 from rmctl.cli.client.outages import Outage
 from rmctl.cli.client.session import Session
+from rmctl.cli.client.transport.http import whole_lines
 from rmctl.cli.errors import ApiStatusError, Unreachable
 from rmctl.cli.output.terminal import warn
 
@@ -30,7 +31,7 @@ def stream_output(
     mark = f"{token} ".encode()
     query = {**query, "gapMark": token}
     if "follow" in query and "untilEnd" not in query:
-        blocks = _follow_blocks(session, path, query, headers)
+        blocks = whole_lines(_follow_chunks(session, path, query, headers))
     else:
         blocks = session.client.stream_blocks(path, query, headers=headers)
     for block in blocks:
@@ -42,21 +43,6 @@ def stream_output(
                 yield len(text) + int(count)  # the truncated line counts as missing too
             else:
                 yield 0
-
-
-def _follow_blocks(
-    session: Session, path: str, query: Mapping[str, str], headers: dict[str, str]
-) -> Generator[bytes, None, None]:
-    """Regroup the chunks into blocks of complete lines."""
-    partial: list[bytes] = []
-    for chunk in _follow_chunks(session, path, query, headers):
-        lines, newline, rest = chunk.rpartition(b"\n")
-        if newline:
-            yield b"".join((*partial, lines, newline))
-            partial.clear()
-        partial.append(rest)
-    if any(partial):
-        yield b"".join(partial)
 
 
 def _follow_chunks(

@@ -28,7 +28,8 @@ from rmctl.cli.views.previews import preview_lines
 from rmctl.cli.views.wire import Document, condition, is_condition_true
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339, timestamp
-from rmctl.resources.owners import PERSONAL_PREFIX, personal_project
+from rmctl.resources.names import PERSONAL_PREFIX
+from rmctl.resources.owners import personal_project
 
 DECISION_TIMEOUT = "1m"
 USER_REVIEWS = "/apis/authentication.k8s.io/v1/selfsubjectreviews"

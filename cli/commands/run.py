@@ -34,7 +34,7 @@ from rmctl.cli.output.terminal import on_terminal, out, print_info, safe_lines, 
 from rmctl.cli.views.wire import Document, blocker, ready, spec, status
 from rmctl.resources.commands import quoted
 from rmctl.resources.durations import format_duration
-from rmctl.resources.owners import PERSONAL_PREFIX
+from rmctl.resources.names import PERSONAL_PREFIX
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.container_options import check_signal
 from rmctl.resources.records.exits import legacy_cause, signal_name

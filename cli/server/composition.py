@@ -73,7 +73,7 @@ from rmctl.controllers.runtime.task_watch import TaskWatch, keep_running
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.resources.defaults import DEFAULT_POOL_SPEC
 from rmctl.resources.names import Ref
-from rmctl.resources.records.blobs import MIB
+from rmctl.resources.quantities import MIB
 from rmctl.resources.records.effect import ApplyResult
 from rmctl.resources.version import VERSION
 from rmctl.store import pauses, resources

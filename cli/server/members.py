@@ -11,7 +11,8 @@ from pathlib import Path
 
 from rmctl.cli.server.sockets import unix_socket
 from rmctl.resources.labels import PERSONAL_LABEL
-from rmctl.resources.owners import PERSONAL_KINDS, PERSONAL_PREFIX
+from rmctl.resources.names import PERSONAL_PREFIX
+from rmctl.resources.owners import PERSONAL_KINDS
 from rmctl.store import listing, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Refused

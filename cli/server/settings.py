@@ -31,7 +31,8 @@ from rmctl.resources.kinds.job_entry import JobName, SecretKey
 from rmctl.resources.kinds.node_service import NodeServiceSpec
 from rmctl.resources.model import Bool, Frozen, Int, Number, Text
 from rmctl.resources.owners import LOGIN_SOCKET
-from rmctl.resources.records.blobs import DEFAULT_MAX_MIB, DEFAULT_TOTAL_MIB, MAX_UNPACKED_BYTES, MIB
+from rmctl.resources.quantities import MIB
+from rmctl.resources.records.blobs import DEFAULT_MAX_MIB, DEFAULT_TOTAL_MIB, MAX_UNPACKED_BYTES
 from rmctl.resources.validation import FieldError, Invalid, parse
 
 ENABLE_EXPERIMENT_HINT = "add experimental.nodeServices = true at the top of the settings file"

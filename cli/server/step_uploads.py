@@ -12,7 +12,7 @@ from rmctl.api.http.problems import Problem
 from rmctl.cli.manifests.archives import Archive, CannotPack
 from rmctl.cli.server.settings import Blobs
 from rmctl.controllers.definitions.refusal import Refusal
-from rmctl.resources.records.blobs import MIB
+from rmctl.resources.quantities import MIB
 from rmctl.store.specs import blobs
 from rmctl.store.store import Store
 

@@ -13,10 +13,8 @@ from rmctl.cli.slurm.allocation import NAME_PREFIX
 from rmctl.cli.slurm.options import Options
 from rmctl.cli.slurm.values import Dependencies
 from rmctl.cli.views.wire import Document, metadata, name, spec, status
+from rmctl.resources.names import MAX_DEPENDENCIES
 from rmctl.resources.records.workload import TITLE_ANNOTATION
-
-MAX_DEPENDENCIES = 64
-"""As in `resources.kinds.job_dependencies`, which takes too long to import."""
 
 
 def resolve(session: Session, options: Options, title: str) -> tuple[dict[str, str], dict[str, str]]:

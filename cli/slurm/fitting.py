@@ -10,9 +10,10 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import ApiStatusError, CliError
 from rmctl.cli.slurm.options import Option, Options
-from rmctl.cli.slurm.partitions import PERSONAL_PREFIX, Partition, amount, with_known_names
+from rmctl.cli.slurm.partitions import Partition, amount, with_known_names
 from rmctl.cli.slurm.request import CPUS, GPUS, MAX_NODES, MEMORY, NODE_LISTS, SlurmRequest, read_request
 from rmctl.cli.views.wire import Document, name, status
+from rmctl.resources.names import PERSONAL_PREFIX
 
 if TYPE_CHECKING:
     from rmctl.resources.records.feasibility import Feasibility, Impossibility

@@ -12,9 +12,7 @@ from rmctl.cli.errors import CliError
 from rmctl.cli.slurm.options import Option, Options
 from rmctl.cli.slurm.request import NODE_LISTS, SlurmRequest
 from rmctl.cli.views.wire import Document, name, spec, status
-
-PERSONAL_PREFIX = "user--"
-"""As in `resources.owners`, which takes too long to import."""
+from rmctl.resources.names import PERSONAL_PREFIX
 
 
 class Partition(NamedTuple):

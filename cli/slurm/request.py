@@ -9,6 +9,7 @@ from rmctl.cli.errors import CliError
 from rmctl.cli.slurm.allocation import ceil_div, spread
 from rmctl.cli.slurm.options import Option, Options
 from rmctl.cli.slurm.values import Gpus
+from rmctl.resources.names import NODE_NAME
 
 MEMORY = ("mem", "mem-per-cpu", "mem-per-gpu")
 CPUS = ("cpus-per-task", "cpus-per-gpu")
@@ -17,8 +18,6 @@ REQUEUE = ("requeue", "no-requeue")
 NODE_LISTS = ("nodelist", "nodefile")
 MAX_NODES = 64
 """Of a gang, and in one expression of a selector."""
-NODE_NAME = "rmctl/name"
-"""As in `resources.labels`, which takes too long to import."""
 
 
 class SlurmRequest(NamedTuple):

@@ -58,7 +58,7 @@ def _connect(session: Session, options: Options) -> Connection | None:
     if not (job_id := job_id or os.environ.get("SLURM_JOB_ID")):
         return None
     from rmctl.cli.slurm.jobs import find_jobs, parse_references  # a step within its job needs no server
-    from rmctl.cli.slurm.partitions import PERSONAL_PREFIX
+    from rmctl.resources.names import PERSONAL_PREFIX
 
     jobs = [job for jobs in find_jobs(session, parse_references(job_id)) for job in jobs]
     running = [job for job in jobs if job.state == "RUNNING"]

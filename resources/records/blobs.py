@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 
-MIB = 1024 * 1024
+from rmctl.resources.quantities import MIB
+
 MAX_UNPACKED_BYTES = 1024 * MIB
 MAX_ENTRIES = 50_000
 DEFAULT_MAX_MIB = 100

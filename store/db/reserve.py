@@ -9,7 +9,7 @@ from pathlib import Path
 
 import structlog
 
-from rmctl.store.errors import MIB
+from rmctl.resources.quantities import MIB
 
 log = structlog.get_logger("rmctl.store")
 RESERVE_BYTES = 64 * MIB

@@ -7,8 +7,7 @@ from collections.abc import Iterable, Iterator
 from rmctl.api.http.presenters.report import Section
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.labels import NODE_NAME
-from rmctl.resources.names import job_display_name
+from rmctl.resources.names import NODE_NAME, job_display_name
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.selectors import parse
 from rmctl.store import resources

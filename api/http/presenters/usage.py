@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from rmctl.api.http.job_usage import MIB, read_usage
+from rmctl.api.http.job_usage import read_usage
 from rmctl.api.http.presenters.report import Section
 from rmctl.controllers.cloud.instance_description import GPU
 from rmctl.controllers.scheduling.placement_requests import asks_of
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.quantities import format_bytes, format_milli, format_number
+from rmctl.resources.quantities import MIB, format_bytes, format_milli, format_number
 from rmctl.resources.records.resource_usage import Amounts, Consumption, format_gpu
 from rmctl.store import job_usage
 from rmctl.store.db.transaction import Tx

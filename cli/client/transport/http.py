@@ -12,7 +12,7 @@ import socket
 import ssl
 import sys
 import time
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from email.message import Message
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection, RemoteDisconnected
@@ -253,7 +253,16 @@ class ApiClient:
     def _read_blocks(
         self, connection: HTTPConnection, response: HTTPResponse, left: Callable[[], float | None]
     ) -> Generator[bytes, None, None]:
-        partial: list[bytes] = []
+        mark = response.headers.get(KEEPALIVE_MARK_HEADER)
+        blocks = whole_lines(self._read_chunks(connection, response, left))
+        if not mark:
+            return blocks
+        # A keepalive ends in a newline, and may span reads. Removing it can leave the first part of a line.
+        return whole_lines(block.replace(f"{mark}\n".encode(), b"") for block in blocks)
+
+    def _read_chunks(
+        self, connection: HTTPConnection, response: HTTPResponse, left: Callable[[], float | None]
+    ) -> Iterator[bytes]:
         mark = response.headers.get(KEEPALIVE_MARK_HEADER)
         while True:
             timeout_seconds = left()
@@ -270,17 +279,8 @@ class ApiClient:
             except (OSError, HTTPException) as error:
                 raise self._connection_lost(error) from None
             if not data:
-                break
-            if mark and b"\n" in data:  # a keepalive ends in a newline and may span reads
-                data = b"".join((*partial, data)).replace(f"{mark}\n".encode(), b"")
-                partial.clear()
-            lines, newline, rest = data.rpartition(b"\n")
-            if newline:
-                yield b"".join((*partial, lines, newline))
-                partial.clear()
-            partial.append(rest)
-        if any(partial):
-            yield b"".join(partial)
+                return
+            yield data
 
     def _request_on_shared(
         self,
@@ -563,6 +563,19 @@ def _target(path: str, query: Mapping[str, str] | None) -> str:
 def _major_version(version: str) -> str:
     """Return the major version, which must match between client and server."""
     return version.partition(".")[0]
+
+
+def whole_lines(chunks: Iterable[bytes]) -> Generator[bytes, None, None]:
+    """Regroup chunks into blocks of complete lines. Only the last block may lack its newline."""
+    partial: list[bytes] = []
+    for chunk in chunks:
+        lines, newline, rest = chunk.rpartition(b"\n")
+        if newline:
+            yield b"".join((*partial, lines, newline))
+            partial.clear()
+        partial.append(rest)
+    if any(partial):
+        yield b"".join(partial)
 
 
 def _error_of(response: HTTPResponse, status: Document) -> ApiStatusError:

@@ -10,8 +10,8 @@ from rmctl.cli.compose.former_values import Correction
 from rmctl.cli.compose.nodes import Mapping
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.setting import Setting, SettingRejected
+from rmctl.resources.quantities import MIB
 
-MIB = 1024 * 1024
 FORMER_DEFAULT_VCPUS = 0.1
 MIN_VCPUS = 0.001
 NOT_BUILT = "ignored without `apply --build`, so the node must be able to pull {}"

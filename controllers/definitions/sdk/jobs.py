@@ -10,7 +10,8 @@ from pathlib import Path, PurePosixPath
 from rmctl.controllers.definitions.sdk.effects import require_strings
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.names import ONE_OFF_JOB
-from rmctl.resources.records.blobs import MIB, ROOT
+from rmctl.resources.quantities import MIB
+from rmctl.resources.records.blobs import ROOT
 from rmctl.resources.records.images import JOB_DIRECTORY
 
 MAX_OUTPUT_BYTES = 2 * MIB

@@ -8,7 +8,7 @@ from rmctl.controllers.scheduling.charges import FORMER_CHARGE, requests_digest
 from rmctl.controllers.scheduling.placement_requests import amounts_of, asks_of
 from rmctl.placement import WHOLE
 from rmctl.resources.kinds.job import Job, JobSpec
-from rmctl.resources.owners import PERSONAL_PREFIX
+from rmctl.resources.names import PERSONAL_PREFIX
 from rmctl.store import listing, resources
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx

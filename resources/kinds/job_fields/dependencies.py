@@ -8,9 +8,8 @@ from pydantic import AfterValidator, BeforeValidator
 
 from rmctl.resources.bounded_validation import SizeLimit
 from rmctl.resources.model import Text
-from rmctl.resources.names import label_problem
+from rmctl.resources.names import MAX_DEPENDENCIES, label_problem
 
-MAX_DEPENDENCIES = 64
 Goal = Literal["ready", "completed", "ended", "settled"]
 START_GOALS: tuple[Goal, ...] = ("ready", "settled")
 """The goals that a dependency reaches while it is running."""

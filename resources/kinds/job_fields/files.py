@@ -12,12 +12,12 @@ from rmctl.resources.bounded_validation import SizeLimit
 from rmctl.resources.canonical_json import digest_of
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.model import Bool, Count, Frozen, Text
+from rmctl.resources.quantities import KIB
 from rmctl.resources.quoting import describe_type, quoted
 from rmctl.resources.records.blobs import BLOB_DIGEST, ROOT
 from rmctl.resources.records.images import JOB_DIRECTORY
 from rmctl.resources.substitution import EACH_ADDRESS, EACH_PORT, REPLICA, reference_names, with_values
 
-KIB = 1024
 MAX_BUNDLE_BYTES = 64 * KIB
 MAX_TEMPLATE_BYTES = 256 * KIB
 MAX_FILES = 64

@@ -11,13 +11,14 @@ import pytest
 
 from rmctl.api.agents.reports import AgentFacts
 from rmctl.api.http.access.roles import ROOT
-from rmctl.api.http.job_usage import MIB, read_usage
+from rmctl.api.http.job_usage import read_usage
 from rmctl.api.http.metrics.usage_metrics import CACHE_SECONDS_PER_INSTANCE, PoolUsageMetrics
 from rmctl.api.http.services import Caller
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import instance_from_wire, instance_to_wire
 from rmctl.controllers.providers.instance_reports import put_newer
 from rmctl.resources.names import Ref
+from rmctl.resources.quantities import MIB
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.resource_usage import Consumption

@@ -13,7 +13,7 @@ import pytest
 from rmctl.cli.manifests import archives
 from rmctl.cli.manifests.archives import Archive, CannotPack
 from rmctl.resources.archives import ArchiveEntry, list_entries
-from rmctl.resources.records.blobs import MIB
+from rmctl.resources.quantities import MIB
 
 PINNED = "sha256:1e818be2eb2a9aea2d64a1b182b8681ac55b416b13361316e511d203f7d425b4"
 """If the format changed, applying an unchanged directory would restart its jobs."""

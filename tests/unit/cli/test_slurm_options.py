@@ -23,7 +23,7 @@ from rmctl.cli.slurm.request import merge, read_request
 from rmctl.cli.slurm.step_check import find_refusals
 from rmctl.cli.slurm.table.sbatch import SBATCH
 from rmctl.resources import selectors
-from rmctl.resources.labels import NODE_NAME
+from rmctl.resources.names import NODE_NAME
 from tests.slurm.manuals import COMMANDS
 from tests.support.fake_api import Response, status
 

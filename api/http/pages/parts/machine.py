@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from rmctl.api.http.job_usage import MIB, read_machine_usage, read_usage_of
+from rmctl.api.http.job_usage import read_machine_usage, read_usage_of
 from rmctl.api.http.pages.parts.entries import ResourceEntry, read_rows
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.quantities import format_bytes, format_milli, format_number
+from rmctl.resources.quantities import MIB, format_bytes, format_milli, format_number
 from rmctl.resources.records.resource_usage import Amounts
 from rmctl.resources.status.claims import Claimed, claimed_gpus
 from rmctl.resources.wire import status_document

@@ -6,11 +6,10 @@ import math
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from rmctl.api.http.job_usage import MIB
 from rmctl.api.http.usage_history import INTERVAL_SECONDS, Point
 from rmctl.resources.durations import format_age
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.quantities import format_bytes, format_milli
+from rmctl.resources.quantities import MIB, format_bytes, format_milli
 
 WIDTH, HEIGHT = 480, 100
 HEADROOM = 1.5

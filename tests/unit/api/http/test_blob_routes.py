@@ -10,7 +10,7 @@ import httpx
 import pytest
 
 from rmctl.api.http.services import Caller
-from rmctl.resources.records.blobs import MIB
+from rmctl.resources.quantities import MIB
 from rmctl.store.specs import blobs
 from tests.support.archives import Packed, member, packed
 from tests.support.builders import a_bundle, a_job_entry
