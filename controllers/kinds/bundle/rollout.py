@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
 from rmctl.controllers.kinds.bundle.addresses import hold_reason
 from rmctl.controllers.kinds.bundle.backend_checks import as_seen_by_edge, describe_unreachable
-from rmctl.controllers.kinds.bundle.fallback import Fallback, fall_back
+from rmctl.controllers.kinds.bundle.fallback import fall_back
 from rmctl.controllers.kinds.bundle.surplus import RECHECK_SECONDS, Surplus, keep_surplus
 from rmctl.controllers.kinds.bundle.traffic_verdicts import judge_traffic, with_late_watch
 from rmctl.controllers.kinds.bundle.view import BundleView, Peers
@@ -70,6 +70,45 @@ class RolloutPlan:
         return self.rollout.phase != "idle"
 
 
+@dataclass(frozen=True)
+class _Draft:
+    """What `next_batch` will see. The steps refine `before` and `members`, and fill in the fields with defaults."""
+
+    bundle: Bundle
+    view: BundleView
+    now: float
+    version: Version
+    policy: Policy
+    first: Role
+    """The replica that is updated first."""
+    jobs: Mapping[str, Job]
+    desired: Mapping[str, JobSpec]
+    before: Rollout
+    members: list[RolloutMember]
+    verdicts: dict[str, TrafficVerdict] = field(default_factory=dict)
+    baselines: dict[str, TrafficBaseline] = field(default_factory=dict)
+    ended: frozenset[str] = frozenset()
+    spared: frozenset[str] = frozenset()
+    held: frozenset[str] = frozenset()
+    """The jobs that keep their spec, whatever the batch says."""
+    good: Mapping[str, ExpectedJob] = field(default_factory=dict)
+    """The last good version of the jobs that receive it if they are held."""
+
+    @property
+    def is_new(self) -> bool:
+        """Whether the stored rollout was for another version."""
+        return self.before.target != self.version.target
+
+    def batch_of(self, candidates: Iterable[RolloutMember]) -> RolloutBatch:
+        """Leave out the spared jobs, unless a halt or a pause holds them: it must last until they are started."""
+        current = [member for member in candidates if member.name not in self.ended]
+        batch = next_batch(current, self.version, self.policy, self.before, self.now)
+        if not self.spared or (batch.progress.is_in_doubt and self.spared.isdisjoint(batch.release)):
+            return batch
+        others = [member for member in current if member.name not in self.spared]
+        return next_batch(others, self.version, self.policy, self.before, self.now)
+
+
 def plan_rollout(
     bundle: Bundle,
     expected: Sequence[ExpectedJob],
@@ -79,93 +118,174 @@ def plan_rollout(
     standby: Role = "backup",
 ) -> RolloutPlan:
     """A rollout begins with the replica `standby`, and keeps to that order even after a switch."""
+    draft = _begin(bundle, expected, documents, view, now, standby)
+    for step in STEPS:
+        draft = step(draft)
+    return _conclude(draft, expected)
+
+
+def _begin(
+    bundle: Bundle,
+    expected: Sequence[ExpectedJob],
+    documents: Mapping[str, Document],
+    view: BundleView,
+    now: float,
+    standby: Role,
+) -> _Draft:
     version = _version(expected)
     before = _with_changed_replicas(bundle.status.rollout, expected, version)
     first = before.first if before.is_active and before.target == version.target else standby
     jobs = {job.name: job for job in view.jobs}
-    desired = {
-        expected_job.key.wire: _desired_spec(expected_job, documents[expected_job.key.wire])
-        for expected_job in expected
-    }
-    members = [
-        _member(bundle, expected_job, desired[expected_job.key.wire], jobs.get(expected_job.key.wire), view, now)
-        for expected_job in expected
-    ]
-    if first == "primary":
-        members = [changed(member, backup=not member.backup) for member in members]
-    if view.checks:
-        members = [as_seen_by_edge(member, jobs.get(member.name), view) for member in members]
-    members = _with_split_gangs(members, desired, jobs)
+    desired = {job.key.wire: _desired_spec(job, documents[job.key.wire]) for job in expected}
+    members = [_member(bundle, job, desired[job.key.wire], jobs.get(job.key.wire), view, now) for job in expected]
     outdated = ((jobs[member.name].spec, desired[member.name]) for member in members if member.state == "outdated")
     policy = policy_of(bundle, view.change, outdated)
-    verdicts: dict[str, TrafficVerdict] = {}
-    baselines: dict[str, TrafficBaseline] = {}
-    if view.routes or before.baselines:
-        members, verdicts, baselines = judge_traffic(
-            bundle, before, members, desired, version=version, policy=policy, view=view, now=now
-        )
-    ended = {name for name, spec in desired.items() if spec.is_over(now)}  # they take any spec, and cannot fail it
-    if ended and before.halt is not None and before.halt.job in ended:
-        before = updated(before, halt=None)
-    fallback = Fallback(members, {}, frozenset())
-    if before.halt is not None and before.target == version.target:
-        fallback = fall_back(bundle, members, desired, view)
-        members = fallback.members
-    spared = _stopped_midway(members, jobs) if before.target == version.target else frozenset()
+    return _Draft(bundle, view, now, version, policy, first, jobs, desired, before, members)
 
-    def batch_of(candidates: Iterable[RolloutMember]) -> RolloutBatch:
-        """Leave out the spared jobs, unless a halt or a pause holds them: it must last until they are started."""
-        current = [member for member in candidates if member.name not in ended]
-        batch = next_batch(current, version, policy, before, now)
-        if not spared or (batch.progress.is_in_doubt and spared.isdisjoint(batch.release)):
-            return batch
-        return next_batch([member for member in current if member.name not in spared], version, policy, before, now)
 
-    good: Mapping[str, ExpectedJob] = {}
-    if view.good_version is not None:
-        so_far = batch_of(member for member in members if member.state != "missing")
-        is_new = before.target != version.target
-        if unproven := _unproven_groups(members, so_far, policy, is_new=is_new):
-            good = _good_versions(members, desired, unproven, expand_good_version(bundle, view.good_version))
-            members = [changed(member, state="outdated") if member.name in good else member for member in members]
-    batch = batch_of(members)
-    updated_count = sum(member.state == "ready" or (member.exempt and member.state == "unready") for member in members)
-    rollout = Rollout.of(
-        batch.progress,
-        phase=_phase(batch, members, policy, first),
-        updated=updated_count,
-        total=len(members),
-        first=first if batch.progress.is_active else "backup",
-        unreachable=describe_unreachable(batch.waiting_for, view) or "",
-        traffic=verdicts,
-        baselines=baselines,
+def _order_replicas(draft: _Draft) -> _Draft:
+    """`next_batch` begins with the members that are marked as `backup`."""
+    if draft.first == "backup":
+        return draft
+    return changed(draft, members=[changed(member, backup=not member.backup) for member in draft.members])
+
+
+def _await_edge(draft: _Draft) -> _Draft:
+    if not draft.view.checks:
+        return draft
+    members = [as_seen_by_edge(member, draft.jobs.get(member.name), draft.view) for member in draft.members]
+    return changed(draft, members=members)
+
+
+def _mark_split_gangs(draft: _Draft) -> _Draft:
+    """Mark the outdated members of resized gangs. Jobs are created and deleted even while a rollout is halted."""
+    if all(member.state != "outdated" for member in draft.members):
+        return draft
+    sizes = Counter(member.group for member in draft.members)
+    begun = {each.group for each in draft.members if each.state != "outdated" and draft.desired[each.name].gang_size}
+
+    def splits_gang(member: RolloutMember) -> bool:
+        if member.state != "outdated":
+            return False
+        return member.group in begun or draft.jobs[member.name].spec.gang_size not in (None, sizes[member.group])
+
+    members = [changed(member, splits_gang=True) if splits_gang(member) else member for member in draft.members]
+    return changed(draft, members=members)
+
+
+def _judge_traffic(draft: _Draft) -> _Draft:
+    if not (draft.view.routes or draft.before.baselines):
+        return draft
+    members, verdicts, baselines = judge_traffic(
+        draft.bundle,
+        draft.before,
+        draft.members,
+        draft.desired,
+        version=draft.version,
+        policy=draft.policy,
+        view=draft.view,
+        now=draft.now,
     )
-    if baselines and not rollout.is_active:
-        rollout = with_late_watch(rollout, before, now)
-    backup_problem = _unschedulable_backup(members, jobs) if batch.held and not policy.all_at_once else ""
-    surplus = keep_surplus(bundle, expected, jobs, rollout, view.obstacles)
-    next_check = earliest((batch.next_check, rollout.counted_until, now + RECHECK_SECONDS if surplus.jobs else None))
+    return changed(draft, members=members, verdicts=verdicts, baselines=baselines)
+
+
+def _excuse_ended_jobs(draft: _Draft) -> _Draft:
+    """A job that is past its end time takes any spec, and cannot fail it."""
+    ended = frozenset(name for name, spec in draft.desired.items() if spec.is_over(draft.now))
+    before = draft.before
+    if before.halt is not None and before.halt.job in ended:
+        before = updated(before, halt=None)
+    return changed(draft, before=before, ended=ended)
+
+
+def _fall_back_if_halted(draft: _Draft) -> _Draft:
+    if draft.before.halt is None or draft.is_new:
+        return draft
+    fallback = fall_back(draft.bundle, draft.members, draft.desired, draft.view)
+    return changed(draft, members=fallback.members, held=fallback.held, good=fallback.reverted)
+
+
+def _spare_stopped_jobs(draft: _Draft) -> _Draft:
+    """Spare the outdated jobs that are still running after `rmctl stop`. The new spec would only end them."""
+    if draft.is_new:
+        return draft
+    outdated = (member.name for member in draft.members if member.state == "outdated" and not member.splits_gang)
+    return changed(draft, spared=frozenset(name for name in outdated if draft.jobs[name].outlasts_stop))
+
+
+def _add_jobs_with_good_version(draft: _Draft) -> _Draft:
+    """A missing job of an entry whose new version is unproven starts with the last good one, and waits its turn."""
+    if draft.view.good_version is None:
+        return draft
+    so_far = draft.batch_of(member for member in draft.members if member.state != "missing")
+    unproven = _unproven_groups(draft.members, so_far, draft.policy, is_new=draft.is_new)
+    if not unproven:
+        return draft
+    expanded = expand_good_version(draft.bundle, draft.view.good_version)
+    good = _good_versions(draft.members, draft.desired, unproven, expanded)
+    members = [changed(member, state="outdated") if member.name in good else member for member in draft.members]
+    return changed(draft, members=members, good={**good, **draft.good})
+
+
+STEPS: tuple[Callable[[_Draft], _Draft], ...] = (
+    # First, because the edge is not awaited for a standby replica that goes second.
+    _order_replicas,
+    # Before the traffic is judged, because a job's watch begins only once the edge has reached it.
+    _await_edge,
+    # These two need to know which jobs really have the old spec. The steps below mark others as outdated too.
+    _mark_split_gangs,
+    _judge_traffic,
+    # Before the fallback, because it may lift the halt.
+    _excuse_ended_jobs,
+    _fall_back_if_halted,
+    # After the fallback, whose jobs may have been stopped too. A job that splits a gang is never spared.
+    _spare_stopped_jobs,
+    # Last, because it asks what the batch would be without the missing jobs.
+    _add_jobs_with_good_version,
+)
+
+
+def _conclude(draft: _Draft, expected: Sequence[ExpectedJob]) -> RolloutPlan:
+    members, policy = draft.members, draft.policy
+    batch = draft.batch_of(members)
+    rollout = _status_of(draft, batch)
+    surplus = keep_surplus(draft.bundle, expected, draft.jobs, rollout, draft.view.obstacles)
+    recheck_at = draft.now + RECHECK_SECONDS if surplus.jobs else None
+    held = batch.held | draft.held
+    spared = draft.spared - draft.ended
     plan = RolloutPlan(
         rollout,
-        batch.held | fallback.held | (spared - ended),
-        next_check,
-        spared=spared - ended,
-        backup_problem=backup_problem or "",
+        held | spared,
+        earliest((batch.next_check, rollout.counted_until, recheck_at)),
+        spared=spared,
         surplus=surplus,
         is_stopped=rollout.is_in_doubt,
-        added={name: job for name, job in {**good, **fallback.reverted}.items() if name in batch.held | fallback.held},
+        added={name: job for name, job in draft.good.items() if name in held},
     )
+    if batch.held and not policy.all_at_once and (problem := _unschedulable_backup(members, draft.jobs)):
+        plan = changed(plan, backup_problem=problem)
     if rollout.halt is None:
-        progress = describe_wait(batch, policy, bundle)
+        progress = describe_wait(batch, policy, draft.bundle)
         return changed(plan, progress=progress) if progress else plan
     unchanged = f"; {len(batch.held)} of {counted(len(members), 'job')} unchanged" if batch.held else ""
     return changed(plan, failed=rollout.halt.message + unchanged)
 
 
-def _stopped_midway(members: Sequence[RolloutMember], jobs: Mapping[str, Job]) -> frozenset[str]:
-    """Return the outdated jobs that are still running after `rmctl stop`. The new spec would only end them."""
-    outdated = (member.name for member in members if member.state == "outdated" and not member.splits_gang)
-    return frozenset(name for name in outdated if jobs[name].outlasts_stop)
+def _status_of(draft: _Draft, batch: RolloutBatch) -> Rollout:
+    members = draft.members
+    rollout = Rollout.of(
+        batch.progress,
+        phase=_phase(batch, members, draft.policy, draft.first),
+        updated=sum(member.state == "ready" or (member.exempt and member.state == "unready") for member in members),
+        total=len(members),
+        first=draft.first if batch.progress.is_active else "backup",
+        unreachable=describe_unreachable(batch.waiting_for, draft.view) or "",
+        traffic=draft.verdicts,
+        baselines=draft.baselines,
+    )
+    if draft.baselines and not rollout.is_active:
+        return with_late_watch(rollout, draft.before, draft.now)
+    return rollout
 
 
 def _with_changed_replicas(before: Rollout, expected: Sequence[ExpectedJob], version: Version) -> Rollout:
@@ -239,23 +359,6 @@ def _member(
         member = changed(member, state=state, starts=True, exempt=False, stopped=False, failure=failure)
     will_retry = job.status.history_generation < bundle.history_generation
     return changed(member, stuck="") if will_retry else member
-
-
-def _with_split_gangs(
-    members: list[RolloutMember], desired: Mapping[str, JobSpec], jobs: Mapping[str, Job]
-) -> list[RolloutMember]:
-    """Mark the outdated members of resized gangs. Jobs are created and deleted even while a rollout is halted."""
-    if all(member.state != "outdated" for member in members):
-        return members
-    sizes = Counter(member.group for member in members)
-    begun = {member.group for member in members if member.state != "outdated" and desired[member.name].gang_size}
-    return [
-        changed(member, splits_gang=True)
-        if member.state == "outdated"
-        and (member.group in begun or jobs[member.name].spec.gang_size not in (None, sizes[member.group]))
-        else member
-        for member in members
-    ]
 
 
 def _uses_disturbed_job(expected_job: ExpectedJob, neighbours: Peers) -> bool:
