@@ -90,11 +90,11 @@ def _template_of(bundle: Bundle, entry: Document) -> Ref:
 
 
 def _find_unheard_job(tx: Tx, bundle: Bundle, entry: str) -> tuple[str, str] | None:
-    """Return the names of a job and of its silent or lost node. `rmctl node lost` says that nothing runs there."""
+    """Return the names of a job and of its node that is out of contact. After `rmctl node lost`, nothing runs there."""
     for job in (job for job in list_jobs(tx, bundle.uid) if job.spec.entry == entry):
         for name in sorted(_nodes_of(tx, job)):
             node = resources.by_name(tx, Node, name)
-            if node is not None and node.status.is_awaited:
+            if node is not None and node.status.is_out_of_contact and not node.status.given_up:
                 return job.name, name
     return None
 

@@ -74,7 +74,7 @@ def warn_of_lost_edge_node(tx: Tx, before: Node, after: Node) -> Iterator[str]:
 
 def warn_of_deleted_edge_node(tx: Tx, node: Node, _caller: object) -> Iterator[str]:
     """A responding agent stops its proxies, and a cloud instance is terminated."""
-    if node.spec.provider == "agent" and node.status.is_unresponsive:
+    if node.spec.provider == "agent" and node.status.is_out_of_contact:
         yield from _warn_of_freed_ports(tx, node)
 
 

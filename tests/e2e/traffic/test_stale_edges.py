@@ -146,6 +146,15 @@ def test_giving_up_an_edge_node_warns_that_its_proxy_may_reach_another_bundle(
     assert [declare_lost(name) for name in ("node/a", "node/a", "node/c")] == [[warning], [], []]
 
 
+def test_deleting_an_edge_node_warns_if_it_has_not_connected_since_the_server_started(fleet: TrafficFleet) -> None:
+    serve(fleet, PLAIN)
+    del fleet.agents["a"]
+    fleet.restart_server()
+    with fleet.store.read() as tx:
+        (warning,) = hooks_of("node").deletion_warnings(tx, resources.get(tx, ref_of("node/a")), None)
+    assert "could send its clients to the wrong bundle" in warning
+
+
 def test_a_recovering_job_takes_the_port_only_as_a_last_resort_and_warns(fleet: TrafficFleet) -> None:
     leave_stale(fleet)
     run(fleet, "intranet")

@@ -73,6 +73,18 @@ def test_an_undo_keeps_stop_while_the_node_is_silent(fleet, user):
     assert fleet.get(BUNDLE).document == version("1", onDisconnect="stop")
 
 
+def test_an_undo_keeps_hold_while_the_node_has_not_connected_since_a_restart_of_the_server(fleet, user):
+    fail(user, "hold", "undo")
+    node = fleet.get(WEB).status.node
+    cut_off = fleet.agents.pop(node)
+    fleet.restart_server()
+    assert user.undo(BUNDLE)["keptFields"] == ["jobs[web].onDisconnect"]
+    fleet.advance(180, step=10)
+    assert fleet.get(f"node/{node}").status.phase == "lost"
+    assert [instance.alive for instance in cut_off.instances.values()].count(True) == 1
+    assert count_instances(fleet) == 0
+
+
 @variants("undone", TEMPLATE, BUNDLE)
 def test_an_undo_keeps_a_rule_that_comes_from_a_template(fleet, user, undone):
     user.apply(TEMPLATE, {"command": ["run"]})
