@@ -346,6 +346,8 @@ TRAFFIC_ALERT_SECONDS: Mapping[Nature, int] = {"blocked": 30, "needsOperator": 3
 
 QUEUED: Final = "Queued"
 PROTECTED: Final = "Protected"
+UNHEARD: Final = "Unheard"
+"""The Ready reason of a node that has not connected since the server started."""
 UNRECONCILED: Final = "-"
 """The reason that is shown while the status lags behind the spec."""
 

@@ -28,9 +28,10 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import job_display_name
 from rmctl.resources.quantities import format_bytes
+from rmctl.resources.reasons import UNHEARD
+from rmctl.resources.records.agent_report import UNRESPONSIVE_PHASES
 from rmctl.resources.records.copies import Snapshot, find_latest, list_origins
 from rmctl.resources.records.messages import abridged
-from rmctl.resources.status.health import UNHEARD, UNRESPONSIVE_PHASES
 
 DECOMPRESSORS = {b"\x1f\x8b": "zcat", b"\x28\xb5\x2f\xfd": "zstdcat", b"\xfd7zXZ": "xzcat"}
 BUNDLE_RESTORES_SINCE = INCOMPLETE_BACKUPS_SINCE = "0.4.0"

@@ -9,10 +9,10 @@ from pydantic import Field
 from rmctl.resources import conditions
 from rmctl.resources.kinds.pool import InstanceShape, Machine, RootVolume
 from rmctl.resources.model import Bool, Frozen, Instant, Number, Text
-from rmctl.resources.records.agent_report import NodeFacts
+from rmctl.resources.reasons import UNHEARD
+from rmctl.resources.records.agent_report import UNRESPONSIVE_PHASES, NodeFacts
 from rmctl.resources.records.allocation import is_available
 from rmctl.resources.resource import ManagedResource, Spec, Status
-from rmctl.resources.status.health import UNHEARD, UNRESPONSIVE_PHASES
 
 NodePhase = Literal["prospective", "booting", "running", "silent", "stopping", "terminated", "released", "lost"]
 

@@ -14,6 +14,8 @@ from rmctl.resources.devices import Device
 from rmctl.resources.records.exits import ExitCause
 from rmctl.resources.records.floating import Rank
 
+UNRESPONSIVE_PHASES = ("silent", "lost")
+"""The phases of a node whose heartbeats have stopped."""
 HEARTBEATS_PER_TIMEOUT = 4
 InstanceState = Literal["prepared", "starting", "running", "ready", "stopping", "exited"]
 

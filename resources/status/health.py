@@ -15,10 +15,6 @@ if TYPE_CHECKING:  # the CLI does not load the models
     from rmctl.resources.conditions import Condition
     from rmctl.resources.resource import ManagedResource
 
-UNHEARD: Final = "Unheard"
-"""The Ready reason of a node that has not connected since the server started."""
-UNRESPONSIVE_PHASES = ("silent", "lost")
-"""The phases of a node whose heartbeats have stopped."""
 CHANGE_GRACE_SECONDS = 300.0
 TASK_KINDS = frozenset({"reservation", "migration", "drain", "interruption"})
 """The kinds that are omitted from listings once they have ended. Jobs and bundles stay listed, for their results."""

@@ -16,8 +16,7 @@ from rmctl.resources import conditions
 from rmctl.resources.conditions import condition
 from rmctl.resources.instants import instant
 from rmctl.resources.names import Ref, bundle_of
-from rmctl.resources.reasons import meaning_of
-from rmctl.resources.status.health import UNHEARD
+from rmctl.resources.reasons import UNHEARD, meaning_of
 from rmctl.store import resources
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import allocations, changes, node_facts

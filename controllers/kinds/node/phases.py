@@ -19,8 +19,7 @@ from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.node import Node, NodePhase
 from rmctl.resources.kinds.pool import Brake, Disconnect, PoolSpec
 from rmctl.resources.reasons import Reason
-from rmctl.resources.records.agent_report import DatabaseMismatch, NodeFacts
-from rmctl.resources.status.health import UNRESPONSIVE_PHASES
+from rmctl.resources.records.agent_report import UNRESPONSIVE_PHASES, DatabaseMismatch, NodeFacts
 from rmctl.resources.values import changed
 from rmctl.store.capacity import unheard
 

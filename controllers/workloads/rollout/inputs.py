@@ -35,14 +35,13 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.rollout import GUARDED_MIN_READY_SECONDS, RolloutCause, RolloutProgress
 from rmctl.resources.model import updated
-from rmctl.resources.reasons import PROTECTED, meaning_of
+from rmctl.resources.reasons import PROTECTED, UNHEARD, meaning_of
 from rmctl.resources.records.clock_jump import ClockJump
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import FAILURE_CAUSES, exit_status
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.secret_references import secret_references, whole_secrets
-from rmctl.resources.status.health import UNHEARD
 from rmctl.resources.values import changed
 
 MAX_NAMED = 3
