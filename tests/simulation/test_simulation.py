@@ -22,7 +22,6 @@ from tests.support.sampling import share
 
 ROOT = Path(__file__).resolve().parents[2]
 SEEDS_PER_PROFILE = share(3)
-QUICK_PROFILES = ("all", "clouds", "compose", "drains", "mixed", "moves", "volumes")
 DIGEST = """
 from tests.simulation.quiet import log_nothing
 from tests.simulation.world import World
@@ -49,7 +48,7 @@ def seeds_in(file: str) -> Iterator[Pin]:
     "pin",
     [
         *(
-            pytest.param(Pin(name, 1 + n), marks=() if name in QUICK_PROFILES else pytest.mark.slow)
+            pytest.param(Pin(name, 1 + n), marks=pytest.mark.slow)
             for name, profile in PROFILES.items()
             if not (profile.groups or profile.combines_groups)  # these need traits, so the files have their samples
             for n in range(SEEDS_PER_PROFILE)

@@ -20,7 +20,7 @@ from tests.support.scripted_arrays import Array, a_batch, outcomes
 from tests.support.scripted_server import ScriptedServer, a_scripted_server
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.anyio, pytest.mark.quick]
+pytestmark = pytest.mark.anyio
 SECRET = "correct-horse-battery"
 RECORD_START = "echo $RM_TASK_INDEX >> started"
 BLOCK_IN_TASK_1 = f"{RECORD_START}; if [ $RM_TASK_INDEX = 1 ]; then echo blocked; echo $$ > pid; exec sleep 1000; fi"

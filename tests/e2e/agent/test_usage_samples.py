@@ -18,7 +18,6 @@ WORK = f"import time\nwhile time.process_time() < 0.2: pass\ndata = b'x' * {64 *
 GPUS = [f"GPU-0000000{number}-0000-0000-0000-000000000000" for number in range(3)]
 
 
-@pytest.mark.quick
 async def test_usage_includes_child_processes_and_short_jobs_keep_their_totals(tmp_path: Path) -> None:
     async with a_scripted_server(tmp_path, heartbeat_seconds=0.1) as server:
         running, short = (

@@ -23,7 +23,6 @@ from rmctl.store.specs import managed_fields
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.http_serving import API, ApiServer, a_document, serving
 
-pytestmark = pytest.mark.quick
 JOB = Ref("job", "ch-1.primary.web", "default")
 JOBS = "namespaces/default/jobs"
 

@@ -20,7 +20,6 @@ from tests.support.builders import a_bundle
 from tests.support.http_serving import API, ApiServer, a_document, serving
 from tests.support.stores import bypass_writer
 
-pytestmark = pytest.mark.quick
 START = Effect("StartJob", "start/1/1", "agents", {"x": 1}, target="node-a")
 BUNDLE = Ref("bundle", "ch-1", "default")
 

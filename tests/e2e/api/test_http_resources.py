@@ -10,8 +10,6 @@ from tests.fixtures.api_servers import api_with_pool  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.http_serving import API, a_document, serving
 
-pytestmark = pytest.mark.quick
-
 
 def outcomes(response):
     """Returns (kind, name, outcome) for each item of a batch response."""

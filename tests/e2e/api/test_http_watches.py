@@ -12,8 +12,6 @@ from tests.fixtures.api_servers import api_with_pool  # noqa: F401
 from tests.support.builders import a_bundle
 from tests.support.http_serving import API, a_document
 
-pytestmark = pytest.mark.quick
-
 
 def seen(event):
     return event["type"], event["object"]["metadata"].get("name")

@@ -15,7 +15,6 @@ from tests.support.cli_runs import CliResult
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.quick
 SHORT = """\
 apiVersion: rmctl/v1
 kind: bundle

@@ -47,7 +47,6 @@ def test_the_pushed_digest_is_deployed_and_a_failure_changes_nothing(shop, site,
     assert shop.spec() == before
 
 
-@pytest.mark.quick
 def test_nothing_is_built_without_an_explicit_registry_or_with_unknown_keys(shop, monkeypatch, tmp_path):
     monkeypatch.setenv("PATH", str(tmp_path))
     for service, flags, problem in [

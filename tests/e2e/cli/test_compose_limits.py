@@ -12,7 +12,6 @@ from tests.fixtures.compose_server import served_compose_project  # noqa: F401
 from tests.support.compose_project import Shop, write
 from tests.support.fleet import a_fleet
 
-pytestmark = pytest.mark.quick
 APPLY = "apply -f compose.yaml"
 LIMITS = "cpus: 0.5, pids_limit: 8"
 ENFORCED = {"cpuLimit": 0.5, "pidsLimit": 8}

@@ -12,7 +12,6 @@ from tests.fixtures.compose_server import served_compose_project  # noqa: F401
 from tests.support.compose_project import Shop, write
 from tests.support.stored_volumes import put_volume
 
-pytestmark = pytest.mark.quick
 APPLY = "apply -f compose.yaml"
 FILE = """\
 services:

@@ -24,7 +24,6 @@ from tests.support.builders import a_pool
 from tests.support.compose_project import COMPOSE, PASSWORD, Shop, write
 from tests.support.http_serving import API, a_document
 
-pytestmark = pytest.mark.quick
 POOL = json.dumps({"apiVersion": "rmctl/v1", "kind": "pool", "metadata": {"name": "second"}, "spec": a_pool()})
 
 

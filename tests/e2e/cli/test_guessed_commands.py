@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.support.fleet import a_fleet
 from tests.support.waiting import until
 
@@ -48,7 +46,6 @@ GUESSES = (
 """Each guess, its exit code, and a part of its output. A guess that fails must name the command that works."""
 
 
-@pytest.mark.quick
 def test_a_guess_works_or_names_the_exact_command(tmp_path):
     (manifest := tmp_path / "bundles.yaml").write_text(BUNDLES, encoding="utf-8")
     with a_fleet() as fleet:

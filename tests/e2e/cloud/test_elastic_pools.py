@@ -29,7 +29,6 @@ pool/cloud would spend 0.1 per hour; currently 0 per hour
 
 
 @pytest.mark.req("F9", "F12", "F29", "F251", "F252")
-@pytest.mark.quick
 def test_two_jobs_share_one_instance_that_is_terminated_when_idle(cloud):
     fleet, site = cloud
     planned = fleet.rmctl("plan", "-f", "-", stdin=FLEET)

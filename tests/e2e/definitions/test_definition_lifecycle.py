@@ -99,7 +99,6 @@ def serve(fleet: Fleet) -> None:
 
 
 @pytest.mark.req("T47", "T48", "T54")
-@pytest.mark.quick
 def test_a_custom_resource_is_created_patched_and_deleted(fleet: Fleet) -> None:
     put(fleet, "site")
     serve(fleet)

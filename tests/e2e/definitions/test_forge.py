@@ -449,7 +449,6 @@ def fleet(serving: ForgeServer) -> Iterator[Fleet]:
 
 
 @pytest.mark.req("CA1", "T57")
-@pytest.mark.quick
 def test_a_pull_request_goes_from_red_checks_to_merged(serving: ForgeServer, fleet: Fleet) -> None:
     """The merge response is lost in transit, and the credential is never stored."""
     serving.pull.checks, serving.pull.mends = {"build": "success", "test": "failure"}, ("test",)

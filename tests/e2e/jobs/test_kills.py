@@ -98,7 +98,6 @@ def verified_pids(stage: Stage) -> dict[str, int]:
 
 
 @pytest.mark.req("F124", "F125")
-@pytest.mark.quick
 def test_a_killed_job_restarts_once_and_the_restart_is_counted(stage: Stage) -> None:
     before = verified_pids(stage)
     os.kill(before["pair.primary.hold"], signal.SIGKILL)
@@ -111,7 +110,6 @@ def test_a_killed_job_restarts_once_and_the_restart_is_counted(stage: Stage) -> 
     assert {name for name in after if after[name] != before[name]} == {"pair.primary.hold"}
 
 
-@pytest.mark.quick
 def test_killing_the_server_restarts_no_jobs(stage: Stage) -> None:
     before = verified_pids(stage)
     kill(stage.server)
@@ -121,7 +119,6 @@ def test_killing_the_server_restarts_no_jobs(stage: Stage) -> None:
     assert {status["restarts"].get("failed", 0) for status in stage.jobs().values()} == {0}
 
 
-@pytest.mark.quick
 def test_a_restarted_agent_adopts_its_jobs(stage: Stage) -> None:
     before = verified_pids(stage)
     for name, process in list(stage.agents.items()):

@@ -87,7 +87,6 @@ def test_jobs_that_fit_nowhere_are_reported_and_stay_after_the_timeout(fleet: Fl
     assert read(fleet, "job/ch/primary/j0")["status"]["restarts"]["lastHour"] == 0
 
 
-@pytest.mark.quick
 def test_concurrent_drains_never_stop_both_replicas_of_a_bundle(fleet: Fleet) -> None:
     fleet.agent("a", "--capacity", "1")
     fleet.agent("b", "--capacity", "1")

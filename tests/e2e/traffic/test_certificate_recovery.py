@@ -22,7 +22,6 @@ from tests.support.elastic_fleet import ref_of
 from tests.support.failover_bundle import ACME, HOST, run
 from tests.support.traffic_fleet import TrafficFleet
 
-pytestmark = pytest.mark.quick
 ROUTE = f"route/{HOST}"
 DAY = 86400
 

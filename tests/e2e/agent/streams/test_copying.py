@@ -48,7 +48,6 @@ def fleet() -> Iterator[Fleet]:
         assert "Traceback" not in (fleet.directory / "agent.log").read_text()
 
 
-@pytest.mark.quick
 def test_a_tree_returns_identical_from_a_running_job(fleet: Fleet, tmp_path: Path) -> None:
     tree = a_tree(tmp_path / "tree")
     succeed(fleet, "cp", str(tree), "shop:")

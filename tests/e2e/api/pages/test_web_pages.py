@@ -17,8 +17,6 @@ from tests.support.builders import a_job_spec
 from tests.support.html_pages import HTML, Page, see
 from tests.support.http_serving import API, TOKEN, USER, ApiServer, a_document, serving
 
-pytestmark = pytest.mark.quick
-
 
 def put_node(served: ApiServer) -> None:
     def write(tx: Any) -> None:
