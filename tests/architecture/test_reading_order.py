@@ -6,11 +6,12 @@ import ast
 import re
 from pathlib import Path
 
-from tests.architecture.tree import ROOT
+from tests.architecture.tree import ROOT, contract
 
 PAGE = (ROOT / "docs" / "internals" / "architecture.md").read_text(encoding="utf-8")
 STEP = re.compile(r"`([\w/]+\.py): ([\w., ]+)`")
 FILE = re.compile(r"`([\w/]+\.py)[`:]")
+PATH = re.compile(r"`(\w+/[\w/.]+)`")
 
 
 def definitions(path: Path) -> set[str]:
@@ -25,6 +26,13 @@ def definitions(path: Path) -> set[str]:
 
 def test_every_file_on_the_page_exists() -> None:
     assert [file for file in FILE.findall(PAGE) if not (ROOT / file).is_file()] == []
+
+
+def test_the_map_names_only_what_exists_and_the_leaves_of_the_import_contract() -> None:
+    woven, leaves = PAGE.partition("## Map of features")[2].partition("\n## ")[0].split("*leaves*")
+    assert [path for path in PATH.findall(woven) if not (ROOT / path).exists()] == []
+    protected = contract("Leaves are imported only at their entry points")["protected_modules"]
+    assert sorted(f"rmctl.{path.replace('/', '.')}" for path in PATH.findall(leaves)) == sorted(protected)
 
 
 def test_every_function_on_the_page_is_defined_in_its_file() -> None:

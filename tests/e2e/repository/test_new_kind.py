@@ -7,8 +7,12 @@ import json
 import os
 import re
 import shutil
+import signal
+import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import httpx
@@ -95,6 +99,8 @@ class LeasePresenter(Presenter[Lease]):
 NAME_LINE = '    KindName("lease", "leases", ("ls",), order=80),\n'
 KIND_LINE = '    Kind.of("lease", Lease, LeaseSpec, LeaseStatus),\n'
 CONTROLLER_LINE = "    LeaseController(),\n"
+FUTURE = "from __future__ import annotations\n"
+EXAMPLE = (ROOT / "CONTRIBUTING.md").read_text().partition("## A small controller")[2].partition("\n## ")[0]
 LEASE = {
     "apiVersion": "rmctl/v1",
     "kind": "lease",
@@ -139,7 +145,24 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
         ),
     ]
     assert changes == [["+", "+"], ["+", "+"]]
+    add_the_example_kind(directory)
     return directory
+
+
+def add_the_example_kind(directory: Path) -> None:
+    """Save the files of CONTRIBUTING's controller, and add the lines of its table."""
+    modules = {}
+    for path, code in re.findall(r"```python\n# (\S+)\n(.*?)```", EXAMPLE, re.DOTALL):
+        (directory / path).write_text(code)
+        modules |= dict.fromkeys(re.findall(r"^class (\w+)", code, re.MULTILINE), path[:-3].replace("/", "."))
+    for path, place, name, line in re.findall(
+        r"^\| `(\S+)` \| (in|before) `(\w+)` \| `(.+)` \|$", EXAMPLE, re.MULTILINE
+    ):
+        text = (directory / path).read_text()
+        anchor = re.search(rf"^ *{name}(: .*)? = .*\n", text, re.MULTILINE)
+        at = anchor.end() if place == "in" else anchor.start()
+        imports = "".join(f"from rmctl.{modules[word]} import {word}\n" for word in re.findall(r"Note\w*", line))
+        (directory / path).write_text(f"{text[:at]}{line}\n{text[at:]}".replace(FUTURE, FUTURE + imports))
 
 
 @pytest.fixture(scope="module")
@@ -157,6 +180,26 @@ def fleet(tree: Path) -> Iterator[Fleet]:
     finally:
         fleet.end()
         os.chdir(before)
+
+
+def test_the_example_controller_writes_its_line_once_although_the_server_is_killed(tree: Path) -> None:
+    (script,) = re.findall(r"```sh\n(.*?)```", EXAMPLE, re.DOTALL)
+    command = tree / ".venv" / "bin" / "rmctl"
+    command.parent.mkdir(parents=True)
+    command.write_text(f'#!/bin/sh\nexec {sys.executable} -m rmctl "$@"\n')
+    command.chmod(0o755)
+    with tempfile.TemporaryDirectory() as home:  # a socket's path must be short
+        environment = {"PATH": os.environ["PATH"], "HOME": home, "TMPDIR": home}
+        shell = subprocess.Popen(
+            ["sh", "-c", script], cwd=tree, env=environment, stdout=subprocess.PIPE, text=True, process_group=0
+        )
+        try:
+            out, _ = shell.communicate()
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(shell.pid, signal.SIGKILL)
+    assert "EffectRecovered" in out
+    assert len(re.findall(r"^\[.+:append/1\] hello$", out, re.MULTILINE)) == 1
 
 
 def test_a_new_kind_is_applied_reconciled_and_displayed(fleet: Fleet) -> None:
