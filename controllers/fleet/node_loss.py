@@ -73,7 +73,7 @@ def has_machine_ended(node: Node | None) -> bool:
 def counts_as_silent_until(node: Node) -> float | None:
     """Return the Unix time until which the node counts towards a mass failure, or None if it does not count."""
     status = node.status
-    if not status.is_awaited or node.deleting or is_machine_ending(node):
+    if not status.is_missing or node.deleting or is_machine_ending(node):
         return None
     if status.phase == "silent":
         return math.inf

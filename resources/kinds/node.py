@@ -299,7 +299,7 @@ class NodeStatus(Status):
         return self.phase in UNRESPONSIVE_PHASES
 
     @property
-    def is_awaited(self) -> bool:
+    def is_missing(self) -> bool:
         """Whether the node is unresponsive but has not been given up, so that its jobs may still be running."""
         return self.is_unresponsive and not self.given_up
 

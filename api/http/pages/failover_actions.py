@@ -68,7 +68,7 @@ def _may_be_declared_lost(target: ActionTarget) -> bool:
     node = target.resource
     if not isinstance(node, Node):
         return False
-    return node.status.is_awaited and not node.status.is_shutting_down
+    return node.status.is_missing and not node.status.is_shutting_down
 
 
 def _lost_patch(target: ActionTarget, form: Form) -> Document:

@@ -194,7 +194,7 @@ def _amount(name: str, value: int) -> str:
 def _next_steps(tx: Tx, node: Node) -> tuple[str, ...]:
     if node.status.is_unheard:  # a running agent reconnects within seconds
         return (command("get", node.ref, "-w"), node_data.mark_lost_command(tx, node.name))
-    if node.status.is_awaited:
+    if node.status.is_missing:
         is_booked = any(each.reservation for each in ledger.list_allocations(tx, node=node.name))
         if is_drained(node) and not (node.status.jobs or is_booked) and not node_data.holds_data(tx, node.name):
             return (f"{command('delete', node.ref)}   # if it will not come back",)

@@ -37,7 +37,7 @@ def check_node_unused(tx: Tx, node: AnyResource, now: bool) -> None:
     if any(user.startswith("job/") for user in users):
         if is_cloud_node:
             hint = command("delete", node.ref)
-        elif node.status.is_awaited:
+        elif node.status.is_missing:
             hint = mark_lost_command(tx, node.name)  # a drain would only wait for the node
         else:
             hint = command("drain", node.name)
@@ -111,7 +111,7 @@ def _find_unresponsive_node(tx: Tx, job: Job) -> AnyResource | None:
     slots = () if job.spec.tasks is None else tasks.list_slots(tx, job.uid)
     for name in sorted(filter(None, {job.status.node, *(slot.node for slot in slots)})):
         node = resources.find(tx, Ref("node", name))
-        if node is not None and node.status.is_awaited:
+        if node is not None and node.status.is_missing:
             return node
     return None
 

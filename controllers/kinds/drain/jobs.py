@@ -176,7 +176,7 @@ def evicted_job(observed: ObservedJob, previous: DrainedJob | None, node: Node |
     """The eviction clears the job's deferral, so a recorded start problem is retained."""
     if previous is not None and previous.status == "terminated" and previous.start_problem:
         return previous
-    is_unknown = node is not None and node.status.is_awaited
+    is_unknown = node is not None and node.status.is_missing
     if observed.job is not None and observed.job.spec.tasks is not None:
         return entry(observed, "terminated", UNCONFIRMED if is_unknown else "had any unfinished tasks evicted")
     eviction = UNCONFIRMED if is_unknown else "was evicted"
