@@ -1,4 +1,4 @@
-"""`./dev` installs the locked versions, even if newer ones have been released."""
+"""`./dev` installs the locked versions, even if newer ones have been released, and shows its progress."""
 
 from __future__ import annotations
 
@@ -35,6 +35,7 @@ def build_editable(directory, config_settings=None, metadata_directory=None):
 """
 PROJECT = (
     '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]\n[project]\nname = "product"\n'
+    'version = "1.0"\n'
 )
 
 
@@ -58,8 +59,8 @@ def release(directory: Path, name: str, version: str, requires: str = "") -> str
     return f"{name}=={version} \\\n    --hash=sha256:{hashlib.sha256(wheel.read_bytes()).hexdigest()}\n"
 
 
-@pytest.mark.night
-def test_a_release_that_is_newer_than_the_lock_changes_nothing(tmp_path: Path) -> None:
+@pytest.mark.parametrize("installer", ["uv", pytest.param("pip", marks=pytest.mark.night)])
+def test_the_first_run_installs_the_locked_versions_and_names_them(tmp_path: Path, installer: str) -> None:
     """The locked `framework` requires `library[fast]`, but the lock file lists `library` without the extra."""
     released, checkout, programs = tmp_path / "released", tmp_path / "checkout", tmp_path / "programs"
     for directory in (released, checkout, programs):
@@ -75,7 +76,20 @@ def test_a_release_that_is_newer_than_the_lock_changes_nothing(tmp_path: Path) -
     for name in ("cat", "cksum", "dirname", "flock", "mkdir", "rm", "sh"):
         (programs / name).symlink_to(shutil.which(name) or name)  # keeps uv off the PATH, even if it is installed
     (programs / "python3").symlink_to(Path(sys.base_prefix) / "bin" / "python3")
+    if installer == "uv":
+        (programs / "uv").symlink_to(Path(sys.executable).with_name("uv"))
     environment = {key: value for key, value in os.environ.items() if not key.startswith(("PIP_", "UV_"))}
     environment |= {"PATH": str(programs), "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(released)}
-    result = subprocess.run([checkout / "dev", "rmctl"], env=environment, capture_output=True, text=True, check=False)
-    assert (result.returncode, result.stdout) == (0, "1.0\n"), result.stderr
+    environment |= {"UV_OFFLINE": "1", "UV_NO_CONFIG": "1", "UV_NO_CACHE": "1", "UV_FIND_LINKS": str(released)}
+    first, second = (
+        subprocess.run([checkout / "dev", "rmctl"], env=environment, capture_output=True, text=True, check=False)
+        for _ in range(2)
+    )
+    assert (first.returncode, first.stdout) == (0, "1.0\n"), first.stderr
+    assert "framework" in first.stderr
+    assert (second.returncode, second.stdout, second.stderr) == (0, "1.0\n", "")
+
+    (checkout / "requirements.lock").write_text(lock + "absent==1.0 --hash=sha256:" + "0" * 64)
+    failed = subprocess.run([checkout / "dev", "rmctl"], env=environment, capture_output=True, text=True, check=False)
+    assert (failed.returncode, failed.stdout) == (1, "")
+    assert "absent" in failed.stderr
