@@ -14,7 +14,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import named_targets
 from rmctl.cli.errors import FOUND_DIFFERENCES, UsageError
 from rmctl.cli.output.formats import emit
-from rmctl.cli.output.terminal import out, print_info, safe
+from rmctl.cli.output.terminal import flush_every_line, out, print_info, safe
 from rmctl.cli.typer_app import command_group
 from rmctl.resources.commands import command
 
@@ -114,6 +114,7 @@ def demo(
     """
     if cloud and channel:
         raise UsageError("--cloud and --channel are different demos; choose one")
+    flush_every_line()
     if channel:
         from rmctl.cli.demo.channel import run
     elif cloud:

@@ -59,7 +59,7 @@ class Processes:
         self._report = report
         self._server: subprocess.Popen[str] | None = None
         self.forge_url = ""
-        self._forge: subprocess.Popen[str] | None = None
+        self._started: list[subprocess.Popen[str]] = []
         self._agents: dict[str, subprocess.Popen[str]] = {}
         self._logs: list[IO[bytes]] = []
         self._stopping = False
@@ -67,7 +67,7 @@ class Processes:
 
     def start_forge(self) -> None:
         """Start the fake GitHub API."""
-        self._forge, line = self._start(["dev", "forge", "--listen", "127.0.0.1:0"], "forge", {})
+        _, line = self._start(["dev", "forge", "--listen", "127.0.0.1:0"], "forge", {})
         self.forge_url = line.split()[3]
         self._report("forge ready   fake GitHub API")
 
@@ -120,10 +120,8 @@ class Processes:
             _terminate(agent)
         for name in self._agents:
             self._stop_jobs(name)
-        if self._server is not None:
-            _terminate(self._server)
-        if self._forge is not None:
-            _terminate(self._forge)
+        for process in reversed(self._started):  # including one whose start was interrupted
+            _terminate(process)
         for log in self._logs:
             log.close()
 
@@ -161,6 +159,7 @@ class Processes:
             env={**os.environ, **environment},
             start_new_session=True,
         )
+        self._started.append(process)
         assert process.stdout is not None
         line = process.stdout.readline().rstrip("\n")
         if "ready" not in line:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
 import time
 from dataclasses import replace
 from importlib.util import find_spec
@@ -303,4 +302,3 @@ def print_events(session: Session) -> None:
         text = "  ".join(map(safe, cells))
         timestamp = colorize(time_of_day(event.get("lastAt")), DIM)
         out(f"{timestamp}  {colorize(text, YELLOW) if event.get('severity') == 'Warning' else text}")
-        sys.stdout.flush()

@@ -60,6 +60,12 @@ def use_utf8() -> None:
         sys.stdout.reconfigure(encoding="utf-8", errors="backslashreplace")
 
 
+def flush_every_line() -> None:
+    """Make a long-running command print as it goes, even to a pipe or a file."""
+    if hasattr(sys.stdout, "reconfigure"):
+        sys.stdout.reconfigure(line_buffering=True)
+
+
 def out(text: str = "") -> None:
     """Print one line of data on stdout. The text must already have been escaped with `safe`."""
     sys.stdout.write(text + "\n")

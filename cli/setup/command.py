@@ -8,7 +8,6 @@ import sys
 from contextlib import ExitStack
 from dataclasses import replace
 from importlib.metadata import distribution
-from io import TextIOWrapper
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
@@ -18,7 +17,7 @@ import typer
 from rmctl.cli.client.session import Session
 from rmctl.cli.commands.config import read_contexts
 from rmctl.cli.errors import CliError, UsageError
-from rmctl.cli.output.terminal import out, out_lines, print_info, safe, warn
+from rmctl.cli.output.terminal import flush_every_line, out, out_lines, print_info, safe, warn
 from rmctl.resources.commands import command_line
 from rmctl.resources.names import label_problem
 
@@ -77,8 +76,7 @@ def setup(
     """
     session: Session = context.obj
     session.output()
-    if isinstance(sys.stdout, TextIOWrapper):
-        sys.stdout.reconfigure(line_buffering=True)  # a log shows how far an interrupted run came
+    flush_every_line()  # a log shows how far an interrupted run came
     if remove:
         _check_removal(context, remove)
         from rmctl.cli.setup.removal import remove_node
