@@ -36,6 +36,7 @@ LABEL_RULE = "expected lower-case letters, digits and hyphens, starting and endi
 SUBDOMAIN = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*", re.ASCII)
 MAX_SUBDOMAIN = 253
 MAX_KEY = 512
+HASH_LENGTH = 8
 ROLES = ("primary", "backup")
 
 
@@ -138,6 +139,24 @@ def route_name(claim: str) -> str:
         return claim
     words = "-".join(re.findall(r"[a-z0-9]+", claim.lower().replace("*", "any")))
     return f"{words[: MAX_LABEL - 9].rstrip('-')}-{to_wire_name(claim)[2:10]}"
+
+
+def safe_name(text: str) -> str:
+    """Return the text if it is a valid name for a bundle, and otherwise its letters and digits, followed by its hash.
+
+    The hash keeps `feature/login` apart from `feature-login`. It never changes, because that would replace children.
+    """
+    if label_problem(text) is None:
+        return text
+    return with_hash("-".join(re.findall(r"[a-z0-9]+", text.lower())), text)
+
+
+def with_hash(name: str, identity: str) -> str:
+    """Append a hash of `identity`, shortening the name if necessary."""
+    import hashlib  # noqa: PLC0415 - imported lazily, since most commands do not need it
+
+    digest = hashlib.sha256(identity.encode(errors="backslashreplace")).hexdigest()[:HASH_LENGTH]
+    return f"{name[: MAX_LABEL - HASH_LENGTH - 1]}-{digest}".lstrip("-")
 
 
 def key_problem(key: str) -> str | None:

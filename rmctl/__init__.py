@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     )
     from rmctl.controllers.definitions.sdk.workflows import StepFailed, Workflow, WorkflowContext, workflow
     from rmctl.resources.conditions import Condition
+    from rmctl.resources.names import safe_name
     from rmctl.resources.records.effect import Absent, Applied, Deferred, Rejected, Unknown
 
 __version__ = VERSION
@@ -57,6 +58,7 @@ __all__ = [
     "condition_true",
     "condition_unknown",
     "resource_manager",
+    "safe_name",
     "workflow",
 ]
 _EXPORTS_BY_MODULE = {
@@ -82,6 +84,7 @@ _EXPORTS_BY_MODULE = {
     "rmctl.controllers.definitions.sdk.effects": ("Effect", "EffectMismatch", "ObserveFailed"),
     "rmctl.controllers.definitions.sdk.jobs": ("JobResult",),
     "rmctl.resources.conditions": ("Condition",),
+    "rmctl.resources.names": ("safe_name",),
     "rmctl.resources.records.effect": ("Absent", "Applied", "Deferred", "Rejected", "Unknown"),
 }
 

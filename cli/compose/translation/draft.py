@@ -18,6 +18,7 @@ from rmctl.cli.compose.result import NamedVolume
 from rmctl.cli.compose.translation import names
 from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.names import with_hash
 
 MAX_SECRET_BYTES = 64 * 1024
 
@@ -126,6 +127,6 @@ class BundleDraft:
             raise SettingRejected(origin, f"is {size} bytes, but the limit for a secret is {MAX_SECRET_BYTES}")
         key = names.secret_key(name)
         if self.secret_values.get(key, value) != value:  # such as a secret and a config with the same name
-            key = names.with_hash(key, repr(origin.path))
+            key = with_hash(key, repr(origin.path))
         self.secret_values[key] = value
         return {"secret": self.secret_name, "key": key}

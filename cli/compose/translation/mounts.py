@@ -19,6 +19,7 @@ from rmctl.cli.compose.translation.passwords import find_passwords, is_confident
 from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job_fields.files import MAX_BUNDLE_BYTES
+from rmctl.resources.names import with_hash
 from rmctl.resources.records.container_options import mount_point
 
 SECRETS_DIRECTORY = "/run/secrets"
@@ -100,7 +101,7 @@ def _mount_volume(bundle: BundleDraft, job: JobDraft, mount: Setting) -> None:
                 names.volume_name(declared["name"].text), declared["external"].flag
             )
     else:
-        name = names.with_hash(names.volume_name(target), target)
+        name = with_hash(names.volume_name(target), target)
     job.put("container.volumes", target, name + _mode(mount), mount)
 
 

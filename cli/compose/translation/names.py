@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
 
-from rmctl.resources.names import MAX_LABEL
-
-HASH_LENGTH = 8
+from rmctl.resources.names import MAX_LABEL, with_hash
 
 
 def label(name: str) -> str:
@@ -24,12 +21,6 @@ def secret_key(name: str) -> str:
     """Return the name itself if it is a valid key, and otherwise a valid key that no other name maps to."""
     key = re.sub(r"[^A-Za-z0-9_.-]+", "-", name).rstrip("-.")
     return _fit(key, name) if key == name else with_hash(key, name)
-
-
-def with_hash(name: str, identity: str) -> str:
-    """Append a hash of `identity`, shortening the name if necessary."""
-    digest = hashlib.sha256(identity.encode(errors="backslashreplace")).hexdigest()[:HASH_LENGTH]
-    return f"{name[: MAX_LABEL - HASH_LENGTH - 1]}-{digest}".lstrip("-")
 
 
 def _fit(name: str, identity: str) -> str:

@@ -17,6 +17,7 @@ import pytest
 from rmctl.testing import Trial
 from tests.architecture.tree import ROOT
 from tests.support.demo import Demo, a_demo, normalized
+from tests.support.waiting import until
 
 README = ROOT / "README.md"
 QUICKSTART = ROOT / "docs" / "quickstart.md"
@@ -64,14 +65,36 @@ def test_the_readme_shows_the_bundle_that_it_applies() -> None:
     assert f"```json\n{bundle}```" in sections(README)["Take a tour"]
 
 
+def test_the_controller_in_the_readme_can_be_pasted_into_the_checkout(demo: Demo, tmp_path: Path) -> None:
+    (tmp_path / ".demo").symlink_to(demo.data)
+    for _, block in BLOCK.findall(sections(README)["Write a controller"]):
+        pasted = demo.shell(f"set -e; cd {tmp_path}\n{block}")
+        assert pasted.returncode == 0, pasted.stdout
+
+    def previews() -> dict[str, str]:
+        rows = map(str.split, demo.shell("rmctl get bundles").stdout.splitlines())
+        return {row[0]: row[1] for row in rows if row[0].startswith("bundle/app-")}
+
+    assert previews() == {"bundle/app-main": "True", "bundle/app-feature-login-64d38ede": "True"}
+    assert demo.shell("""rmctl patch preview/app --patch '{"spec": {"branches": ["main"]}}'""").returncode == 0
+    until(previews, lambda ready: ready == {"bundle/app-main": "True"})
+    assert demo.shell("rmctl delete preview/app").returncode == 0
+    assert [path.name for path in tmp_path.iterdir()] == [".demo"]
+
+
 def test_the_controller_in_the_readme_keeps_one_bundle_per_branch(tmp_path: Path) -> None:
     path = tmp_path / "preview.resource_manager.py"
-    path.write_text(sections(README)["Write a controller"].split("```")[1].removeprefix("python"))
+    path.write_text(sections(README)["Write a controller"].split("<<'END'\n")[1].partition("END\n")[0])
+    similar = ["feature/login", "feature-login", "Feature/Login", "feature_login", "feature.login", "feature-login-"]
+    unusual = ["v1.2", "x" * 200 + "a", "x" * 200 + "b", "修正", "機能"]
     with Trial(path) as trial:
         for branches in (["main", "cart"], ["main"]):
-            trial.apply("shop", {"image": "shop", "branches": branches})
+            trial.apply("shop", {"branches": branches})
             trial.run()
             assert set(trial.children("shop")) == {f"bundle/shop-{branch}" for branch in branches}
+        trial.apply("shop", {"branches": similar + unusual})
+        trial.run()
+        assert len(trial.children("shop")) == len(similar + unusual)
 
 
 def test_no_other_section_of_the_readme_has_commands() -> None:
