@@ -292,6 +292,10 @@ def stored_specs(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
         yield DoctorFinding("ok", "specs", "no known problems")
 
 
+def definitions(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
+    return (DoctorFinding("warn", "definitions", message) for message in facts.get("misnamedDefinitions", ()))
+
+
 def server_clock(facts: dict[str, Any], sent_at: float, received_at: float) -> DoctorFinding:
     """The server read its clock at some point between the request and the response."""
     at = parse_timestamp(facts.get("now"))

@@ -77,6 +77,10 @@ class UnknownKind(UsageError):
         self.near = near
 
 
+class MisnamedKind(UnknownKind):
+    """The server has a file that defines this kind, but does not load it. The hint names the file."""
+
+
 class NameRequired(UsageError):
     """An argument names a kind where a resource is expected."""
 

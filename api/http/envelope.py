@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from rmctl.controllers.definitions.files.misnamed import describe_misnamed_kinds
 from rmctl.resources import quoting, registry
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.installation import SERVER_DATA
@@ -175,6 +176,8 @@ def _custom_kind_hint(kind_name: object) -> str:
     """Return a hint about where this custom kind could be defined, or "" if the value is not a valid kind name."""
     if not isinstance(kind_name, str) or not KIND.fullmatch(kind_name):
         return ""
+    if misnamed := describe_misnamed_kinds().get(kind_name):
+        return misnamed
     directories = [
         str(directory) for list_directories in registry.DEFINITION_DIRECTORY_LISTERS for directory in list_directories()
     ]

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from rmctl.cli.errors import ApiStatusError, UnknownKind
+from rmctl.cli.errors import ApiStatusError, MisnamedKind, UnknownKind
 from rmctl.resources.names import BUILT_IN_KINDS, BUILT_IN_PREFIX, CUSTOM_PREFIX, RESERVED_KINDS, built_in_kind
 from rmctl.resources.names import KindName as KindName  # noqa: PLC0414 - re-exported
 from rmctl.resources.version import is_older
@@ -13,6 +13,7 @@ from rmctl.resources.version import is_older
 if TYPE_CHECKING:
     from rmctl.cli.client.transport.http import ApiClient
 
+DISCOVERY = "/apis/rmctl/v1"
 TYPO_SIMILARITY = 0.7
 """Minimum similarity for an argument to be treated as a misspelled kind rather than a bundle name."""
 SERVERS = ("servers", "server")
@@ -44,11 +45,12 @@ def resolve_kind(word: str, client: ApiClient) -> KindName:
     if built_in is not None and built_in.name in RESERVED_KINDS:
         return built_in
     try:
-        served = discover_kinds(client)
+        discovery = client.get(DISCOVERY)
     except ApiStatusError:
         if built_in is None:
             raise
         return built_in
+    served = _served_kinds(client, discovery)
     custom = find_kind(word, (kind for kind in served if kind not in KINDS))
     resolved = custom or built_in or find_kind(word.lower().removeprefix(BUILT_IN_PREFIX))
     if resolved is not None:
@@ -57,6 +59,9 @@ def resolve_kind(word: str, client: ApiClient) -> KindName:
     from rmctl.resources.suggestions import closest
 
     lower = word.lower()
+    for misnamed in discovery.get("misnamedKinds", ()):
+        if lower in misnamed["names"]:
+            raise MisnamedKind(word, hint=misnamed["hint"])
     if lower in equivalents.KINDS:
         raise UnknownKind(word, hint=equivalents.KINDS[lower])
     names = [name for kind in (*KINDS, *served) for name in (kind.name, kind.plural)]
@@ -64,12 +69,16 @@ def resolve_kind(word: str, client: ApiClient) -> KindName:
 
 
 def discover_kinds(client: ApiClient) -> list[KindName]:
+    return _served_kinds(client, client.get(DISCOVERY))
+
+
+def _served_kinds(client: ApiClient, discovery: dict[str, Any]) -> list[KindName]:
     """Return the server's kinds under their stored names.
 
     A custom kind that shadows a built-in kind gets the built-in kind's names as its short names. On a server that
     predates the built-in kind, it is stored under the plain name.
     """
-    served = {kind.name: kind for kind in _fetch_api_resources(client)}
+    served = {kind.name: kind for kind in _parse_api_resources(discovery)}
     for kind in KINDS:
         custom = served.get(CUSTOM_PREFIX + kind.name)
         prefixed = BUILT_IN_PREFIX + kind.name
@@ -81,8 +90,8 @@ def discover_kinds(client: ApiClient) -> list[KindName]:
     return list(served.values())
 
 
-def _fetch_api_resources(client: ApiClient) -> list[KindName]:
-    entries = client.get("/apis/rmctl/v1").get("resources", [])
+def _parse_api_resources(discovery: dict[str, Any]) -> list[KindName]:
+    entries = discovery.get("resources", [])
     return [
         KindName(
             name=str(entry.get("singularName") or entry.get("kind") or entry["name"]),

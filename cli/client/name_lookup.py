@@ -11,7 +11,7 @@ from rmctl.cli.client.fetching import exists, fetch_all, has_bundle, served_kind
 from rmctl.cli.client.kinds import BUNDLE, JOB, find_kind, is_newer_kind
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, named_targets, parse_bundle_name, target_named, targets
-from rmctl.cli.errors import ApiStatusError, CliError, NameRequired, UnknownKind, UsageError
+from rmctl.cli.errors import ApiStatusError, CliError, MisnamedKind, NameRequired, UnknownKind, UsageError
 from rmctl.cli.views.wire import name, spec
 from rmctl.resources.names import label_problem
 
@@ -50,7 +50,7 @@ def as_bundles(session: Session, words: Sequence[str], error: UnknownKind) -> li
     first = words[0]
     if has_bundle(session, first):
         return targets([word if label_problem(word) else f"bundle/{word}" for word in words], session.kind)
-    if len(words) > 1 or label_problem(first) or first in equivalents.KINDS:
+    if len(words) > 1 or label_problem(first) or first in equivalents.KINDS or isinstance(error, MisnamedKind):
         raise error
     namesakes = " or ".join(map(str, _find_by_name(session, first)))
     if error.near and not namesakes:
@@ -94,7 +94,7 @@ def resolve_targets(session: Session, words: Sequence[str], verb: str) -> list[T
             return as_bundles(session, words, error)
         word = words[0]
         found = list(_find_by_name(session, word))
-        if not found and (error.near or word.lower() in equivalents.KINDS):
+        if not found and (error.near or word.lower() in equivalents.KINDS or isinstance(error, MisnamedKind)):
             raise
     if not found:
         message = f'no resource or kind is named "{word}" in project {session.project}'

@@ -8,7 +8,8 @@ from typing import NamedTuple
 
 from rmctl.cli import messages
 from rmctl.cli.client.kinds import BUNDLE, JOB, KINDS, NODE, VOLUME, KindName, find_kind, is_newer_kind
-from rmctl.cli.errors import NameRequired, UnknownKind, UsageError
+from rmctl.cli.errors import MisnamedKind, NameRequired, UnknownKind, UsageError
+from rmctl.cli.output.terminal import warn
 from rmctl.cli.views.wire import Document, metadata, uid_of
 from rmctl.resources.names import (
     ROLES,
@@ -107,6 +108,8 @@ def _parse_kind_and_name(word: str, find: KindResolver) -> Target:
             error.hint = f"if you meant a job, use {similar}"
         if key is None or (error.near and not kind_word[-1].isdigit()):  # `job-1` is no misspelling of `job`
             raise
+        if isinstance(error, MisnamedKind):  # a bundle of that name may exist, so this is no error
+            warn(error.hint)
         return Target(JOB, key.wire)
     return target_named(kind, name)
 

@@ -17,12 +17,14 @@ import typer
 from rmctl.api.listeners import InvalidListenAddress, listener
 from rmctl.cli import agent_options
 from rmctl.cli.errors import UsageError
+from rmctl.cli.output.terminal import warn
 from rmctl.cli.server.restic import S3_KEYS
 from rmctl.cli.server.settings import ServerSettings
 from rmctl.cli.setup.host.backups import Unpacked
 from rmctl.cli.setup.host.configuration import list_definition_files
 from rmctl.cli.setup.host.system import read
 from rmctl.cli.typer_app import build
+from rmctl.controllers.definitions.files.misnamed import list_misnamed
 from rmctl.resources.canonical_json import without
 from rmctl.resources.documents.toml import NotToml, toml_value
 from rmctl.resources.installation import DEFINITION_DIRECTORIES, SENT_FILES
@@ -126,6 +128,8 @@ def read_definitions(directory: Path) -> dict[str, str]:
     if not any((root / name).is_dir() for name in DEFINITION_DIRECTORIES):
         expected = " or ".join(DEFINITION_DIRECTORIES)
         raise UsageError(f'--definitions: "{directory}" has no directory {expected}', hint="name the project's .rm")
+    for file in list_misnamed(root):
+        warn(file.describe())
     return {name: _read_file(root / name, "--definitions") for name in list_definition_files(root)}
 
 

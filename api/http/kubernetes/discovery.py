@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
+from rmctl.controllers.definitions.files.misnamed import describe_misnamed_kinds
 from rmctl.resources import registry
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Kind
@@ -38,12 +39,17 @@ def group() -> Document:
 def kinds(newer: Collection[str] = ()) -> Document:
     """`/apis/rmctl/v1`: rmctl's own kinds. `newer` are the built-in kinds that the client predates."""
     registry.search_definitions()
-    return {
+    document: Document = {
         "kind": "APIResourceList",
         "apiVersion": "v1",
         "groupVersion": "rmctl/v1",
         "resources": [entry for kind in registry.all_kinds() for entry in _entries(kind, newer)],
     }
+    if misnamed := describe_misnamed_kinds():
+        document["misnamedKinds"] = [
+            {"names": [name, registry.plural_of(name)], "hint": hint} for name, hint in misnamed.items()
+        ]
+    return document
 
 
 def _entries(kind: Kind, newer: Collection[str]) -> list[Document]:

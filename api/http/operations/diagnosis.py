@@ -20,6 +20,7 @@ from rmctl.api.http.operations.spec_checks import check_specs
 from rmctl.api.http.presenters import image_files
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
+from rmctl.controllers.definitions.files.misnamed import list_misnamed_on_server
 from rmctl.controllers.fleet import refused_agents
 from rmctl.controllers.fleet.volumes.lookup import describe_doubt
 from rmctl.placement import CONTAINER, PROCESS
@@ -65,6 +66,8 @@ class DiagnosisRoutes(RouteGroup):
             database["loopbackOnly"] = dict(server.loopback_only)
         if server.overridden_settings:
             database["overriddenSettings"] = list(server.overridden_settings)
+        if misnamed := await asyncio.to_thread(lambda: [file.describe() for file in list_misnamed_on_server()]):
+            database["misnamedDefinitions"] = misnamed
         header = {"kind": "Diagnosis", "apiVersion": "rmctl/v1", "version": server.version, "pid": server.pid}
         return messages.json_response({**header, "data": server.data, **database, **self._count_secrets(content)})
 

@@ -51,7 +51,7 @@ class SearchPath:
         files: dict[str, Path] = {}
         rejected: dict[Path, str] = {}
         for directory in self._search_directories(project):
-            for path in _list_files(directory, self.suffix):
+            for path in list_files(directory, self.suffix):
                 try:
                     name = _kind(path) if self.directory == DIRECTORY else kind_of(path, self.suffix)
                     files[name] = path
@@ -98,7 +98,7 @@ class SearchPath:
         return None if root is None else root / ".rm"
 
 
-def _list_files(directory: Path, suffix: str) -> list[Path]:
+def list_files(directory: Path, suffix: str) -> list[Path]:
     try:
         return sorted(path for path in directory.iterdir() if path.name.endswith(suffix))
     except OSError:

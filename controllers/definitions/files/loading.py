@@ -49,18 +49,18 @@ def kind_of(path: Path, suffix: str = SUFFIX) -> str:
 
 def source(path: Path) -> Code:
     """Read a file and its sibling modules, skipping unreadable modules. Raises InvalidDefinition."""
-    text = _read(path)
+    text = read_source(path)
     modules = {}
     for module in find_modules(path.parent):
         with suppress(InvalidDefinition):
-            modules[module.stem] = _read(module)
+            modules[module.stem] = read_source(module)
     digest = hashlib.sha256(text)
     for name, content in modules.items():
         digest.update(f"\n{name} {len(content)}\n".encode() + content)
     return Code(text, modules, digest.hexdigest())
 
 
-def _read(path: Path) -> bytes:
+def read_source(path: Path) -> bytes:
     """Read a source file. Raises InvalidDefinition if it is unreadable or too large."""
     try:
         status = path.stat()

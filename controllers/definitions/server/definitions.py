@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.definitions.files.discovery import SearchPath
 from rmctl.controllers.definitions.files.loading import InvalidDefinition, source
+from rmctl.controllers.definitions.files.misnamed import describe_misnamed_kinds
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.resources import registry
@@ -60,6 +61,7 @@ class Definitions:
         if path is None:
             discovered = self._directories.find_files(ref.project)
             hint = f"define the kind in the project's .rm/resource-managers/{ref.kind}.resource_manager.py"
+            hint = describe_misnamed_kinds().get(ref.kind, hint)
             rejection = next(
                 (reason for file, reason in discovered.rejected.items() if file.name.startswith(f"{ref.kind}.")), ""
             )

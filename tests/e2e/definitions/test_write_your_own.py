@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import subprocess
 import tempfile
@@ -58,6 +59,30 @@ def test_a_kind_is_written_run_changed_broken_and_fixed(fleet: Fleet) -> None:
     assert fleet.rmctl("wait", "note/one", "--for=Ready", "--timeout", "300s").code == 0
     deleted = fleet.rmctl("delete", "note/one", "--timeout", "300s")
     assert (deleted.code, (fleet.directory / "one.txt").exists()) == (0, False)
+
+
+def test_a_misnamed_definition_is_reported_until_it_is_renamed(fleet: Fleet) -> None:
+    fleet.rmctl("init", "resource-manager", "note")
+    misnamed = definition(fleet).rename(definition(fleet).with_name("note.py"))
+    advice = f"{misnamed} is not loaded because of its name; rename it to note.resource_manager.py"
+    fleet.server()
+    for command in ("apply -f note.yaml", "get notes", "describe note"):
+        refused = fleet.rmctl(*command.split())
+        assert refused.code == 2
+        assert "unknown kind" in refused.err
+        assert advice in refused.err
+    assert advice in fleet.rmctl("get", "note/one").err  # which may also mean BUNDLE/JOB
+    assert advice not in fleet.rmctl("get", "lamps").err
+    doctor = fleet.rmctl("doctor", "-o", "json")
+    assert doctor.code == 0
+    assert {"state": "warn", "what": "definitions", "told": advice} in json.loads(doctor.out)["database"]
+
+    misnamed.rename(definition(fleet))
+    assert fleet.rmctl("get", "notes").code == 0
+    assert "not loaded" not in fleet.rmctl("doctor").out
+
+    definition(fleet).rename(misnamed)  # the server remembers the kind
+    assert advice in fleet.rmctl("apply", "-f", "note.yaml").err
 
 
 def test_the_generated_test_passes_and_catches_a_bug(fleet: Fleet) -> None:

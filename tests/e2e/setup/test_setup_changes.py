@@ -53,7 +53,10 @@ def configure(site: Site, settings: str, code: int = 0) -> str:
 def test_bad_settings_and_definitions_change_nothing(site: Site) -> None:
     laptop = site["laptop"]
     laptop.ok("ops", f"{NOTE} && echo 'effectWorkers = 4' >server.toml")
-    set_up(site, "a --config server.toml --definitions .rm --yes")
+    laptop.ok("ops", "cd .rm/resource-managers && sed s/note/memo/ note.resource_manager.py >memo.py")
+    advice = "memo.py is not loaded because of its name; rename it to memo.resource_manager.py"
+    assert advice in set_up(site, "a --config server.toml --definitions .rm --yes").err
+    assert f"{advice} in your .rm" in laptop.ok("ops", "rmctl doctor")
     laptop.ok("ops", "rmctl apply -f note.yaml --wait")
     before = snapshot(site)
 
