@@ -49,7 +49,7 @@ def add(tx: Tx, rows: Sequence[DailyUsage], start: Cursor, end: Cursor) -> None:
     meta.put(tx, CURSOR, list(end))
     first_day = first_retained_day(end.at)
     if first_day != first_retained_day(start.at):
-        cutoff = min(first_day, first_retained_day(clock_jumps.expiry_cutoff(tx)))
+        cutoff = round(clock_jumps.expiry_cutoff(tx, retention_seconds=tx.now - first_day))
         tx.write(delete(project_usage).where(project_usage.c.day < cutoff))
     if rows:
         tx.notify(UsageAdded(tuple(rows), first_day))
