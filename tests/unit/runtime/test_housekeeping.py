@@ -151,6 +151,7 @@ def test_long_expired_tokens_are_deleted(harness: Harness) -> None:
         assert tx.connection.exec_driver_sql("SELECT count(*) FROM credentials").scalar_one() == 1
 
 
+@pytest.mark.slow
 def test_compaction_retains_the_newest_revisions_and_the_counter(harness: Harness) -> None:
     for number in range(2000):
         harness.add_event(POOL, "JobUpdated", f"{number % 2}")
@@ -247,6 +248,7 @@ def test_a_cron_job_retains_only_its_newest_effects_and_those_of_the_last_hour(h
     assert effect_keys(harness) == sorted([*newest, *newest[5:]])
 
 
+@pytest.mark.slow
 def test_one_sweep_deletes_all_runs_of_a_deleted_owner_and_none_of_an_existing_owner(harness):
     def write(tx) -> None:
         for ref, count in ((POOL, 2), (OTHER, DELETE_BATCH_SIZE + 1)):

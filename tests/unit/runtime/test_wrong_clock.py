@@ -23,6 +23,7 @@ from tests.support.builders import a_bundle, a_job_entry
 from tests.support.elastic_fleet import ref_of
 from tests.support.shop_volume import WEEK, copies, run, shop_with_data
 
+pytestmark = pytest.mark.slow
 JOB, BUNDLE = "job/a/primary/run", "bundle/a"
 EVERY_MINUTE = {"cron": "* * * * *"}
 """The clock begins at 1000, so the first run is due at 1020."""

@@ -62,6 +62,7 @@ def test_an_intact_database_passes_the_check(tmp_path: Path) -> None:
     assert diagnosis.check(tmp_path)[0] == "ok"
 
 
+@pytest.mark.slow
 def test_a_startup_failure_on_a_corrupt_row_suggests_a_remedy(corrupt_database: Path) -> None:
     result = run_python(RMCTL, "server", "--data", corrupt_database)
     message = "rmctl: error: pool/local: stored row does not match its checksum; run rmctl doctor --data"
