@@ -3,7 +3,7 @@
 It must change whenever the database schema or the agent protocol does. See `tests/architecture/test_releases.py`.
 """
 
-VERSION = "0.6.0"
+VERSION = "0.7.0"
 
 
 def is_older(version: str, other: str) -> bool:

@@ -11,7 +11,7 @@ from rmctl.resources.version import VERSION
 from tests.compatibility.releases import PREVIOUS
 from tests.compatibility.transcripts.comparison import Row, compare, list_problems, read_table
 from tests.compatibility.transcripts.recording import RECORDED_RELEASES, Result, Step, normalize, read_recording
-from tests.compatibility.transcripts.script import NAMES, read_script
+from tests.compatibility.transcripts.script import HERE, NAMES, list_names, read_script
 
 STEP = Step("Inspect", "rmctl get jobs")
 
@@ -19,10 +19,16 @@ STEP = Step("Inspect", "rmctl get jobs")
 @pytest.mark.parametrize(("old", "new"), list(pairwise(RECORDED_RELEASES)))
 def test_two_releases_differ_exactly_as_listed(old: str, new: str) -> None:
     problems = []
-    for script in map(read_script, NAMES):
+    for script in map(read_script, list_names(old)):
         before, after = read_recording(old, script), read_recording(new, script)
         problems += list_problems(script.name, before, after, read_table(new))
     assert not problems, "\n".join(problems)
+
+
+@pytest.mark.parametrize("version", RECORDED_RELEASES)
+def test_a_release_has_recordings_of_exactly_the_scripts_that_it_can_run(version: str) -> None:
+    """Otherwise, a later `Since` line would silently drop a script's comparisons."""
+    assert sorted(path.stem for path in (HERE / "recordings" / version).iterdir()) == list_names(version)
 
 
 @pytest.mark.parametrize("version", [*RECORDED_RELEASES[1:], VERSION])

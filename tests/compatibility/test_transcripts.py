@@ -11,13 +11,14 @@ from tests.compatibility.releases import PREVIOUS
 from tests.compatibility.transcripts.comparison import compare, list_problems, read_table
 from tests.compatibility.transcripts.machine import PROGRAMS, Machine, a_machine, an_installation
 from tests.compatibility.transcripts.recording import RECORDED_RELEASES, Step, Transcript, read_recording
-from tests.compatibility.transcripts.script import APPLY_AGAIN, DEPLOY, NAMES, Script, read_script
+from tests.compatibility.transcripts.script import APPLY_AGAIN, DEPLOY, NAMES, Script, list_names, read_script
 
 pytestmark = pytest.mark.needs(*PROGRAMS)
 NIGHT_SCRIPTS = ("backups", "lost-node", "pipes")
 """restic's key derivation is expensive, and a node's loss and an idle pipe each take more than a minute."""
-CI_UPGRADES = {(name, PREVIOUS) for name in NAMES if name not in ("slurm", "pull-requests", "reservations")}
-"""Slurm's users apply no file. `custom-kinds` upgrades a workflow run, and the released databases have reservations."""
+NIGHT_UPGRADES = ("bookings", "pull-requests", "repositories", "reservations", "slurm")
+"""Slurm's users apply no file. `custom-kinds` upgrades a workflow run, and the released databases have the rest."""
+CI_UPGRADES = {(name, PREVIOUS) for name in NAMES if name not in NIGHT_UPGRADES}
 
 
 @pytest.fixture(scope="module")
@@ -56,7 +57,11 @@ def test_a_script_has_the_results_of_the_previous_release(machine: Machine, name
 
 @pytest.mark.parametrize(
     ("name", "release"),
-    [case(name, release, in_ci=(name, release) in CI_UPGRADES) for release in RECORDED_RELEASES for name in NAMES],
+    [
+        case(name, release, in_ci=(name, release) in CI_UPGRADES)
+        for release in RECORDED_RELEASES
+        for name in list_names(release)
+    ],
 )
 def test_unchanged_files_change_nothing_after_an_upgrade(machine: Machine, name: str, release: str) -> None:
     script = read_script(name)

@@ -31,8 +31,12 @@ SLURM_COMMANDS = ("sacct", "sbatch", "scancel", "scontrol", "sinfo", "squeue", "
 NODE = "box"
 GPUS = [{"id": "GPU-00000001-0000-0000-0000-000000000000", "class": "gpu"}]
 SCRIPTS_WITH_CONTAINERS = ("backups", "compose", "volumes")
+SCRIPTS_WITH_A_FORGE = ("pull-requests", "repositories")
+SCRIPTS_WITH_MEMBERS = ("bookings",)
 FORGE = "127.0.0.1:7071"
 SETTINGS = 'definitions.passEnvironment = ["GITHUB_API_URL"]'
+MEMBER_SETTINGS = 'members = "daemon"\nhttp = ["127.0.0.1:7072"]\nloginSocket = "{directory}/login.sock"'
+"""Debian and Ubuntu have an account `daemon` in a group of that name, so the machine needs no new account."""
 RMCTL = 'if [ -n "$RM_INSTANCE" ]; then exec {executed} "$@"; else exec {forked} "$@"; fi'
 """A job must not use the fork server, whose children would be outside of the job's process tree."""
 
@@ -64,7 +68,10 @@ class Installation:
         for name in ("bin", "work", "results", "repository"):
             (directory / name).mkdir()
         (directory / "gpus.json").write_text(json.dumps(GPUS))
-        (directory / "settings.toml").write_text(SETTINGS)
+        settings = [SETTINGS]
+        if script.name in SCRIPTS_WITH_MEMBERS:
+            settings.append(MEMBER_SETTINGS.format(directory=directory))
+        (directory / "settings.toml").write_text("\n".join(settings))
         for name in SLURM_COMMANDS:
             self._write_program(name, f'exec rmctl {name} "$@"')
         fleet.cwd = directory / "work"
@@ -143,7 +150,7 @@ def a_machine() -> Iterator[Machine]:
 def an_installation(machine: Machine, script: Script, version: str) -> Iterator[Installation]:
     try:
         with a_fleet() as fleet, a_fleet() as github:  # the second one outlasts an upgrade
-            if script.name == "pull-requests":
+            if script.name in SCRIPTS_WITH_A_FORGE:
                 github.command = machine.command(VERSION)  # earlier fakes lack fields that GitHub has
                 github.background("dev", "forge", f"--listen={FORGE}", f"--head={'a' * 40}")
             installation = Installation(machine, fleet, script)

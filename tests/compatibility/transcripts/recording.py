@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 
 from rmctl.resources.version import is_older
 from tests.compatibility.releases import COMMITS
-from tests.compatibility.transcripts.script import HERE, Script
+from tests.compatibility.transcripts.script import FIRST_RECORDED_RELEASE, HERE, Script
 
-RECORDED_RELEASES = [version for version in COMMITS if not is_older(version, "0.3.0")]
+RECORDED_RELEASES = [version for version in COMMITS if not is_older(version, FIRST_RECORDED_RELEASE)]
 TIME = re.compile(r"\b20\d\d-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z")
 """The scripts' own dates are after 2099, so they are compared."""
 VOLATILE_FIELDS = (
