@@ -1,7 +1,7 @@
 """The data directories of released versions open without data loss or job restarts.
 
 `make_full_store.sh` writes schema-0012, `make_batch_store.sh` schema-0014, `make_volume_store.sh` schema-0016,
-`make_drill_store.sh` schema-0020, and `make_kept_spec_store.sh` schema-0021.
+`make_drill_store.sh` schema-0020, `make_kept_spec_store.sh` schema-0021, and `make_owner_store.sh` schema-0023.
 """
 
 from __future__ import annotations
@@ -15,18 +15,22 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 from sqlalchemy import select
 
+from rmctl.cli.demo.fake_github import FakeGitHub, Pull
+from rmctl.controllers.definitions.shipped.pulls import connection
 from rmctl.controllers.fleet.upgrades.volume_upgrade import create_existing_volumes
 from rmctl.controllers.kinds.job.core.view import RECONNECT_SECONDS
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BUILT_IN
-from rmctl.store import catalogs, diagnosis, effects, job_usage, nodes, queue, resources, tasks
+from rmctl.resources.wire import status_document
+from rmctl.store import catalogs, diagnosis, effects, job_usage, nodes, pauses, queue, resources, tasks
 from rmctl.store.auth import api_tokens, certificates, secrets
-from rmctl.store.capacity import capacity_audit, project_usage, volumes
+from rmctl.store.capacity import capacity_audit, ledger, project_usage, volumes
 from rmctl.store.cluster.postgres.restore import restore
 from rmctl.store.db import tables
 from rmctl.store.db.transaction import Tx
@@ -37,15 +41,30 @@ from rmctl.store.store import Store
 from tests.support import postgres
 from tests.support.fake_environment import FrozenClock
 from tests.support.released_data import forgetting_kinds, unpack
+from tests.support.released_definitions import ReleasedDefinitions
 from tests.support.stores import ON_POSTGRES
 from tests.support.waiting import until
 
 SITE = Ref("bundle", "site", "default")
-RUNNING_JOBS = {"schema-0012": 8, "schema-0014": 13, "schema-0016": 13, "schema-0020": 15, "schema-0021": 16}
+KIOSK = Ref("kiosk", "intranet", "default")
+REPOSITORY = Ref("repository", "site", "default")
+BOOKING = Ref("reservation", "paper", "user--ana")
+RUNNING_JOBS = {
+    "schema-0012": 8,
+    "schema-0014": 13,
+    "schema-0016": 13,
+    "schema-0020": 15,
+    "schema-0021": 16,
+    "schema-0023": 18,
+}
 only_0014 = pytest.mark.parametrize("upgraded", ["schema-0014"], indirect=True)
 only_0016 = pytest.mark.parametrize("upgraded", ["schema-0016"], indirect=True)
 only_0020 = pytest.mark.parametrize("upgraded", ["schema-0020"], indirect=True)
+only_0023 = pytest.mark.parametrize("upgraded", ["schema-0023"], indirect=True)
+needs_postgres = pytest.mark.needs("postgres")
+each_backend = pytest.mark.parametrize("backend", ["sqlite", pytest.param("postgres", marks=needs_postgres)])
 ADDED_KINDS = dict.fromkeys(("schema-0016", "schema-0020", "schema-0021"), ("volume", "edge", "route", "address"))
+ADDED_KINDS["schema-0023"] = (*ADDED_KINDS["schema-0021"], "kiosk", "repository", "pull-request")
 PEM = "not a real PEM file"
 ADDED_SECRETS = {
     "schema-0016": {
@@ -62,6 +81,10 @@ ADDED_SECRETS["schema-0020"] = ADDED_SECRETS["schema-0016"] | {
     ("wiki", "staff", "ana"): "not a real login",
 }
 ADDED_SECRETS["schema-0021"] = ADDED_SECRETS["schema-0020"] | {("blog", "env", "TOKEN"): "not a real token"}
+ADDED_SECRETS["schema-0023"] = ADDED_SECRETS["schema-0021"] | {
+    ("default", "forge", "token"): "not a real forge token",
+    ("default", "intranet", "admin"): "not a real admin password",
+}
 
 
 class Upgraded:
@@ -301,7 +324,7 @@ def describe_data_and_traffic(tx: Tx) -> dict[str, Any]:
 
 
 @only_0016
-@pytest.mark.parametrize("backend", ["sqlite", pytest.param("postgres", marks=pytest.mark.needs("postgres"))])
+@each_backend
 def test_volumes_backups_routes_and_personal_projects_continue(
     upgraded: Upgraded, tmp_path: Path, backend: str
 ) -> None:
@@ -352,7 +375,7 @@ def test_each_certificate_and_the_acme_account_have_their_key(upgraded: Upgraded
 
 
 @only_0020
-@pytest.mark.parametrize("backend", ["sqlite", pytest.param("postgres", marks=pytest.mark.needs("postgres"))])
+@each_backend
 def test_drills_image_volumes_route_options_and_usage_continue(
     upgraded: Upgraded, tmp_path: Path, backend: str
 ) -> None:
@@ -371,10 +394,139 @@ def test_drills_image_volumes_route_options_and_usage_continue(
         assert {row.project for row in project_usage.list_since(tx, 0)} == {"default", "shop", "wiki"}
 
 
-@pytest.mark.parametrize("upgraded", ["schema-0021"], indirect=True)
+@pytest.mark.parametrize("upgraded", ["schema-0021", "schema-0023"], indirect=True)
 def test_a_kept_spec_and_its_reservation_continue(upgraded: Upgraded) -> None:
     upgraded.reconcile_everything()
     with upgraded.store.read() as tx:
         job = resources.get(tx, Ref("job", "blog.primary.web", "blog"))
         assert (job.status.phase, job.status.kept_generation, job.status.reservation.name) == ("running", 1, "mine")
         assert [ready_reason(route) for route in resources.list_all(tx, "route")] == ["Serving"] * 7
+
+
+@pytest.fixture
+def forge(monkeypatch: pytest.MonkeyPatch) -> FakeGitHub:
+    """The fake GitHub as `make_owner_store.sh` left it. It has no socket, because the stored URL has a fixed port."""
+    github = FakeGitHub()
+    checks = {"build": "success", "test": "success"}
+    github.pulls["acme/site", 12] = Pull(12, "5f2c" * 10, checks, approvals=("ada",), labels=("merge",), reruns=1)
+    transport = httpx.ASGITransport(github.app())
+    monkeypatch.setattr(connection, "http_client", lambda: httpx.AsyncClient(transport=transport))
+    monkeypatch.setattr(connection, "_sessions", {})
+    return github
+
+
+@pytest.fixture
+def definitions(upgraded: Upgraded, tmp_path: Path, backend: str, forge: FakeGitHub) -> ReleasedDefinitions:
+    if backend == "postgres":
+        upgraded.move_to_postgres(tmp_path / "moved")
+        upgraded.store.write(pauses.resume_effects)  # a restore pauses the server
+    forge.now = upgraded.clock.now
+    return ReleasedDefinitions(upgraded.store, upgraded.clock, upgraded.directory)
+
+
+def children_of(upgraded: Upgraded, owner: Ref) -> dict[str, Any]:
+    with upgraded.store.read() as tx:
+        return {child.key: child for child in resources.children(tx, resources.get(tx, owner).uid)}
+
+
+def status_of(upgraded: Upgraded, ref: Ref) -> dict[str, Any]:
+    with upgraded.store.read() as tx:
+        return status_document(resources.get(tx, ref).status)
+
+
+def edit(upgraded: Upgraded, ref: Ref, **fields: Any) -> None:
+    def replace(tx: Tx) -> None:
+        live = resources.get(tx, ref)
+        resources.replace(tx, live, document={**live.document, **fields})
+
+    upgraded.store.write(replace)
+
+
+@only_0023
+@each_backend
+def test_an_owner_keeps_its_subscriptions_and_its_children(
+    upgraded: Upgraded, definitions: ReleasedDefinitions
+) -> None:
+    before = children_of(upgraded, KIOSK)
+    assert sorted(before) == ["intranet", "intranet-home", "intranet-news"]
+    assert KIOSK not in definitions.run_for(1)
+
+    # The owner has not been reconciled since the upgrade, so only a stored subscription can enqueue it.
+    edit(upgraded, Ref("template", "sleeper", "default"), command=["sleep", "1"])
+    assert KIOSK in definitions.run_for(1)
+    status = status_of(upgraded, KIOSK)
+    assert (status["command"], status["tokenLength"]) == (["sleep", "1"], len("not a real secret"))
+    assert [condition["reason"] for condition in status["conditions"]] == ["ChildrenReady"]
+    assert children_of(upgraded, KIOSK) == before
+
+    edit(upgraded, KIOSK, pages=["home", "jobs"])
+    definitions.run_for(2)
+    after = children_of(upgraded, KIOSK)
+    assert sorted(after) == ["intranet", "intranet-home", "intranet-jobs"]
+    assert (after["intranet"], after["intranet-home"]) == (before["intranet"], before["intranet-home"])
+
+
+@only_0023
+@pytest.mark.parametrize("backend", ["sqlite", pytest.param("postgres", marks=[needs_postgres, pytest.mark.night])])
+def test_an_owner_notices_a_new_match_of_its_list_and_an_edited_child(
+    upgraded: Upgraded, definitions: ReleasedDefinitions
+) -> None:
+    upgraded.store.write(
+        lambda tx: resources.create(tx, Ref("template", "dark", "default"), {}, labels={"theme": "yes"})
+    )
+    definitions.run_for(2)
+    assert status_of(upgraded, KIOSK)["themes"] == ["dark"]
+
+    # The stored declaration tells the owner that it has already written this manifest.
+    edit(upgraded, Ref("note", "intranet-home", "default"), text="edited")
+    definitions.run_for(2)
+    assert children_of(upgraded, KIOSK)["intranet-home"].document == {"text": "edited"}
+    assert "ChildOverridden" in [condition["reason"] for condition in status_of(upgraded, KIOSK)["conditions"]]
+
+
+@only_0023
+@each_backend
+def test_a_repository_merges_its_waiting_pull_request_once_it_is_approved(
+    upgraded: Upgraded, definitions: ReleasedDefinitions, forge: FakeGitHub
+) -> None:
+    pull = forge.pulls["acme/site", 12]
+    (child,) = children_of(upgraded, REPOSITORY).values()
+    assert set(definitions.run_for(10)) == {REPOSITORY, child.ref}
+    assert children_of(upgraded, REPOSITORY) == {"acme/site#12": child}
+    assert (ready_reason(child), pull.merges) == ("AwaitingApproval", [])
+
+    pull.approvals = ("ada", "bob")
+    pull.updated_at = upgraded.clock.time
+    definitions.run_for(10)
+    (merged,) = children_of(upgraded, REPOSITORY).values()
+    assert (merged.uid, ready_reason(merged)) == (child.uid, "Merged")
+    assert pull.merges == [{"sha": pull.head, "merge_method": "squash", "answered": 200}]
+    assert pull.reruns == 1
+
+
+@only_0023
+@each_backend
+def test_a_members_booking_begins_and_ends_as_booked(upgraded: Upgraded, tmp_path: Path, backend: str) -> None:
+    def describe(tx: Tx) -> tuple[str, list[Any]]:
+        booking = resources.get(tx, BOOKING)
+        held = ledger.list_allocations(tx, uid=booking.uid)
+        return booking.status.phase, [(each.node, len(each.devices), each.holder, each.ends_at) for each in held]
+
+    if backend == "postgres":
+        upgraded.move_to_postgres(tmp_path / "moved")
+    with upgraded.store.read() as tx:
+        booked = resources.get(tx, BOOKING).status
+    held = [("rig", 1, "user--ana,user--ben", booked.start + 2 * 86_400)]
+    upgraded.reconcile_everything()
+    assert upgraded.store.write(describe) == ("booked", held)
+
+    upgraded.clock.time = booked.start
+    upgraded.reconcile_everything()
+    assert upgraded.store.write(describe) == ("active", held)
+    with upgraded.store.read() as tx:
+        assert resources.get(tx, BOOKING).status.allocations == booked.allocations
+        assert capacity_audit.audit(tx) == ()
+
+    upgraded.clock.time = booked.end
+    upgraded.reconcile_everything()
+    assert upgraded.store.write(describe) == ("expired", [])
