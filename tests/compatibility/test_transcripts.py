@@ -16,7 +16,7 @@ from tests.compatibility.transcripts.script import APPLY_AGAIN, DEPLOY, NAMES, S
 pytestmark = pytest.mark.needs(*PROGRAMS)
 NIGHT_SCRIPTS = ("backups", "lost-node", "pipes")
 """restic's key derivation is expensive, and a node's loss and an idle pipe each take more than a minute."""
-NIGHT_UPGRADES = ("bookings", "pull-requests", "repositories", "reservations", "slurm")
+NIGHT_UPGRADES = ("bookings", "owners", "pull-requests", "repositories", "reservations", "slurm")
 """Slurm's users apply no file. `custom-kinds` upgrades a workflow run, and the released databases have the rest."""
 CI_UPGRADES = {(name, PREVIOUS) for name in NAMES if name not in NIGHT_UPGRADES}
 
