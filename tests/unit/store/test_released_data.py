@@ -45,6 +45,7 @@ from tests.support.released_definitions import ReleasedDefinitions
 from tests.support.stores import ON_POSTGRES
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
 SITE = Ref("bundle", "site", "default")
 KIOSK = Ref("kiosk", "intranet", "default")
 REPOSITORY = Ref("repository", "site", "default")
