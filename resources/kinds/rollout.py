@@ -101,6 +101,10 @@ class TrafficBaseline(Frozen):
     """Whether the entry has changed again, so that `instances` may include a failed version, and adds no counts."""
     is_obsolete: bool = False
     """Whether the old instances have become clearly worse since, so that these counts prove nothing."""
+    version: str = ""
+    """A digest of the new version, which neither a restart nor a probe changes."""
+    condemned: TrafficVerdict | None = None
+    """The verdict from before a restart or a change of probes. It applies again unless the version passes this time."""
 
 
 class Retrial(Frozen):

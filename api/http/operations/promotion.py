@@ -18,15 +18,17 @@ from rmctl.api.http.resources.writes import WriteResult
 from rmctl.api.http.sandboxes import copy_fleet
 from rmctl.controllers.fleet.tier_rollouts import progress
 from rmctl.controllers.fleet.tier_rollouts.view import rollouts_of
+from rmctl.controllers.kinds.bundle.traffic_verdicts import overruled
 from rmctl.controllers.runtime.pausing import describe_pause
 from rmctl.controllers.workloads.rollout.batches import promoted
 from rmctl.controllers.workloads.rollout.template_progress import templates_to_enqueue
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
 from rmctl.resources.instants import whole_milliseconds
-from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.bundle import Bundle, Rollout
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.kinds.rollout import RolloutProgress
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
@@ -75,11 +77,14 @@ def promote(tx: Tx, ref: Ref, by: str) -> Document:
 
 
 def _promote_jobs(tx: Tx, owner: Bundle | NodeService) -> bool:
-    rollout = owner.status.rollout
+    rollout: RolloutProgress = owner.status.rollout
     if not rollout.is_active or (rollout.halt is None and rollout.promoted):
         return False
     conditions = tuple(c for c in owner.status.conditions if (c.type, c.reason) != ("Stalled", "RolloutFailed"))
-    status = owner.status.model_copy(update={"rollout": promoted(rollout), "conditions": conditions})
+    rollout = promoted(rollout)
+    if isinstance(rollout, Rollout):
+        rollout = overruled(rollout)
+    status = owner.status.model_copy(update={"rollout": rollout, "conditions": conditions})
     resources.replace_status(tx, owner, status)
     for affected in (owner.ref, *templates_to_enqueue(owner, status)):
         queue.enqueue(tx, affected)

@@ -219,6 +219,7 @@ def _add_jobs_with_good_version(draft: _Draft) -> _Draft:
         return draft
     so_far = draft.batch_of(member for member in draft.members if member.state != "missing")
     unproven = _unproven_groups(draft.members, so_far, draft.policy, is_new=draft.is_new)
+    unproven |= {name for name, baseline in draft.baselines.items() if baseline.condemned is not None}
     if not unproven:
         return draft
     expanded = expand_good_version(draft.bundle, draft.view.good_version)

@@ -14,7 +14,7 @@ from rmctl.controllers.fleet.edge_responses import EdgeResponses, instance_tag
 from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.controllers.workloads.rollout.batches import Policy, RolloutMember, Version
-from rmctl.controllers.workloads.rollout.inputs import is_restart
+from rmctl.controllers.workloads.rollout.inputs import is_restart, spec_version
 from rmctl.controllers.workloads.rollout.proof import job_version, runs_its_spec
 from rmctl.controllers.workloads.rollout.version_records import Versions, describe_failure
 from rmctl.resources.kinds.bundle import Bundle, Rollout
@@ -76,6 +76,15 @@ class _RoutedEntry:
         runs_version = self.jobs[member.name].status.run_fingerprint == run_fingerprint(self.desired[member.name])
         return runs_version and member.state != "outdated"
 
+    def list_watched_to_the_end(self, policy: Policy, now: float) -> set[str]:
+        ready = (member for member in self.members if member.state == "ready" and self.is_updated(member))
+        return {member.name for member in ready if now >= member.ready_since + policy.min_ready_seconds}
+
+    @property
+    def version(self) -> str:
+        specs = (self.desired[member.name] for member in self.members)
+        return next((spec_version(updated(spec, restarted_at=None))[:16] for spec in specs), "")
+
     def instances(self, where: Callable[[RolloutMember], bool]) -> set[str]:
         return {instance_tag(self.jobs[member.name]) for member in self.members if where(member)}
 
@@ -104,20 +113,25 @@ def judge_traffic(
         return Judgement(members, before.traffic if is_same else {}, {})
     if not before.is_active:
         before = updated(before, baselines={})
-    is_watched = _is_watched(bundle, before, policy, view)
+    is_watched = watches_requests(bundle, before, policy, view)
     verdicts, baselines = {}, {}
     for name, entry in _routed_entries(before, members, desired, view).items():
         baseline, verdict = before.baselines.get(name), before.traffic.get(name, TrafficVerdict())
+        uncounted: set[str] = set()
         if name not in before.groups or before.groups[name].version != version.groups.get(name):
-            baseline, verdict = None if view.change.undo else _begin(entry, baseline), TrafficVerdict()
-        elif verdict.outcome == "Worse" and before.halt is None:
-            verdict = updated(verdict, outcome="Overruled")
+            baseline = None if view.change.undo else _begin(entry, baseline, verdict)
+            verdict = TrafficVerdict()
         elif baseline is not None and verdict.outcome not in ("Worse", "Overruled") and before.counts_requests(now):
             baseline = _with_late_counts(baseline, entry)
             verdict, baseline = _judge(entry, baseline, verdict, view, is_watched=is_watched)
             if is_watched:
                 uncounted = {each.name for each in entry.members if _awaits_counts(each, policy, view, now)}
                 members = [changed(each, awaits_counts=True) if each.name in uncounted else each for each in members]
+        if baseline is not None and baseline.condemned is not None and verdict.outcome != "Worse":
+            if verdict.outcome == "Passed":
+                baseline = updated(baseline, condemned=None)
+            elif entry.list_watched_to_the_end(policy, now) - uncounted:
+                verdict = baseline.condemned
         if baseline is not None:
             verdicts[name], baselines[name] = verdict, baseline
         if verdict.outcome == "Worse":
@@ -160,15 +174,23 @@ def _routed_entries(
     return entries
 
 
-def _begin(entry: _RoutedEntry, earlier: TrafficBaseline | None) -> TrafficBaseline | None:
+def _begin(entry: _RoutedEntry, earlier: TrafficBaseline | None, verdict: TrafficVerdict) -> TrafficBaseline | None:
     """Return None if the entry is unchanged, or only restarts. A change during a rollout keeps its baseline."""
     instances = tuple(sorted(entry.old_instances()))
     if earlier is not None:
-        return updated(earlier, instances=instances, is_final=True, is_obsolete=False)
+        condemned = verdict if verdict.outcome == "Worse" else earlier.condemned
+        return updated(
+            earlier,
+            instances=instances,
+            is_final=True,
+            is_obsolete=False,
+            version=entry.version,
+            condemned=condemned if entry.version == earlier.version else None,
+        )
     outdated = (member.name for member in entry.members if member.state == "outdated")
     if all(is_restart(entry.jobs[name].spec, entry.desired[name]) for name in outdated):
         return None
-    return _with_late_counts(TrafficBaseline(instances=instances), entry)
+    return _with_late_counts(TrafficBaseline(instances=instances, version=entry.version), entry)
 
 
 def _with_late_counts(baseline: TrafficBaseline, entry: _RoutedEntry) -> TrafficBaseline:
@@ -183,7 +205,7 @@ def _with_late_counts(baseline: TrafficBaseline, entry: _RoutedEntry) -> Traffic
     return updated(baseline, requests=old.requests, errors=old.errors, unanswered=old.unanswered, slow=old.slow)
 
 
-def _is_watched(bundle: Bundle, before: Rollout, policy: Policy, view: BundleView) -> bool:
+def watches_requests(bundle: Bundle, before: Rollout, policy: Policy, view: BundleView) -> bool:
     """Return True if a clearly worse version halts the rollout. A canary pause is watched only on request."""
     update = bundle.spec.update
     if update.halt_on_errors and policy.canary and not before.promoted:
@@ -258,8 +280,23 @@ def _with_culprit(members: list[RolloutMember], entry: _RoutedEntry, verdict: Tr
         return entry.tally({instance_tag(entry.jobs[member.name])}).failures
 
     culprit = max(filter(entry.is_updated, entry.members), key=errors_of, default=None)
+    if culprit is None:
+        return members
     message = describe_traffic(verdict.model_dump(by_alias=True)) or ""
-    return [changed(member, server_errors=message) if member is culprit else member for member in members]
+    return [changed(member, server_errors=message) if member.name == culprit.name else member for member in members]
+
+
+def overruled(rollout: Rollout) -> Rollout:
+    """Record an operator's consent to the condemned versions, including those that are being retried."""
+    traffic = dict(rollout.traffic)
+    for name, verdict in rollout.traffic.items():
+        baseline = rollout.baselines.get(name)
+        if verdict.outcome == "Worse":
+            traffic[name] = updated(verdict, outcome="Overruled")
+        elif baseline is not None and baseline.condemned is not None:
+            traffic[name] = updated(baseline.condemned, outcome="Overruled")
+    baselines = {name: updated(baseline, condemned=None) for name, baseline in rollout.baselines.items()}
+    return updated(rollout, traffic=traffic, baselines=baselines)
 
 
 def with_request_failures(versions: Versions, before: Rollout, after: Rollout, view: BundleView) -> Versions:
