@@ -49,9 +49,15 @@ class VersionHistory:
         deployed = (record for record in self.records if record.deployed_by.get(source) == generation)
         return next((f"{record.entry}: {record.probe_failure}" for record in deployed if record.probe_failing), None)
 
+    def find_missing_verdict(self, generation: int) -> str | None:
+        """Return why the requests were not judged when this very generation deployed a version."""
+        source = source_of(self.resource.ref)
+        deployed = (record for record in self.records if record.deployed_by.get(source) == generation)
+        return next((f"{record.entry}: {record.unjudged}" for record in deployed if record.unjudged), None)
+
     def history_fields(self, generation: int) -> dict[str, str]:
-        failure = self.find_failure(generation)
-        return {} if failure is None else {"failure": failure}
+        fields = {"failure": self.find_failure(generation), "unjudged": self.find_missing_verdict(generation)}
+        return {name: text for name, text in fields.items() if text is not None}
 
     def list_obstacles(self, target: Generation) -> list[VersionRecord]:
         """Return the failed versions for which an undo skips `target`.

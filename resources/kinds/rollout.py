@@ -14,7 +14,7 @@ GUARDED_MIN_READY_SECONDS = 30.0
 CANARY_WATCH_SECONDS = 180.0
 """How long `haltOnErrors` watches a canary. Any longer, and repeated tests would add up to false alarms."""
 
-SuspensionReason = Literal["Busy", "MinReady", "Canary"]
+SuspensionReason = Literal["Busy", "MinReady", "Edge", "Canary"]
 TrafficOutcome = Literal[
     "Passed", "Worse", "Overruled", "Unwatched",
     "TooFewRequests", "SharedErrors", "SlowBefore", "NotRestarted", "OldAgent", "SilentEdge",
@@ -42,7 +42,8 @@ class Suspension(Frozen):
 
     reason: SuspensionReason
     """`Busy`: an updated job is waiting for another job's permit. `MinReady`: all updated jobs are ready, but
-    `minReadySeconds` has not elapsed. `Canary`: the rollout is waiting for `rmctl promote`."""
+    `minReadySeconds` has not elapsed. `Edge`: the edge has yet to try to connect to them. `Canary`: the rollout is
+    waiting for `rmctl promote`."""
     since: Instant
     """When the suspension began."""
 
@@ -196,7 +197,7 @@ class RolloutProgress(Frozen):
     since: Instant | None = None
     """The earliest `since` of the awaited jobs."""
     suspended: Suspension | None = None
-    """Set while the rollout is waiting for a permit, for `minReadySeconds` or for a promotion."""
+    """Set while the rollout is waiting for a permit, for `minReadySeconds`, for the edge or for a promotion."""
     suspended_seconds: Number = 0
     """The total duration of this rollout's earlier suspensions."""
     halt: Halt | None = None

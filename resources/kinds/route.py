@@ -289,13 +289,13 @@ class BackendCheck(Frozen):
     """Whether the edge has connected to a job's current instance."""
 
     state: Literal["NotReady", "Pending", "Unreachable", "Reached", "Unchecked"]
-    """`Pending`: not tried yet. `Unreachable`: every attempt failed. `Unchecked`: the edge was silent or too old."""
+    """`Pending`: not tried yet. `Unreachable`: every attempt failed. `Unchecked`: the edge is late, silent or old."""
     id: Annotated[str, Field(pattern="^[0-9a-f]*$")] = ""
     """The name under which the edge reports its result. Empty while the job is not ready."""
     endpoint: str = ""
     """The job's address and port."""
     since: Instant = 0.0
-    """When the job became ready or, for `Reached`, when the edge connected."""
+    """When the job became ready or, for `Reached` and `Unreachable`, when the edge first reported that."""
     is_required: Bool = False
     """Whether a rollout waits for the check, because the edge could reach the job before."""
 
@@ -305,7 +305,7 @@ class BackendCheck(Frozen):
 
     @property
     def problem(self) -> str:
-        if self.state == "Pending":
+        if self.state != "Unreachable":
             return f"the edge has yet to connect to it at {self.endpoint}"
         advice = "check that it listens on that port and not only on 127.0.0.1, and that no firewall is in the way"
         return f"the edge cannot connect to it at {self.endpoint}; {advice}"

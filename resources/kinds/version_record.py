@@ -37,6 +37,8 @@ class VersionRecord(Frozen):
     """Whether a job is reporting that failure for the version's latest deploy."""
     request_failure: str = ""
     """How it has failed clearly more requests than its predecessor. It is cleared once the version serves well."""
+    unjudged: str = ""
+    """Why its latest rollout has completed without a verdict on its requests, although they were watched."""
 
     @property
     def is_marked(self) -> bool:

@@ -37,6 +37,13 @@ def describe_traffic(verdict: Mapping[str, Any]) -> str | None:
             return new if requests else None
 
 
+def describe_missing_verdict(verdict: Mapping[str, Any]) -> str | None:
+    """Like `describe_traffic`, but only for a watch that has ended without a verdict."""
+    return (
+        None if verdict.get("outcome") in ("Passed", "Worse", "Overruled", "Unwatched") else describe_traffic(verdict)
+    )
+
+
 def describe_failures(requests: int, errors: int, unanswered: int) -> str:
     total = f"{requests} request" if requests == 1 else f"{requests} requests"
     if errors and unanswered:

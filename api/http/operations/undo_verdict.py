@@ -39,7 +39,7 @@ class Observed:
 class GuardWait:
     message: str
     suspended: SuspensionReason | None = None
-    """Set if every unready member is waiting for a permit, `minReadySeconds` or a promotion.
+    """Set if every unready member is waiting for a permit, `minReadySeconds`, the edge or a promotion.
 
     The guard's timeout is paused while this is set.
     """

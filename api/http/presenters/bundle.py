@@ -66,6 +66,9 @@ class BundlePresenter(Presenter[Bundle]):
         if rollout.phase != "idle":
             paused = "paused after the canary" if rollout.suspended and rollout.suspended.reason == "Canary" else ""
             yield Fact("Rollout", joined(rollout.phase, f"{rollout.updated} of {rollout.total} updated", paused))
+        for record in status.versions or ():
+            if record.current and record.unjudged and not rollout.is_active:
+                yield Fact("Requests", f"{record.entry}: {record.unjudged}", wide=True)
         if policy is not None:
             flags = policy.model_dump(by_alias=True, exclude_unset=True, include={"same_node", "same_az", "same_cloud"})
             rules = joined(policy.pool and f"pool {policy.pool}", *(f"{flag} {value}" for flag, value in flags.items()))

@@ -116,6 +116,8 @@ def _result(item: Item) -> str:
     parts = [shortened(str(item["problem"])).partition(". ")[0]] if item.get("problem") else []
     if ready is not None and not (item.get("present") and parts):
         parts = [f"ready after {format_duration(ready - written)}" if written is not None else "ready"]
+    if item.get("unjudged"):
+        parts.append(shortened(str(item["unjudged"])))
     if item.get("failure"):
         parts = [f"failed: {shortened(str(item['failure']))}"]
     if item.get("undoneBy"):

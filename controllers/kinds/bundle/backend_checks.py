@@ -23,7 +23,9 @@ from rmctl.resources.names import job_display_name, route_name
 from rmctl.resources.values import changed
 
 RESULT_TIMEOUT_SECONDS = 30.0
-"""The time within which an edge must try to connect, or else it counts as silent."""
+"""The time within which an edge must try to connect, or else its routes list the job unchecked."""
+LATE_EVIDENCE_SECONDS = 120.0
+"""How long a watched rollout waits for an edge that is connected, but has yet to load a job or to report on it."""
 
 
 def with_checks(bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleView, now: float) -> BundleView:
@@ -85,7 +87,9 @@ def _with_result(check: BackendCheck, results: Mapping[str, bool] | None, bundle
         return updated(check, state="Reached", since=now if check.is_awaited else check.since, is_required=True)
     if not bundle.status.rollout.is_active:  # a failed version must not excuse its fix
         check = updated(check, is_required=False)
-    return updated(check, state="Unreachable") if check.state == "Pending" else check
+    if check.state == "Pending" or (check.state == "Unchecked" and check.is_required):
+        return updated(check, state="Unreachable", since=now)
+    return check
 
 
 def list_timeouts(view: BundleView) -> Iterator[float]:
@@ -93,19 +97,37 @@ def list_timeouts(view: BundleView) -> Iterator[float]:
         yield from (check.since + RESULT_TIMEOUT_SECONDS for check in checks.values() if check.state == "Pending")
 
 
-def as_seen_by_edge(member: RolloutMember, job: Job | None, view: BundleView) -> RolloutMember:
+def is_edge_expected(view: BundleView, now: float) -> bool:
+    """Return True if a late result is worth waiting for. Once one is overdue, the other jobs do not wait as well."""
+    checks = (check for checks in view.checks.values() for check in checks.values())
+    late_since = (check.since for check in checks if check.state == "Unchecked" and check.is_required)
+    return view.check_results is not None and now < min(late_since, default=now) + LATE_EVIDENCE_SECONDS
+
+
+def as_seen_by_edge(
+    member: RolloutMember, job: Job | None, view: BundleView, now: float, *, awaits_late_results: bool
+) -> RolloutMember:
     """Count a job as ready only since the edge has connected to it.
 
     A replica that the rollout has demoted is exempt, because it may listen only while it is active.
     """
     if job is None or member.state != "ready" or (job.spec.is_standby and not member.backup):
         return member
-    for check in view.checks_of(member.label):
-        if check.is_awaited and check.is_required:
-            return changed(member, state="unready", detail=f"is running, but {check.problem}")
-        if check.state == "Reached":
-            member = changed(member, ready_since=max(member.ready_since, check.since))
-    return member
+    checks = view.checks_of(member.label)
+    required = [check for check in checks if check.is_required]
+    untried = ("Pending", "Unchecked") if awaits_late_results else ("Pending",)
+    failed = next((check for check in required if check.state == "Unreachable"), None)
+    if check := failed or next((check for check in required if check.state in untried), None):
+        tried_at = now if failed is None else failed.since
+        return changed(
+            member,
+            state="unready",
+            detail=f"is running, but {check.problem}",
+            awaits_edge=failed is None,
+            edge_delay_seconds=max(tried_at - member.ready_since, 0.0),
+        )
+    reached_at = [check.since for check in checks if check.state == "Reached"]
+    return changed(member, ready_since=max(member.ready_since, *reached_at)) if reached_at else member
 
 
 def describe_unreachable(member: RolloutMember | None, view: BundleView) -> str | None:

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from rmctl.controllers.kinds.bundle.addresses import hold_reason
-from rmctl.controllers.kinds.bundle.backend_checks import as_seen_by_edge, describe_unreachable
+from rmctl.controllers.kinds.bundle.backend_checks import as_seen_by_edge, describe_unreachable, is_edge_expected
 from rmctl.controllers.kinds.bundle.fallback import fall_back
 from rmctl.controllers.kinds.bundle.surplus import RECHECK_SECONDS, Surplus, keep_surplus
-from rmctl.controllers.kinds.bundle.traffic_verdicts import judge_traffic, with_late_watch
+from rmctl.controllers.kinds.bundle.traffic_verdicts import judge_traffic, watches_requests, with_late_watch
 from rmctl.controllers.kinds.bundle.view import BundleView, Peers
 from rmctl.controllers.messages import counted
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
@@ -153,7 +153,12 @@ def _order_replicas(draft: _Draft) -> _Draft:
 def _await_edge(draft: _Draft) -> _Draft:
     if not draft.view.checks:
         return draft
-    members = [as_seen_by_edge(member, draft.jobs.get(member.name), draft.view) for member in draft.members]
+    is_watched = watches_requests(draft.bundle, draft.before, draft.policy, draft.view)
+    is_patient = is_watched and is_edge_expected(draft.view, draft.now)
+    members = [
+        as_seen_by_edge(member, draft.jobs.get(member.name), draft.view, draft.now, awaits_late_results=is_patient)
+        for member in draft.members
+    ]
     return changed(draft, members=members)
 
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.edge_responses import EdgeResponses, instance_tag
+from rmctl.controllers.kinds.bundle.backend_checks import LATE_EVIDENCE_SECONDS
 from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.controllers.workloads.rollout.batches import Policy, RolloutMember, Version
@@ -24,11 +25,11 @@ from rmctl.resources.kinds.version_record import VersionRecord
 from rmctl.resources.model import updated
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.responses import InstanceResponses, Tally
-from rmctl.resources.status.traffic_verdict import describe_traffic
+from rmctl.resources.status.traffic_verdict import describe_missing_verdict, describe_traffic
 from rmctl.resources.values import changed
 
 LATE_COUNTS_SECONDS = 60.0
-"""How long counts are awaited after a watch, and are still compared after a rollout without one."""
+"""How long a silent edge's counts are awaited after a watch, and counts are compared after a rollout without one."""
 
 
 class Judgement(NamedTuple):
@@ -220,7 +221,8 @@ def _awaits_counts(member: RolloutMember, policy: Policy, view: BundleView, now:
     """An agent that has reached the job is also new enough to say what its counts cover."""
     overdue_seconds = now - (member.ready_since + policy.min_ready_seconds)
     was_reached = any(check.state == "Reached" for check in view.checks_of(member.label))
-    if member.state != "ready" or not was_reached or not 0 <= overdue_seconds < LATE_COUNTS_SECONDS:
+    limit_seconds = LATE_COUNTS_SECONDS if view.check_results is None else LATE_EVIDENCE_SECONDS
+    if member.state != "ready" or not was_reached or not 0 <= overdue_seconds < limit_seconds:
         return False
     tags = filter(None, (route.spec.instances.get(member.label) for route in view.routes))
     return any(view.responses.counted_seconds(tag) < policy.min_ready_seconds for tag in tags)
@@ -300,7 +302,7 @@ def overruled(rollout: Rollout) -> Rollout:
 
 
 def with_request_failures(versions: Versions, before: Rollout, after: Rollout, view: BundleView) -> Versions:
-    """Mark the versions that have just been found clearly worse, and clear those that are serving well."""
+    """Mark the versions that have just been found clearly worse or left unjudged, and clear those that serve well."""
     condemned = {name: verdict for name, verdict in after.traffic.items() if verdict.is_worse}
     known = {name for name, verdict in before.traffic.items() if verdict.is_worse}
     records = list(versions.records or ())
@@ -312,6 +314,9 @@ def with_request_failures(versions: Versions, before: Rollout, after: Rollout, v
             events.append(Event("VersionFailed", describe_failure(records[index]), "Warning"))
         elif record.request_failure and _serves_well(record, view):
             records[index] = updated(record, request_failure="")
+        if record.current and before.is_active and not after.is_active and record.entry in after.traffic:
+            gap = describe_missing_verdict(after.traffic[record.entry].model_dump(by_alias=True))
+            records[index] = updated(records[index], unjudged=gap or "")
     return versions._replace(records=tuple(records), events=tuple(events))
 
 

@@ -75,6 +75,8 @@ class RolloutMember:
     ready_since: float = 0.0
     awaits_counts: bool = False
     """True if the job has been ready for long enough, but the edge's counts do not cover that time yet."""
+    awaits_edge: bool = False
+    """True if the job is `unready` only because the edge has yet to try to connect to it."""
     unheard_node: str = ""
     """The job's node, if it has yet to confirm that the job is still ready, as after a server outage."""
     failure: JobCrash | None = None
@@ -92,6 +94,8 @@ class RolloutMember:
     """The reason why an outdated job keeps its old spec even after it has been released."""
     extra_stop_seconds: float = 0.0
     """How much longer than usual its old instance may take to stop. This extends the job's timeout."""
+    edge_delay_seconds: float = 0.0
+    """How long the edge has taken to try to connect to the ready job. This extends its timeout too."""
 
     @property
     def awaits_evidence(self) -> bool:
@@ -377,6 +381,8 @@ class _Rollout:
         reason: SuspensionReason | None = None
         if halt is None and not unready:
             reason = "MinReady" if settling else "Canary"
+        elif halt is None and all(member.awaits_edge for member in unready):
+            reason = "Edge"
         elif halt is None and all(member.gated for member in unready) and not settling and self.has_passed_canary():
             reason = "Canary"  # the gated jobs may be waiting for the rest of that group
         elif halt is None and unready and all(member.state == "busy" for member in unready):
@@ -393,6 +399,7 @@ class _Rollout:
             retrying=retrying,
         )
         checks = list(map(self.passes_at, settling))
+        checks += [self.now + EVIDENCE_POLL_SECONDS for member in unready if member.awaits_edge]
         checks += [at for at in self.deadlines(awaited).values() if at > self.now]
         canaries = tuple(member.label for member in self.watched()) if reason == "Canary" else ()
         waiting_for = next(iter((*unready, *settling)), None)
@@ -421,7 +428,7 @@ class _Rollout:
         if timeout is None:
             return {}
         busy = {member.name for member in self.members if member.state == "busy"}
-        waits = {member.name: member.extra_stop_seconds for member in self.members}
+        waits = {member.name: member.extra_stop_seconds + member.edge_delay_seconds for member in self.members}
         timed = (job for job in awaited if job.name not in busy)
         return {job.name: job.since + waits.get(job.name, 0.0) + timeout for job in timed if job.since is not None}
 

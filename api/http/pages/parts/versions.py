@@ -86,6 +86,7 @@ def list_changes(tx: Tx, resource: AnyResource) -> tuple[VersionRow, ...]:
         outcomes = (
             "" if new.repeats is None else f"restores generation {new.repeats}",
             "" if new.ready_at is None or problem else "became ready",
+            "" if problem else versions.find_missing_verdict(new.number),
             "" if new.undone_at is None else f"undone by {new.undone_by}",
         )
         outcome = ", ".join(filter(None, outcomes))

@@ -91,3 +91,49 @@ def test_an_upgrade_of_the_edge_leaves_the_routes_and_the_instances_alone(site):
         assert site.fleet.condition(ROUTE) == ("Serving", "leads to 2 jobs through 1 edge node")
     assert {check.state for check in site.fleet.get(ROUTE).spec.checks.values()} == {"Reached"}
     assert len(site.fleet.agents["a"].starts) == starts
+
+
+def release_behind_a_slow_edge(site, count, update, **options):
+    """The edge's agent is connected, but has yet to load the new instance."""
+    site.start(count, update)
+    site.listens = None
+    site.release(0, **options)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_watched_rollout_waits_for_a_slow_edge_and_then_halts_an_unreachable_release(site, count):
+    release_behind_a_slow_edge(site, count, UNDO | {"readyTimeoutSeconds": 20})
+    site.run(100)
+    assert (site.rollout.halt, site.rollout.is_active, site.versions) == (None, True, [2, 1, 1][:count])
+    assert "the edge has yet to connect to it" in site.fleet.condition(SHOP)[1]
+    site.listens = lambda version: version == 1
+    site.run(16)
+    assert site.rollout.halt is None, "the job still has its own timeout"
+    site.finish()
+    assert (site.rollout.halt.reason, site.versions) == ("TimedOut", [2, 1, 1][:count])
+
+
+def test_a_slow_edge_delays_a_healthy_release_by_two_minutes_at_most_and_never_undoes_it(site):
+    release_behind_a_slow_edge(site, 2, {"readyTimeoutSeconds": 10}, undo_within=20)
+    site.edit_report = lambda _report: None
+    released_at = site.fleet.clock.time
+
+    def run_guarded_until(seconds):
+        while site.fleet.clock.time < released_at + seconds:
+            site.run(2)
+            site.user.settle_guards()
+
+    run_guarded_until(110)
+    assert site.versions == [2, 1]
+    run_guarded_until(130)
+    assert site.versions == [2, 2]
+    run_guarded_until(200)
+    assert (site.rollout.phase, site.versions) == ("idle", [2, 2])
+
+
+def test_a_late_failure_to_connect_counts_in_an_unwatched_rollout_too(site):
+    release_behind_a_slow_edge(site, 2, {"minReadySeconds": 60, "readyTimeoutSeconds": 20})
+    site.run(40)
+    site.listens = lambda version: version == 1
+    site.finish()
+    assert (site.rollout.halt.reason, site.versions) == ("TimedOut", [2, 1])

@@ -6,7 +6,9 @@ from random import Random
 
 import pytest
 
+from rmctl.api.http.failed_versions import VersionHistory
 from rmctl.api.http.operations.diagnosis import describe_traffic as diagnose
+from rmctl.api.http.presenters.bundle import BundlePresenter
 from rmctl.api.http.presenters.versions import list_failed_deploys
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.status.health import health_of
@@ -301,6 +303,38 @@ def test_a_watch_waits_for_counts_that_cover_it(site, lateness):
     site.edit_report = lambda report: report
     site.finish()
     assert (site.outcome, site.versions) == (("stopped", "Worse"), [2, 1, 1])
+
+
+def test_a_watch_waits_two_minutes_for_the_counts_of_a_connected_edge(site):
+    site.listens = lambda _version: True
+    site.start(1, UNDO)
+    site.edit_report = lambda _report: None
+    site.release(1)
+    site.run(130)
+    site.edit_report = lambda report: report
+    site.finish()
+    assert site.outcome == ("stopped", "Worse")
+
+
+def test_the_history_and_the_page_say_that_a_release_was_not_judged(site):
+    def shown():
+        with site.fleet.store.read() as tx:
+            bundle = site.fleet.get(SHOP)
+            facts = {fact.label: fact.text for fact in BundlePresenter(bundle, tx.now).facts()}
+            history = VersionHistory.read(tx, bundle)
+            return facts.get("Requests"), [history.history_fields(number).get("unjudged") for number in (1, 2)]
+
+    site.start(1, UNDO)
+    site.per_second = 0
+    site.release(0)
+    site.finish()
+    text = "web: not judged, because of too little traffic: no request was counted"
+    assert shown() == (text, [None, text])
+    site.per_second = 10
+    site.run(20)
+    site.release(0)
+    site.finish()
+    assert shown() == (None, [None, text])
 
 
 def test_a_watch_does_not_wait_forever_for_its_counts(site):
