@@ -79,7 +79,7 @@ DEPLOY: Table = {
     ),
     "endpoint_mode": ADDRESSING,
     "labels": LABELS,
-    "update_config": ROLLOUT,
+    "update_config": Ignored(f"{ROLLOUT.reason}; to roll back a failed update, apply with --wait --undo-on-failure"),
     "rollback_config": ROLLOUT,
     "restart_policy": {"condition": CONVERTED, "delay": BACKOFF, "max_attempts": CONVERTED, "window": BACKOFF},
     "resources": {

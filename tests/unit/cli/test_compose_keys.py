@@ -131,6 +131,14 @@ def test_an_unknown_key_is_an_error_at_every_level(shop: Shop) -> None:
     ]
 
 
+def test_a_rollback_on_failure_is_ignored_with_the_flag_that_does_it(shop: Shop) -> None:
+    plain = shop.service("").document
+    conversion = shop.service("deploy: {update_config: {failure_action: rollback}}")
+    ignored = "warning 4 services.web.deploy.update_config: ignored: rmctl uses its own rollout rules"
+    assert findings(conversion) == [f"{ignored}; to roll back a failed update, apply with --wait --undo-on-failure"]
+    assert conversion.document == plain
+
+
 def test_a_default_value_draws_no_finding(shop: Shop) -> None:
     keys = "privileged: false\ntty: false\ndevices: []\nlabels: {}\ndeploy: {mode: replicated}\nvolumes: ['data:/data']"
     rest = "volumes: {data: {driver: local, external: false}}\nnetworks: {default: {driver: bridge}}\nversion: '3'"
