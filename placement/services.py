@@ -25,6 +25,8 @@ class Service(NamedTuple):
     owner: Callable[[str], str]
     is_proxy: bool = False
     """Whether the service belongs to the edge."""
+    serves_hosts: bool = False
+    """Whether it is the edge's proxy for host names."""
 
 
 def expected_service_claims(services: Iterable[Service], node: NodeView) -> tuple[Claim, ...]:

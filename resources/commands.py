@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable
+from itertools import pairwise
 from typing import NamedTuple
 
 from rmctl.resources.names import Ref, to_display_name
@@ -41,6 +42,12 @@ def command_line(global_flags: Iterable[str], verb: str, arguments: Iterable[obj
 def quoted(verb: str, *arguments: str | Ref | Name, project: str = "") -> str:
     """Return `command` in backticks, for use within a sentence."""
     return f"`{command(verb, *arguments, project=project)}`"
+
+
+def names_any(line: str, refs: Iterable[Ref]) -> bool:
+    """Return True if a line from `command` has one of the resources as an argument, or as in `--pool NAME`."""
+    words = shlex.split(line)
+    return any(str(ref) in words or (f"--{ref.kind}", ref.name) in pairwise(words) for ref in refs)
 
 
 def set_secret(project: str, secret: str, key: str | None) -> str:

@@ -753,17 +753,18 @@ def _next_after_plan(session: Session, items: Sequence[Item], arguments: Sequenc
     if not unschedulable:
         return f"Next: {apply_command}"
     count = f"{unschedulable} of {len(placements)} job{'s' if len(placements) != 1 else ''} would be unschedulable"
-    if (pool := _find_empty_pool(session, items)) is None:
+    created = {item["name"] for item in items if (item["kind"], item.get("outcome")) == (POOL.name, "created")}
+    if (pool := _find_empty_pool(session, items, created)) is None:
         return f"{count}. To apply anyway: {apply_command}"
     join = session.command("node", "join", "NAME", "--pool", pool)
-    return (
-        f'{count}: pool "{pool}" has no nodes. Next: {ask_administrator(join) if session.client.is_limited else join}'
-    )
+    steps = ask_administrator(join) if session.client.is_limited else join
+    if pool in created:
+        steps = f"{apply_command}, then {steps}"
+    return f'{count}: pool "{pool}" has no nodes. Next: {steps}'
 
 
-def _find_empty_pool(session: Session, items: Sequence[Item]) -> str | None:
+def _find_empty_pool(session: Session, items: Sequence[Item], created: set[str]) -> str | None:
     """Return a pool that has no nodes and an unschedulable bundle. A pool that the files would create has no nodes."""
-    created = {item["name"] for item in items if (item["kind"], item.get("outcome")) == (POOL.name, "created")}
     blocked = (item for item in items if item.get("placements") and not fits(item))
     for name in dict.fromkeys(str(spec(item.get("object", {})).get("pool", DEFAULT_POOL)) for item in blocked):
         if name in created or ready(_fetch_live(session, {"kind": POOL.name, "name": name}) or {}).reason == "NoNodes":

@@ -52,6 +52,7 @@ class EdgePorts:
                 selects=lambda _pool, _tier, labels: selector.matches(labels),
                 owner=partial(owner_on, service_name(proxy)),
                 is_proxy=True,
+                serves_hosts=proxy == HTTP,
             )
             for proxy in self.proxies
             if service_name(proxy) not in names

@@ -29,7 +29,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import Needs, NodeService, NodeServiceSpec, owner_on
 from rmctl.resources.kinds.pool import Pool, PoolSpec
 from rmctl.resources.kinds.reservation import Reservation
-from rmctl.resources.kinds.route import Route
+from rmctl.resources.kinds.route import HTTP, Route
 from rmctl.resources.labels import PROXY_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
@@ -518,6 +518,7 @@ def service_of(name: str, spec: NodeServiceSpec, needs: Needs) -> Service:
         spec.selects,
         partial(owner_on, name),
         is_proxy=spec.proxy is not None,
+        serves_hosts=spec.proxy == HTTP,
     )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from rmctl.controllers.fleet.reader import FleetReader
@@ -23,10 +23,11 @@ from rmctl.placement.explain.suggestions import Suggestion, would_fit
 from rmctl.placement.explain.trace import Trace, trace_of
 from rmctl.placement.filters import Rejection
 from rmctl.placement.gang import book_member
-from rmctl.resources.commands import command
+from rmctl.resources.commands import command, names_any
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.values import changed
 
@@ -98,8 +99,9 @@ def _mark_drained_as_cordoned(reader: FleetReader, pool: Pool, view: FleetView) 
             view.put_node(replace(node, no_schedule=("cordoned",)))
 
 
-def advice_of(suggestions: Sequence[Suggestion]) -> tuple[str, ...]:
-    return tuple(f"{fix.text}: {fix.command}" if fix.command else fix.text for fix in suggestions)
+def advice_of(suggestions: Sequence[Suggestion], created: Collection[Ref]) -> tuple[str, ...]:
+    """`created` are the resources that exist only in the preview, so that a command that names one would fail."""
+    return tuple(f"{text}: {line}" if line and not names_any(line, created) else text for text, line in suggestions)
 
 
 def request_of(job: Job, bundle: Sequence[Job], view: FleetView, now: float) -> Request:

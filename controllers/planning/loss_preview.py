@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
@@ -78,7 +78,7 @@ class LaunchEvidence(NamedTuple):
         return describe_launch_doubt(node.tier, self.problems[node.pool, node.tier])
 
 
-def preview_loss(sandbox: Sandbox, losses: Sequence[Loss]) -> Document:
+def preview_loss(sandbox: Sandbox, losses: Sequence[Loss], created: Collection[Ref] = ()) -> Document:
     """Let the sandbox's changes take effect, then silence the nodes and report on their jobs. Raises NothingToLose."""
     pools = sorted({node.spec.pool for node in sandbox.fleet.nodes.by_name.values()})
     evidence = sandbox.read(partial(LaunchEvidence.read, pools))
@@ -87,7 +87,7 @@ def preview_loss(sandbox: Sandbox, losses: Sequence[Loss]) -> Document:
     nodes = sorted({name for loss in losses for name in _match(loss, views)})
     sandbox.assumptions.lost_zones = {loss.value for loss in losses if loss.field == "zone"}
     sandbox.assumptions.lost_tiers = {loss.value for loss in losses if loss.field == "tier"}
-    report = sandbox.read(partial(_Report, sandbox, nodes, evidence))
+    report = sandbox.read(partial(_Report, sandbox, nodes, evidence, created))
     sandbox.write(partial(sandbox.assumptions.silence, names=nodes))
     sandbox.settle()
     return sandbox.read(report.to_document)
@@ -102,8 +102,16 @@ def _match(loss: Loss, nodes: Sequence[NodeView]) -> list[str]:
 class _Report:
     """Notes the state before the loss, to compare it with the state afterwards."""
 
-    def __init__(self, sandbox: Sandbox, nodes: Sequence[str], evidence: LaunchEvidence, reader: FleetReader) -> None:
+    def __init__(
+        self,
+        sandbox: Sandbox,
+        nodes: Sequence[str],
+        evidence: LaunchEvidence,
+        created: Collection[Ref],
+        reader: FleetReader,
+    ) -> None:
         self._evidence = evidence
+        self._created = created
         self._sandbox, self._nodes, self._lost_at = sandbox, nodes, reader.now
         self._earlier_launches = set(sandbox.launches)
         self._spares = {name for name in sandbox.fleet.nodes.by_name if _is_spare(reader.fleet().node(name))}
@@ -223,7 +231,8 @@ class _Report:
             return {"reason": "" if ready is None else f"it {ready.message}"}
         self._advised += 1
         explanation = explain(reader, job) if self._advised <= MAX_ADVISED_JOBS else None
-        return {"reason": refusal.message, "wouldFit": list(advice_of(explanation.would_fit if explanation else ()))}
+        advice = advice_of(explanation.would_fit if explanation else (), self._created)
+        return {"reason": refusal.message, "wouldFit": list(advice)}
 
     def _has_ready_peer(self, reader: FleetReader, job: Job) -> bool:
         peers = peers_of(job, reader.bundle_jobs(job.spec.bundle, job.project), with_stopped=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
@@ -119,8 +119,15 @@ class _Probe(NamedTuple):
 class JobPreviews:
     """Create it before the sandbox runs, and then call `run`."""
 
-    def __init__(self, sandbox: Sandbox, owners: Sequence[Bundle | NodeService], *, traced: bool = False) -> None:
-        self._sandbox, self._traced = sandbox, traced
+    def __init__(
+        self,
+        sandbox: Sandbox,
+        owners: Sequence[Bundle | NodeService],
+        *,
+        traced: bool = False,
+        created: Collection[Ref] = (),
+    ) -> None:
+        self._sandbox, self._traced, self._created = sandbox, traced, created
         self._by_owner = sandbox.read(lambda reader: dict(self._expand(owners, reader)))
         self._open = {subject.ref: subject for subjects in self._by_owner.values() for subject in subjects}
         self._answers: dict[Ref, Preview] = {}
@@ -253,7 +260,7 @@ class JobPreviews:
             explanation = job and explain(reader, job)
             with view.without(subject.allocation_ids(reader)):
                 fixes = explanation.would_fit if explanation else would_fit(request, view, probe.policy)
-            self._advice = key, advice_of(fixes)
+            self._advice = key, advice_of(fixes, self._created)
         deferred = None if job is None else job.status.deferred
         described = result.describe(view, probe.policy) if isinstance(result, NoFit) else deferred and deferred.message
         keeps_running = (

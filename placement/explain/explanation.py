@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -12,7 +12,7 @@ from rmctl.placement.filters import Rejection, first_rejection, may_host_with_de
 from rmctl.placement.fleet import FleetView
 from rmctl.placement.gang import place_all
 from rmctl.placement.loans import bookings_on
-from rmctl.placement.node import Claim
+from rmctl.placement.node import Claim, NodeView
 from rmctl.placement.policy import PoolPolicy
 from rmctl.placement.provisioning import NoMachine, machine_for
 from rmctl.placement.request import Request, project_of, spoken
@@ -40,9 +40,8 @@ def launch_blocked_clause(request: Request, fleet: FleetView, policy: PoolPolicy
 
 def port_conflict_clause(request: Request, fleet: FleetView) -> str:
     """Return a hint if the job's own replicas or the edge hold a port that it needs, or ""."""
-    nodes_in_pool = () if request.service else fleet.index(request.pool).members.values()
-    if edge_port := find_edge_port(request.asked_ports, fleet.services, nodes_in_pool):
-        return f"; the edge needs {edge_port} on its nodes: give the job another host port"
+    if hint := edge_port_clause(request, fleet, fleet.index(request.pool).members.values()):
+        return hint
     for port in request.ports:
         nodes = {name for owner in request.members for name in fleet.nodes_of(owner)}
         taken = [node for node in map(fleet.node, nodes) if node is not None and find_overlap(port, node.taken_ports)]
@@ -51,6 +50,17 @@ def port_conflict_clause(request: Request, fleet: FleetView) -> str:
             remedy = "each needs its own node" if is_range(port) else f"use {port.replace('/', '+/')} instead"
             return f"; {port} is in use on {node_count} by other replicas of this job: {remedy}"
     return ""
+
+
+def edge_port_clause(request: Request, fleet: FleetView, nodes: Iterable[NodeView]) -> str:
+    """Return a hint if the edge needs a port of the job or its group on one of these nodes, or ""."""
+    if request.service or (port := find_edge_port(request.asked_ports, fleet.services, nodes)) is None:
+        return ""
+    subject = "the job" if find_overlap(port, request.ports) else "its group"
+    hint = f"; the edge needs {port} on its nodes: give {subject} another host port"
+    if any(service.serves_hosts and port in service.ports for service in fleet.services):
+        return f"{hint}, and serve the host name with `routes` or, in a compose file, the label rmctl.host"
+    return hint
 
 
 class Gap(NamedTuple):

@@ -435,7 +435,8 @@ def relax_constraint(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
                 tuple(p for p in port_list if p != port) for port_list in (request.ports, request.group_ports)
             )
             without = replace(request, ports=ports, group_ports=group)
-            yield diagnosis.trial(f"the job did not need port {port}", diagnosis.edit_command(), request=without)
+            subject = "the job" if port in request.ports else "its group"
+            yield diagnosis.trial(f"{subject} did not need port {port}", diagnosis.edit_command(), request=without)
     if "labels" in failed_filters:
         for key, value in request.labels.items():
             if key.startswith(DRIVER_PREFIX):

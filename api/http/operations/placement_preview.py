@@ -90,7 +90,7 @@ def preview_admission(
         owners = [resource for resource in subjects if isinstance(resource, Bundle | NodeService)]
         reservations = ReservationPreviews(sandbox, [entry for entry in subjects if isinstance(entry, Reservation)])
         sandbox.enqueue(resource.ref for resource in subjects if isinstance(resource, SparePool))
-        jobs = JobPreviews(sandbox, owners, traced=traced).run()
+        jobs = JobPreviews(sandbox, owners, traced=traced, created=_list_created(results)).run()
         preview = sandbox.read(partial(_read, sandbox, results, jobs, reservations, caller))
         return preview if caller.is_limited else preview._replace(warnings=survival_warnings(sandbox))
 
@@ -106,7 +106,7 @@ def preview_losses(
     with open_sandbox(tx, fleet) as sandbox:
         sandbox.write(partial(_prepare, results, catalogs, fleet))
         try:
-            return preview_loss(sandbox, losses)
+            return preview_loss(sandbox, losses, _list_created(results))
         except NothingToLose as error:
             raise Problem(404, "NotFound", f"lose: {error}") from None
 
@@ -131,6 +131,10 @@ def _prepare(
     for pool in (resource for resource in stored if isinstance(resource, Pool)):
         assume_refreshed(tx, pool, catalogs.get(pool.name, {}), fleet.scheduling)
     return stored
+
+
+def _list_created(results: Sequence[writes.WriteResult]) -> list[Ref]:
+    return [written.resource.ref for written in results if written.outcome == "created"]
 
 
 def _read(

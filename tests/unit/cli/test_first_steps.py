@@ -75,6 +75,14 @@ def test_a_plan_for_an_empty_pool_suggests_adding_a_node(api: FakeApi, rmctl: Rm
     )
 
 
+def test_a_plan_for_a_new_pool_suggests_applying_it_first(api: FakeApi, rmctl: Rmctl, tmp_path: Path) -> None:
+    (manifest := tmp_path / "hello.yaml").write_text("kind: bundle\nmetadata: {name: hello}\n", encoding="utf-8")
+    item = {"kind": "bundle", "name": "hello", "outcome": "created", "placements": [{"job": "hello/primary/web"}]}
+    api.on("POST plan", Response({"items": [{"kind": "pool", "name": "default", "outcome": "created"}, item]}))
+    steps = f"Next: rmctl apply -f {manifest}, then rmctl node join NAME --pool default\n"
+    assert rmctl("plan", "-f", str(manifest)).err.endswith(steps)
+
+
 def test_server_status_can_wait_for_the_socket(api: FakeApi, rmctl: Rmctl, monkeypatch: pytest.MonkeyPatch) -> None:
     api.on("GET server", Response({"pid": 7}))
     connect, failures = ApiClient._connect, [errno.ECONNREFUSED, errno.ENOENT, errno.ENOENT]

@@ -39,6 +39,7 @@ from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import Granted, NoFit
 from rmctl.controllers.scheduling.turn import TooLarge
 from rmctl.placement import FleetView, Placed, PoolPolicy, Provision, Request, Unschedulable, place, plan
+from rmctl.placement.explain.explanation import edge_port_clause
 from rmctl.placement.nomination import may_fit_unschedulable_node
 from rmctl.placement.result import NO_CAPACITY, NOT_ADMITTED, after_lost_races
 from rmctl.resources.commands import Name, quoted
@@ -289,8 +290,9 @@ def _diagnose(builder: DecisionBuilder, no_fit: NoFit, fleet: FleetView, provisi
     if limit and _needs_launch(place(with_spares, fleet, unlimited).outcome, closed):
         return Failure(outcome.code, "ProvisionedTooOften", limit, is_stuck and bool(closed))
     has_nodes = bool(no_fit.plan.nodes)
-    is_pinned = fleet.node(request.pin or "") is not None
-    rejection = (no_fit.pin_rejection or "cannot fit it") if is_pinned else ""
+    rejection = ""
+    if (pinned := fleet.node(request.pin or "")) is not None:
+        rejection = (no_fit.pin_rejection or "cannot fit it") + edge_port_clause(request, fleet, [pinned])
     if request.service and (advice := advise_drain(request, fleet, policy)):
         rejection = f"{rejection}; {advice}"
     reason = no_fit.reason
