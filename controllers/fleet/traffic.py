@@ -195,6 +195,7 @@ def table_entry(route: Route, certificate: StoredCertificate | None, users: User
         "http2": spec.http2,
         "errorPage": spec.error_page,
         "stripPrefix": spec.strip_prefix,
+        "appendSlash": spec.append_slash,
         "allowFrom": list(spec.allow_from or ()),
         "responseHeaders": spec.response_headers,
     }

@@ -48,6 +48,9 @@ def forwarding_rules(entry: Document) -> Iterator[str]:
     """Yield the rules for a request on its way to a job. A held request is routed again, so it needs its whole path."""
     if "stripPrefix" in entry:
         prefix = check_path(entry["path"])
+        if "appendSlash" in entry:  # only the query comes from the client, so the target stays on this host
+            location = f"{prefix}/%[pathq,bytes({len(prefix)})]"
+            yield f"http-request redirect location {location} code 308 if {{ path -m str {prefix} }}"
         yield f"http-request set-header X-Forwarded-Prefix {prefix}"
         yield rf"http-request replace-path ^.{{{len(prefix)}}}/?(.*) /\1"
 

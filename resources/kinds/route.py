@@ -163,6 +163,8 @@ class RouteEntry(Frozen):
     """Limits the route to this path and those below it. The longest match wins."""
     strip_prefix: Bool | None = None
     """If true, `path` is removed from each request, and sent in `X-Forwarded-Prefix`."""
+    append_slash: Bool | None = None
+    """If true, `/app` is redirected to `/app/`, with status 308 and the same query. Requires `stripPrefix`."""
     listen: Annotated[Text, AfterValidator(check_listen)] | None = None
     """A port that the edge opens, as `PORT/tcp` or `PORT/udp`."""
     port: PortNumber | None = None
@@ -204,6 +206,8 @@ class RouteEntry(Frozen):
                 raise InvalidField(to_camel(field), "requires host; a port is forwarded unchanged")
         if self.strip_prefix and not self.prefix:
             raise InvalidField("stripPrefix", "requires a path to strip, such as /api")
+        if self.append_slash and not self.strip_prefix:
+            raise InvalidField("appendSlash", "requires stripPrefix: true, and a path other than /")
         return self
 
     @model_validator(mode="after")

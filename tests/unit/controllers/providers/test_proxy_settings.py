@@ -66,6 +66,7 @@ ROUTES = [
     ("site", {"host": "locked.example.com", "basicAuth": {"secret": "gone"}}),
     (None, {"host": "held.example.com", "errorPage": "soon", **HOLD, **STAFF}),
     ("api", {"host": "shop.example.com", "path": "/v1.0/", "stripPrefix": True}),
+    ("api", {"host": "shop.example.com", "path": "/my.app/", "stripPrefix": True, "appendSlash": True}),
     ("site", {"host": "office.example.com", **OFFICE}),
     ("site", {"host": "vault.example.com", "responseHeaders": HEADERS, **OFFICE, **STAFF}),
     ("site", {"host": "headers.example.com", "responseHeaders": HEADERS | {"server": ""}}),
@@ -310,6 +311,26 @@ def test_an_error_page_is_served_verbatim(edge, host, page):
 def test_a_prefix_is_stripped_once(edge, path, stripped):
     seen = get(edge, "shop.example.com", path, {"X-Forwarded-Prefix": "/other"}).seen
     assert (seen["job"], seen["path"], seen["x-forwarded-prefix"]) == ("api", stripped, "/v1.0")
+
+
+@pytest.mark.parametrize("query", ["", "?", "?a=b%20c&d=/", "?//other.example.org/%0d%0aA:b"])
+def test_a_slash_is_appended_before_the_query_without_naming_a_host(edge, query):
+    response = get(edge, "shop.example.com", f"/my.app{query}", {"X-Forwarded-Host": "other.example.org"})
+    assert (response.status, response.headers["Location"]) == (308, f"/my.app/{query}")
+
+
+@pytest.mark.parametrize(
+    ("path", "job", "seen"),
+    [
+        ("/my.app/", "api", "/"),
+        ("/my.app/my.app?q", "api", "/my.app?q"),
+        ("/my.apple", "shop", "/my.apple"),
+        ("//my.app", "shop", "/my.app"),  # the backend's HTTP server merges the slashes
+    ],
+)
+def test_no_other_path_gets_a_slash(edge, path, job, seen):
+    response = get(edge, "shop.example.com", path)
+    assert (response.status, response.seen.get("job"), response.seen.get("path")) == (200, job, seen)
 
 
 @pytest.mark.parametrize(
