@@ -100,8 +100,8 @@ def _outcome(item: Item) -> str:
     if source_generation == generation:
         return "retained: its deletion was cancelled"
     verb = "restored" if item.get("outcome") == "created" else "undone"
-    restart = "cancelled the restart and " if item.get("undoesRestart") else ""
-    return f"{verb}: {restart}reverted to {_restored_spec(item)}, now at generation {generation}"
+    restart = "cancelling the restart and " if item.get("undoesRestart") else ""
+    return f"is being {verb}: {restart}returning to {_restored_spec(item)}, now at generation {generation}"
 
 
 def item_name(item: Item) -> str:

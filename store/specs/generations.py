@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from typing import Any, NamedTuple
 
 from sqlalchemy import bindparam, case, delete, exists, func, select, update
@@ -344,6 +344,15 @@ def _read(rows: Any) -> Iterator[Generation]:
             _pins(row.images),
             row.reason or "",
         )
+
+
+def list_being_undone(history: Sequence[Generation], live: AnyResource | None) -> frozenset[int]:
+    """Return the generations whose undo is still rolling out: the resource has not been ready since it was written."""
+    if live is None or ready_since(live) is not None:
+        return frozenset()
+    unready = takewhile(lambda generation: generation.ready_at is None, history)
+    undo_times = {generation.at for generation in unready if generation.repeats is not None}
+    return frozenset(each.number for each in history if each.undone_at is not None and each.undone_at in undo_times)
 
 
 def mark_undone(tx: Tx, uid: str, target: int, by: str) -> None:

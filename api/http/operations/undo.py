@@ -462,7 +462,7 @@ def _revert(tx: Tx, step: UndoStep, options: WriteOptions, caller: Caller, looku
         by = step.trigger or caller.name
         generations.mark_undone(tx, resource.uid, target.number, by)
         audit.record_write(tx, caller, resource, written.outcome, repeats=target.number)
-        message = f"generation {resource.generation} restores generation {target.number} ({printable(by)})"
+        message = f"generation {resource.generation} is restoring generation {target.number} ({printable(by)})"
         events.add(tx, resource.ref, resource.uid, Event("Undone", message))
     if step.restart is not None:
         written = with_undone_restart(tx, written, lookups)
@@ -543,8 +543,10 @@ def history_document(tx: Tx, ref: Ref) -> Document:
     history = list(generations.of(tx, (live or deleted).uid))  # type: ignore[union-attr]
     if live is not None and (not history or history[0].number != live.generation):
         history.insert(0, _current_generation(tx, live, history))
+    being_undone = generations.list_being_undone(history, live)
     items = [
         _generation_document(generation, older, live)
+        | ({"undoInProgress": True} if generation.number in being_undone else {})
         for generation, older in zip(history, [*history[1:], None], strict=True)
     ]
     if live is not None:

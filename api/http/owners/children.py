@@ -79,6 +79,7 @@ class Undone:
     live: AnyResource
     declared: Declaration
     reason: str
+    is_in_progress: bool
 
 
 State = Missing | Foreign | Current | Outdated | Edited | Undone
@@ -117,7 +118,8 @@ def _find_override(
             history = generations.of(tx, live.uid)
             written = next((each for each in history if each.number == declared.generation), None)
             if is_restored or (written is not None and written.undone_at is not None):
-                return Undone(live, declared, written.reason if written else "")
+                is_in_progress = declared.generation in generations.list_being_undone(history, live)
+                return Undone(live, declared, written.reason if written else "", is_in_progress)
             return Edited(live, history[0].written_by if history else "")
     return None if child.manifest.labels.items() <= live.labels.items() else Edited(live, "")
 

@@ -39,9 +39,10 @@ class Obstacle(NamedTuple):
 
 def find_obstacle(state: State) -> Obstacle | None:
     match state:
-        case Undone(live, declared, reason):
+        case Undone(live, declared, reason, is_in_progress):
             cause = f" ({reason})" if reason else ""
-            change = f"was rolled back from generation {declared.generation}{cause}"
+            verb = "is being" if is_in_progress else "was"
+            change = f"{verb} rolled back from generation {declared.generation}{cause}"
             return overridden(
                 f"{_name(live)} {change}; to try again, change its manifest or its owner's spec", live.ref
             )

@@ -583,7 +583,7 @@ def _warn_of_pause(tx: Tx, written: AnyResource) -> list[str]:
 def _warn_of_undone(tx: Tx, undone: Iterable[generations.Generation], written: AnyResource) -> list[str]:
     """Warn if the applied spec matches a generation that was rolled back, which the user may not be aware of."""
     return [
-        f"this reapplies generation {earlier.number}, which {earlier.undone_by} rolled back"
+        f"this reapplies generation {earlier.number}, which {earlier.undone_by} began to roll back"
         f" {format_age(tx.now - earlier.undone_at)} ago"
         for earlier in undone
         if earlier.undone_at is not None and merge.same(earlier.document, written.document)

@@ -74,7 +74,7 @@ def _summarize_changes(item: Item) -> str:
     changes = item.get("changes") or ()
     images = list(filter(None, map(_describe_image, changes)))
     if item.get("repeats"):
-        return ", ".join((f"reverted to generation {item['repeats']}", *images))
+        return ", ".join((f"restores generation {item['repeats']}", *images))
     if not changes:
         return "created" if item.get("generation") == 1 else "-"
     named = images or [_describe_change(changes[0])]
@@ -121,5 +121,6 @@ def _result(item: Item) -> str:
     if item.get("failure"):
         parts = [f"failed: {shortened(str(item['failure']))}"]
     if item.get("undoneBy"):
-        parts.append(f"undone by {item['undoneBy']}")
+        undone = "being undone" if item.get("undoInProgress") else "undone"
+        parts.append(f"{undone} by {item['undoneBy']}")
     return "; ".join(parts) or "-"

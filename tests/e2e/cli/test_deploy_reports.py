@@ -60,4 +60,5 @@ def test_a_failed_overlap_shows_its_own_masked_output_and_who_undid_it(fleet: Fl
     apply("echo good; exec sleep 1000")
     report = apply("echo bad $TOKEN $N; exit 3", "--undo-on-failure")
     assert "Last output of job/app/primary/web, attempt 2 of generation 2:\n  | bad *** 1\n" in report
+    assert fleet.rmctl("wait", "bundle/app").code == 0
     assert "; undone by --undo-on-failure\n" in fleet.rmctl("history", "app").out

@@ -66,7 +66,7 @@ def test_a_bad_reload_reaches_one_job_and_is_undone(site: Site) -> None:
     failed = apply(fleet, manifest("reload", files={"c": "bad"}, **entry), *GUARDED)
 
     assert failed.code == 8, failed.err
-    assert "bundle/reload undone: reverted to the spec of generation 1, now at generation 3\n" in failed.err
+    assert "bundle/reload is being undone: returning to the spec of generation 1, now at generation 3\n" in failed.err
     assert "error: rollout of bundle/reload failed: reload/primary/web: exit 1 after " in failed.err
     assert "rmctl undo" not in failed.err
     assert fleet.rmctl("wait", "bundle/reload").code == 0
@@ -103,7 +103,7 @@ def test_on_failure_undo_needs_no_flag_and_wait_reports_it(site: Site) -> None:
     failed = apply(fleet, manifest("own", update, command=["no-such-program"]), "--wait")
 
     assert (failed.code, repeats(fleet, "own")) == (8, [(3, 1), (2, None), (1, None)]), failed.err
-    assert "bundle/own undone: reverted to the spec of generation 1, now at generation 3\n" in failed.err
+    assert "bundle/own is being undone: returning to the spec of generation 1, now at generation 3\n" in failed.err
 
 
 def test_a_timeout_is_undone_and_a_good_change_is_not(site: Site) -> None:

@@ -26,7 +26,7 @@ def test_a_failed_apply_is_undone_and_a_deleted_bundle_is_restored() -> None:
         both = f"{SITE.replace('[sleep,', '[no-such-program,')}---\n{SITE.replace('site', 'new')}"
         failed = fleet.rmctl("apply", "-f", "-", "--wait", "--undo-on-failure", stdin=both)
         assert failed.code == 8
-        assert "bundle/site undone: reverted to the spec of generation 1, now at generation 3\n" in failed.err
+        assert "bundle/site is being undone: returning to the spec of generation 1, now at generation 3\n" in failed.err
         assert (
             "bundle/new was created and has not been removed; to remove it, run rmctl delete bundle/new\n" in failed.err
         )
@@ -47,7 +47,7 @@ def test_a_failed_apply_is_undone_and_a_deleted_bundle_is_restored() -> None:
         again = fleet.rmctl("undo", "bundle/site", "--wait")
         assert (again.code, again.out) == (
             0,
-            "bundle/site restored: reverted to the spec of generation 3, now at generation 4\n",
+            "bundle/site is being restored: returning to the spec of generation 3, now at generation 4\n",
         )
         command = fleet.rmctl("get", "job/site/primary/main", "-o", "jsonpath={.spec.command}").out
         assert json.loads(command) == ["sleep", "1000"]
@@ -67,4 +67,4 @@ def test_undo_plans_and_waits_for_the_template_that_halted_a_bundle() -> None:
         planned = fleet.rmctl("undo", "bundle/site", "--dry-run")
         assert planned.out.endswith("template/main would revert to the spec of generation 1\n")
         undone = fleet.rmctl("undo", "bundle/site", "--wait")
-        assert (undone.code, undone.out.partition(":")[0]) == (0, "template/main undone"), undone.err
+        assert (undone.code, undone.out.partition(":")[0]) == (0, "template/main is being undone"), undone.err

@@ -187,7 +187,7 @@ def test_history_always_shows_a_changed_image(api: FakeApi, rmctl: Rmctl) -> Non
     _, applied, reverted = rmctl("history", "bundle/shop").out.splitlines()
     named = f"jobs[web].image {image}:1 → {image}:2, jobs[db] added with postgres:17"
     assert f"  {named} and 1 more  " in applied
-    assert f"  reverted to generation 1, {named}  " in reverted
+    assert f"  restores generation 1, {named}  " in reverted
 
 
 def test_only_a_terminal_folds_routine_events(api: FakeApi, rmctl: Rmctl, monkeypatch: pytest.MonkeyPatch) -> None:

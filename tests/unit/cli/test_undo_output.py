@@ -61,6 +61,11 @@ def test_history_and_undo_output(api: FakeApi, rmctl: Rmctl, golden: Callable[[s
     assert api.requests[-1].body["resources"][0] == SITE
 
 
+def test_history_shows_an_undo_that_is_still_rolling_out(api: FakeApi, rmctl: Rmctl) -> None:
+    api.on("GET bundles/site/history", Response({"items": [{**HISTORY[1], "undoInProgress": True}]}))
+    assert rmctl("history", "bundle/site").out.endswith("exit 1 after 2s; being undone by ana\n")
+
+
 def test_undo_on_failure_requires_wait(api: FakeApi, rmctl: Rmctl) -> None:
     for args in ((), ("--wait", "--dry-run")):
         result = rmctl("apply", "-f", "x.yaml", "--undo-on-failure", *args)

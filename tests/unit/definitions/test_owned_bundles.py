@@ -67,6 +67,19 @@ def test_an_undo_holds_until_the_owners_spec_changes(user, fleet, force, first):
     assert fleet.get("bundle/b").document == web("2")
 
 
+def test_a_child_is_being_rolled_back_until_it_is_ready(user, fleet):
+    own(user, web("1"))
+    own(user, web("2"))
+    fleet.becomes_ready = False
+    user.undo("bundle/b")
+    assert fleet.condition("app/a", "Stalled")[1].startswith("bundle/b is being rolled back from generation 2")
+    for agent in fleet.agents.values():
+        for instance in agent.instances:
+            agent.report(instance, state="ready", ready_at=fleet.clock.time)
+    user.advance(3)
+    assert fleet.condition("app/a", "Stalled")[1].startswith("bundle/b was rolled back from generation 2")
+
+
 def test_an_undo_holds_after_the_history_has_forgotten_it(user, fleet):
     own(user, web("1"), force=True)
     own(user, web("2"), force=True)

@@ -78,16 +78,18 @@ def list_changes(tx: Tx, resource: AnyResource) -> tuple[VersionRow, ...]:
     if len(history) < 2:
         return ()
     changes, versions = [], VersionHistory.read(tx, resource)
+    being_undone = generations.list_being_undone(history, resource)
     for new, old in zip_longest(history, history[1:]):
         fields = () if old is None else changed_fields(old.document, new.document)
         is_current = new.number == resource.generation
         problem = generations.problem(resource) if is_current else new.problem
         problem = versions.find_failure(new.number) or problem
+        undone = "being undone" if new.number in being_undone else "undone"
         outcomes = (
             "" if new.repeats is None else f"restores generation {new.repeats}",
             "" if new.ready_at is None or problem else "became ready",
             "" if problem else versions.find_missing_verdict(new.number),
-            "" if new.undone_at is None else f"undone by {new.undone_by}",
+            "" if new.undone_at is None else f"{undone} by {new.undone_by}",
         )
         outcome = ", ".join(filter(None, outcomes))
         changes.append(

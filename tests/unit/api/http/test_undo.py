@@ -12,6 +12,7 @@ import pytest
 from rmctl.api.http.envelope import read
 from rmctl.api.http.operations import batch, undo
 from rmctl.api.http.operations.undo import UndoRequest
+from rmctl.api.http.pages.parts.versions import list_changes
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.services import Caller
@@ -192,6 +193,27 @@ def test_repeated_undo_goes_further_back_and_skips_failed_generations(fleet: Sto
     ]
 
 
+def test_an_undo_is_in_progress_until_a_later_generation_is_ready(fleet: Store, clock: FakeClock) -> None:
+    def expect(in_progress: list[int], outcome: str) -> None:
+        with fleet.read() as tx:
+            history, rows = undo.history_document(tx, SITE)["items"], list_changes(tx, resources.get(tx, SITE))
+        assert [item["generation"] for item in history if item.get("undoInProgress")] == in_progress
+        assert next(row.outcome for row in rows if row.generation == 3) == f"became ready, {outcome}"
+
+    apply_generations(fleet, SITE, 3)
+    run_undo(fleet, SITE)
+    expect([3], "being undone by ana")
+    apply(fleet, SITE, {**a_bundle(a_job_entry(command=["sleep", "2"])), "priority": 1})
+    expect([3], "being undone by ana")
+    set_ready(fleet, SITE)
+    expect([], "undone by ana")
+    set_ready(fleet, SITE, ready=False)
+    expect([], "undone by ana")
+    clock.time += 1
+    run_undo(fleet, SITE, to=1)
+    expect([5, 4, 2], "undone by ana")
+
+
 def test_a_restart_is_not_undone(fleet: Store) -> None:
     apply_generations(fleet, SITE, 2)
     restarted = {**a_bundle(a_job_entry(command=["sleep", "2"])), "restartedAt": "2026-01-01T00:00:00Z"}
@@ -206,7 +228,7 @@ def test_reapplying_an_undone_spec_returns_a_warning(fleet: Store, clock: FakeCl
     run_undo(fleet, SITE)
     clock.time += 300
     undone = a_bundle(a_job_entry(command=["sleep", "2"]))
-    assert apply(fleet, SITE, undone) == ("this reapplies generation 2, which ana rolled back 5m ago",)
+    assert apply(fleet, SITE, undone) == ("this reapplies generation 2, which ana began to roll back 5m ago",)
     assert apply(fleet, SITE, a_bundle(a_job_entry(command=["sleep", "5"]))) == ()
     assert apply(fleet, SITE, undone) == ()
 
