@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from rmctl.resources.records.responses import EdgeReport, InstanceResponses
+from rmctl.resources.records.responses import EdgeReport, InstanceResponses, Period, Tally
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
 
@@ -14,10 +14,24 @@ MAX_AGE_SECONDS = 30.0
 """Three samples, at the default heartbeat interval."""
 
 
-def put(tx: Tx, node: str, report: EdgeReport) -> None:
-    routes = {uid: list(map(list, rows)) for uid, rows in report.routes.items()}
-    coverage = {"countsInstances": report.counts_instances, "countedSeconds": dict(report.counted_seconds)}
-    meta.put(tx, PREFIX + node, {"at": tx.now, "routes": routes, **coverage})
+def put(tx: Tx, node: str, report: EdgeReport) -> EdgeReport:
+    """Return the report with each route's recent past."""
+    earlier = meta.find(tx, PREFIX + node) or {}
+    elapsed_seconds = abs(tx.now - earlier.get("at", 0.0))
+    usual = {}
+    for uid, rows in report.routes.items():
+        before = Period(*earlier.get("usual", {}).get(uid, ()))
+        usual[uid] = before.followed_by(Tally.of(rows).over(report.seconds), elapsed_seconds)
+    stored = {
+        "at": tx.now,
+        "routes": {uid: list(map(list, rows)) for uid, rows in report.routes.items()},
+        "countsInstances": report.counts_instances,
+        "countedSeconds": dict(report.counted_seconds),
+        "seconds": report.seconds,
+        "usual": {uid: list(period) for uid, period in usual.items()},
+    }
+    meta.put(tx, PREFIX + node, stored)
+    return report._replace(usual=usual)
 
 
 def find(tx: Tx, node: str, route_uids: Collection[str] | None = None) -> EdgeReport | None:
@@ -27,8 +41,13 @@ def find(tx: Tx, node: str, route_uids: Collection[str] | None = None) -> EdgeRe
         return None
     if route_uids is None:
         route_uids = [uid for uid, rows in stored["routes"].items() if rows]
-    routes = {uid: [InstanceResponses(*row) for row in stored["routes"].get(uid, ())] for uid in route_uids}
-    return EdgeReport(routes, stored["countsInstances"], stored.get("countedSeconds", {}))
+    return EdgeReport(
+        {uid: [InstanceResponses(*row) for row in stored["routes"].get(uid, ())] for uid in route_uids},
+        stored["countsInstances"],
+        stored.get("countedSeconds", {}),
+        stored.get("seconds", 0.0),
+        {uid: Period(*stored.get("usual", {}).get(uid, ())) for uid in route_uids},
+    )
 
 
 def drop(tx: Tx, node: str) -> None:

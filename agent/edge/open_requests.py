@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from rmctl.agent.edge.sessions import list_sessions, mark_abandoned
+from rmctl.agent.edge.sessions import list_instances, list_sessions, mark_abandoned
 from rmctl.agent.shim.files import read_json
 from rmctl.resources.records.proxies import LOGGED_ROUTES
 from rmctl.resources.records.responses import PROMPT_SECONDS
@@ -18,7 +18,7 @@ class OpenRequests(NamedTuple):
     """By route UID, lineup and instance."""
     instances: frozenset[str] = frozenset()
     listed_at: float = 0.0
-    """When the proxy was given these instances, in Unix seconds."""
+    """When the proxy loaded these instances, in Unix seconds."""
 
 
 def inspect_open_requests(directory: Path) -> OpenRequests | None:
@@ -28,7 +28,8 @@ def inspect_open_requests(directory: Path) -> OpenRequests | None:
     except OSError:
         return None
     routes = read_json(directory / LOGGED_ROUTES) or {}
-    if (sessions := list_sessions(directory)) is None:
+    sessions, loaded = list_sessions(directory), list_instances(directory)
+    if sessions is None or loaded is None:
         return None
     overdue = [each for each in sessions if not each.has_response and each.age_seconds >= PROMPT_SECONDS]
     mark_abandoned(directory, overdue)
@@ -39,4 +40,5 @@ def inspect_open_requests(directory: Path) -> OpenRequests | None:
                 waiting[routes[session.backend]["uid"], lineup, instance] += 1
             case _:
                 pass
-    return OpenRequests(waiting, frozenset(tag for route in routes.values() for tag in route["instances"]), listed_at)
+    listed = (tag for route in routes.values() for tag in route["instances"])
+    return OpenRequests(waiting, frozenset(tag for tag in listed if tag in loaded), listed_at)

@@ -17,7 +17,7 @@ from rmctl.agent.errors import JobRejected
 from rmctl.agent.proxy_programs import CANDIDATE, command_of
 from rmctl.agent.start_request import JobFile
 from rmctl.resources.records.effect import INVALID_SPEC
-from rmctl.resources.records.proxies import CONFIG, REVISION_SOCKET
+from rmctl.resources.records.proxies import CONFIG, LOGGED_ROUTES, REVISION_SOCKET
 
 NGINX_MODULES = "/usr/lib/nginx/modules"
 CHECK_TIMEOUT_SECONDS = 10.0
@@ -62,6 +62,8 @@ async def reconfigure(
         for _ in range(POLLS_PER_SIGNAL):
             await anyio.sleep(POLL_SECONDS)
             if await to_thread.run_sync(_serves, directory, revision):
+                with suppress(FileNotFoundError):  # its new instances' requests are counted from this time
+                    os.utime(directory / LOGGED_ROUTES)
                 return
     raise TimeoutError(f"{name} has not loaded its new configuration; see its log")
 

@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from rmctl.agent.edge.open_requests import OpenRequests
+from rmctl.agent.edge.response_counts import InstanceKey, ResponseCounts, to_wire
 from rmctl.agent.logs import reading as logs
 from rmctl.agent.logs.reading import LogChunk, LogFile
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.resources.durations import HOUR
-from rmctl.resources.records.requests import SWITCHING_PROTOCOLS, LoggedRequest, RequestCounts, parse_requests
-from rmctl.resources.records.responses import PROMPT_SECONDS
+from rmctl.resources.records.requests import LoggedRequest, RequestCounts, parse_requests
 
 MAX_BYTES_PER_SAMPLE = 8 * 1024 * 1024
 RECENT_SECONDS = 60.0
-FIRST_SERVER_ERROR = 500
 CUT_BY_AGENT = "K"
 """A request with this termination state says nothing about its job."""
 IDLE_ROUTE_SECONDS = 24 * HOUR
@@ -31,24 +30,14 @@ class Interval:
     began: float
     ended: float
     counts: defaultdict[tuple[str, str], RequestCounts] = field(default_factory=lambda: defaultdict(RequestCounts))
-    responses: Counter[tuple[str, str, str]] = field(default_factory=Counter)
-    errors: Counter[tuple[str, str, str]] = field(default_factory=Counter)
-    abandoned: Counter[tuple[str, str, str]] = field(default_factory=Counter)
-    slow: Counter[tuple[str, str, str]] = field(default_factory=Counter)
-    """These four are by route UID, lineup and instance."""
+    responses: defaultdict[InstanceKey, ResponseCounts] = field(default_factory=lambda: defaultdict(ResponseCounts))
     is_incomplete: bool = False
 
-    def count(self, request: LoggedRequest) -> None:
+    def count(self, request: LoggedRequest, listed_at: Mapping[str, float]) -> None:
         self.counts[request.route_uid, request.job].count(request)
         if request.instance and not request.termination.startswith(CUT_BY_AGENT):
             key = request.route_uid, request.lineup, request.instance
-            self.responses[key] += request.weight
-            if request.status >= FIRST_SERVER_ERROR:
-                self.errors[key] += request.weight
-            elif request.is_abandoned:
-                self.abandoned[key] += request.weight
-            elif request.milliseconds >= 1000 * PROMPT_SECONDS and request.status != SWITCHING_PROTOCOLS:
-                self.slow[key] += request.weight
+            self.responses[key].count(request, listed_at.get(request.instance, 0.0))
 
 
 class RequestCounter:
@@ -61,13 +50,15 @@ class RequestCounter:
         self._totals: defaultdict[str, RequestCounts] = defaultdict(RequestCounts)
         self._last_request_at: dict[str, float] = {}
         self._recent: deque[Interval] = deque()
-        self._waiting: Mapping[tuple[str, str, str], int] = {}
+        self._waiting: Mapping[InstanceKey, int] = {}
         self._listed_at: dict[str, float] = {}
         self._counted_seconds: dict[str, float] = {}
 
     def sample(self, directory: Path, now: float, open_requests: OpenRequests | None = None) -> wire.Requests:
         """Count the new lines in the proxy's log directory, including the last ones of an instance that has exited."""
         interval, self._sampled_at = Interval(self._sampled_at, now), now
+        if open_requests is not None:
+            self._note_open_requests(open_requests, now)
         files = logs.list_files(directory)
         self._positions = {
             instance: self._count([file for file in files if file.instance == instance], interval)
@@ -77,8 +68,6 @@ class RequestCounter:
         self._recent.append(interval)
         while len(self._recent) > 1 and not 0 <= now - self._recent[0].ended < RECENT_SECONDS:
             self._recent.popleft()
-        if open_requests is not None:
-            self._note_open_requests(open_requests, now)
         return self._to_wire()
 
     def _note_open_requests(self, open_requests: OpenRequests, now: float) -> None:
@@ -93,7 +82,7 @@ class RequestCounter:
         while remaining > 0:
             chunk = logs.read_lines(files, position=position, since=self._started_at)
             for request in filter(self._is_new, parse_requests(chunk.data)):
-                interval.count(request)
+                interval.count(request, self._listed_at)
             interval.is_incomplete |= bool(chunk.removed)
             if chunk.at_end:
                 return chunk.position
@@ -129,17 +118,8 @@ class RequestCounter:
 
     def _responses_to_wire(self) -> Iterator[wire.InstanceResponses]:
         for key in sorted({key for interval in self._recent for key in interval.responses} | self._waiting.keys()):
-            route, lineup, instance = key
-            waiting = self._waiting.get(key, 0)
-            yield wire.InstanceResponses(
-                route_uid=route,
-                lineup=lineup,
-                instance=instance,
-                requests=waiting + sum(interval.responses[key] for interval in self._recent),
-                errors=sum(interval.errors[key] for interval in self._recent),
-                unanswered=waiting + sum(interval.abandoned[key] for interval in self._recent),
-                slow=sum(interval.slow[key] for interval in self._recent),
-            )
+            periods = [interval.responses[key] for interval in self._recent if key in interval.responses]
+            yield to_wire(key, periods, self._waiting.get(key, 0))
 
 
 def _counts_to_wire(counts: Mapping[tuple[str, str], RequestCounts]) -> Iterator[wire.RequestCounts]:

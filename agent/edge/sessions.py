@@ -17,6 +17,7 @@ MAX_DUMP_BYTES = 64 * 1024 * 1024
 COMMANDS_PER_LINE = 100
 UNIT_SECONDS = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 WORKER = re.compile(r"^(\d+) +worker ", re.MULTILINE)
+INSTANCE = re.compile(r"^\d+ \S+ \d+ \S+:\w+:(\w+) ", re.MULTILINE)
 SESSION = re.compile(
     r"^(?P<id>0x[0-9a-f]+): .*? id=(?P<number>\d+) .*?(?: source=(?P<client>\S+))?\n(?: .*\n)*?"
     r" +frontend=(?:outer|inner) .*?(?: addr=(?P<address>\S+):\d+)?\n"
@@ -82,6 +83,12 @@ def list_sessions(directory: Path, *, only_old_workers: bool = False) -> list[Pr
             for match in SESSION.finditer(dump)
         )
     return sessions
+
+
+def list_instances(directory: Path) -> set[str] | None:
+    """Return the instances that the newest worker has loaded, or None during a reload."""
+    table = _ask(directory, "@1 show servers state")
+    return set(INSTANCE.findall(table)) if "srv_name" in table else None
 
 
 def _parse_age(text: str) -> int:

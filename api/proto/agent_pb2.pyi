@@ -3353,6 +3353,9 @@ class InstanceResponses(_message.Message):
     ERRORS_FIELD_NUMBER: _builtins.int
     UNANSWERED_FIELD_NUMBER: _builtins.int
     SLOW_FIELD_NUMBER: _builtins.int
+    LATE_FIELD_NUMBER: _builtins.int
+    REPEATS_FIELD_NUMBER: _builtins.int
+    OTHERS_FIELD_NUMBER: _builtins.int
     route_uid: _builtins.str
     lineup: _builtins.str
     instance: _builtins.str
@@ -3360,6 +3363,11 @@ class InstanceResponses(_message.Message):
     errors: _builtins.int
     unanswered: _builtins.int
     slow: _builtins.int
+    late: _builtins.int
+    repeats: _builtins.int
+    """Absent if the agent is older than 0.7, or the log does not name clients."""
+    others: _builtins.int
+    """Absent if the agent is older than 0.7."""
     def __init__(
         self,
         *,
@@ -3370,12 +3378,22 @@ class InstanceResponses(_message.Message):
         errors: _builtins.int = ...,
         unanswered: _builtins.int = ...,
         slow: _builtins.int = ...,
+        late: _builtins.int = ...,
+        repeats: _builtins.int | None = ...,
+        others: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_others", b"_others", "_repeats", b"_repeats", "others", b"others", "repeats", b"repeats"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "instance", b"instance", "lineup", b"lineup", "requests", b"requests", "route_uid", b"route_uid", "slow", b"slow", "unanswered", b"unanswered"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_others", b"_others", "_repeats", b"_repeats", "errors", b"errors", "instance", b"instance", "late", b"late", "lineup", b"lineup", "others", b"others", "repeats", b"repeats", "requests", b"requests", "route_uid", b"route_uid", "slow", b"slow", "unanswered", b"unanswered"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__others: _TypeAlias = _typing.Literal["others"]  # noqa: Y015
+    _WhichOneofArgType__others: _TypeAlias = _typing.Literal["_others", b"_others"]  # noqa: Y015
+    _WhichOneofReturnType__repeats: _TypeAlias = _typing.Literal["repeats"]  # noqa: Y015
+    _WhichOneofArgType__repeats: _TypeAlias = _typing.Literal["_repeats", b"_repeats"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__others) -> _WhichOneofReturnType__others | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__repeats) -> _WhichOneofReturnType__repeats | None: ...
 
 Global___InstanceResponses: _TypeAlias = InstanceResponses  # noqa: Y015
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from rmctl.controllers.fleet.traffic import find_edge
@@ -13,7 +13,7 @@ from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.route import Route
 from rmctl.resources.names import Ref
-from rmctl.resources.records.responses import EdgeReport, InstanceResponses, Tally
+from rmctl.resources.records.responses import WARM_UP_SECONDS, EdgeReport, InstanceResponses, Period, Tally
 from rmctl.store import edge_reports, queue
 from rmctl.store.db.transaction import Tx
 
@@ -26,10 +26,27 @@ class EdgeResponses:
     def of(self, route: Route) -> list[InstanceResponses]:
         return [row for report in self.reports.values() if report for row in report.routes.get(route.uid, ())]
 
-    def of_backends(self, route: Route) -> Tally:
-        """Leave out the instances that have left the route, as far as the agents can tell."""
+    def find_outage(self, route: Route) -> Tally | None:
+        """Return a failing route's counts. Instances that have left it are omitted, as far as the agents can tell."""
         current = {"", *route.spec.instances.values()}
-        return Tally.of(row for row in self.of(route) if row.instance in current)
+        tally = Tally.of(row for row in self.of(route) if row.instance in current)
+        return tally if tally.is_outage(self.covered_seconds(current), self.usual([route])) else None
+
+    def usual(self, routes: Sequence[Route]) -> Period:
+        """Return the routes' recent past on all edge nodes, scaled to the shortest one."""
+        reports = (report for report in self.reports.values() if report)
+        pasts = [past for each in reports for route in routes if (past := each.usual.get(route.uid)) and past.seconds]
+        seconds = min((past.seconds for past in pasts), default=0.0)
+        return Period.of(past.scaled_to(seconds) for past in pasts)._replace(seconds=seconds)
+
+    def covered_seconds(self, instances: Collection[str]) -> float:
+        """Return for how much of the counts' period any of these instances was in its route, or 0 while it warms up."""
+        spans = [
+            min(max((report.counted_seconds.get(tag, 0.0) for tag in instances), default=0.0), report.seconds)
+            for report in self.reports.values()
+            if report
+        ]
+        return min(spans) if spans and min(spans) >= WARM_UP_SECONDS else 0.0
 
     def counted_seconds(self, instance: str) -> float:
         """Return how much of the instance's time in its routes every edge node has reported on."""
@@ -54,11 +71,10 @@ def store_report(tx: Tx, node: str, report: EdgeReport) -> None:
     if edge is None or node not in edge.status.nodes:
         return
     earlier = {name: edge_reports.find(tx, name) for name in edge.status.nodes}
-    edge_reports.put(tx, node, report)
-    responses = EdgeResponses({**earlier, node: report})
+    responses = EdgeResponses({**earlier, node: edge_reports.put(tx, node, report)})
     routes = [route for route in _list_concerned(tx, [*earlier.values(), report]) if route.spec.forwards_http]
     for route in routes:
-        if responses.of_backends(route).is_outage:
+        if responses.find_outage(route) is not None:
             queue.enqueue(tx, route.ref)
         bundle = reader.by_name(Bundle, route.spec.bundle, route.project)
         if bundle is not None and (bundle.status.rollout.counts_requests(tx.now) or bundle.status.has_failed_requests):

@@ -10,7 +10,8 @@ import json
 from rmctl.controllers.providers.agent_commands import File
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.proxies import ABANDONED_REQUESTS, LOGGED_ROUTES
-from rmctl.resources.records.requests import CLIENT_CLOSED
+from rmctl.resources.records.requests import CLIENT_CLOSED, LATE_HEADER
+from rmctl.resources.records.responses import PROMPT_SECONDS
 
 SAMPLED_LINES_PER_SECOND = 100
 
@@ -19,7 +20,7 @@ SAMPLED_LINES_PER_SECOND = 100
 FRONTEND = """\
     log stdout len 1024 format raw local0 notice
     log-format "rq %[date(0,ms)] %[var(txn.route)] %s %[var(txn.weight)] %ST %Ta %B {state} {request}\""""
-TERMINATION_STATE = "%ts%[var(txn.left)]-"
+TERMINATION_STATE = "%ts%[var(txn.left)]%[var(txn.late)]"
 """Older agents expect four characters, and read the first two."""
 # Only the log is affected, because a client that has closed its side of the connection may still be reading.
 MARK_ABANDONED = f"""
@@ -37,6 +38,8 @@ BACKEND = """\
     http-request set-log-level notice
     http-request set-var(txn.route) str({uid})
     http-request set-var(txn.client) req.hdr_ip(X-Real-IP)
+    http-request set-var(txn.sent) date(0,ms)
+    http-response set-var(txn.late) str({late}) if {{ date(0,ms),sub(txn.sent) ge {prompt_milliseconds} }}
     http-response track-sc0 int(0) if {{ status lt 500 }}
     http-response sc-inc-gpc0(0)
     http-response set-var(txn.stride) be_sess_rate,div({lines}),add(1)
@@ -65,7 +68,8 @@ def backend_lines(table: Document, route: str) -> str:
     """Return the lines that must come first in the route's backend, before any rule that responds by itself."""
     if "log" not in table:
         return ""
-    return BACKEND.format(uid=table["log"]["routes"][route]["uid"], lines=SAMPLED_LINES_PER_SECOND)
+    uid, prompt = table["log"]["routes"][route]["uid"], round(1000 * PROMPT_SECONDS)
+    return BACKEND.format(uid=uid, lines=SAMPLED_LINES_PER_SECOND, late=LATE_HEADER, prompt_milliseconds=prompt)
 
 
 def server_name(table: Document, route: str, endpoint: str, number: int) -> str:

@@ -17,7 +17,8 @@ CANARY_WATCH_SECONDS = 180.0
 SuspensionReason = Literal["Busy", "MinReady", "Edge", "Canary"]
 TrafficOutcome = Literal[
     "Passed", "Worse", "Overruled", "Unwatched",
-    "TooFewRequests", "SharedErrors", "SlowBefore", "NotRestarted", "OldAgent", "SilentEdge",
+    "TooFewRequests", "Inconclusive", "SharedErrors", "NotRestarted", "OldAgent", "SilentEdge",
+    "SlowBefore",  # stored by 0.6.0
 ]  # fmt: skip
 
 
@@ -72,9 +73,9 @@ class TrafficVerdict(Frozen):
     requests: Int = 0
     """The number of requests to the new version."""
     errors: Int = 0
-    """How many of those were 5xx."""
+    """How many of those got a 5xx, or a response that broke off."""
     unanswered: Int = 0
-    """How many got no response header."""
+    """How many had no response header within five seconds."""
     is_worse: bool = False
     """Whether the new version is clearly worse, even if that has halted nothing."""
     old_requests: Int = 0
@@ -93,11 +94,19 @@ class TrafficBaseline(Frozen):
     requests: Int = 0
     """The number of responses."""
     errors: Int = 0
-    """How many of those were 5xx."""
+    """How many of those got a 5xx, or a response that broke off."""
     unanswered: Int = 0
     """How many got no response header."""
     slow: Int = 0
     """How many others took five seconds or longer."""
+    late: Int = 0
+    """How many of the slow ones took that long until their header."""
+    repeats: Int = 0
+    """How many of the errors may be one client's repeated request."""
+    others: Int = 0
+    """How many got a 4xx, or were WebSockets."""
+    usual: tuple[Number, ...] = ()
+    """The prompt, the failed and the slow responses in the routes' recent past, and its length in seconds."""
     is_final: bool = False
     """Whether the entry has changed again, so that `instances` may include a failed version, and adds no counts."""
     is_obsolete: bool = False

@@ -17,6 +17,9 @@ LEFT_BEFORE_RESPONSE = ("CR", "CQ", "CC", "CH")
 """HAProxy's termination states for a client that did not wait for the response, which it may log as a 503."""
 CLIENT_CLOSED = "C"
 """The third letter of the termination state if only the agent has noticed that."""
+LATE_HEADER = "L"
+"""The fourth letter if the response header took five seconds or longer."""
+BROKEN_BY_JOB = "SD"
 DURING_BODY = "DL"
 """The second letter of the termination state if the response broke off."""
 
@@ -42,6 +45,9 @@ class LoggedRequest(NamedTuple):
     """The client's address, the method and the quoted path. It is never interpreted."""
     is_abandoned: bool = False
     """True if the client left before the response header."""
+    is_broken: bool = False
+    """True if the job broke off a successful response. An early refusal of an upload looks the same, but has a 4xx."""
+    is_late: bool = False
     lineup: str = ""
     instance: str = ""
     """These two are as in `InstanceResponses`. Empty unless the server's name ends in `:LINEUP:INSTANCE`."""
@@ -93,6 +99,8 @@ def parse_requests(output: bytes) -> Iterator[LoggedRequest]:
             termination[:2],
             client_text,
             has_left,
+            broke_off and termination.startswith(BROKEN_BY_JOB) and int(status) < 400,
+            termination[3] == LATE_HEADER,
             *suffix.split(":")[1:3],
         )
 

@@ -12,10 +12,15 @@ SIGNIFICANCE = 0.001
 MIN_REQUESTS_FOR_MAJORITY = 20
 NEGLIGIBLE_SHARE = 1e-15
 PROMPT_SECONDS = 5.0
+WARM_UP_SECONDS = 20.0
+"""Until an instance has been in its route for this long, slowness does not count against it."""
+MISSING_ANSWERS_DEVIATIONS = 2.5
+"""With random arrivals, prompt answers fall this far below their usual rate in about one period of 200."""
+USUAL_SECONDS = 300.0
 
 
 class InstanceResponses(NamedTuple):
-    """About the last minute's responses of one instance on one route. `errors` is how many were 5xx."""
+    """About the last minute's responses of one instance on one route."""
 
     lineup: str
     """A digest of all the instances that the route had at the time, which therefore shared the same traffic."""
@@ -23,10 +28,109 @@ class InstanceResponses(NamedTuple):
     """The instance's tag in the route's spec. Empty if the agent counts only per job."""
     requests: int
     errors: int
+    """How many got a 5xx, or a response that the job broke off."""
     unanswered: int = 0
     """How many were abandoned before the response header, or are still waiting for it after PROMPT_SECONDS."""
     slow: int = 0
-    """How many others took longer than that."""
+    """How many others took longer than that. Streams and downloads do, so these are neither prompt nor failures."""
+    late: int = 0
+    """How many of the slow ones are failures after all, because their header took that long."""
+    repeats: int = 0
+    """How many of the errors may be one client repeating a request that always fails."""
+    others: int = 0
+    """How many of the quick ones got a 4xx or were cut short by their client, and how many were WebSockets."""
+
+
+class Tally(NamedTuple):
+    requests: int = 0
+    errors: int = 0
+    unanswered: int = 0
+    slow: int = 0
+    late: int = 0
+    repeats: int = 0
+    others: int = 0
+
+    @classmethod
+    def of(cls, responses: Iterable[InstanceResponses]) -> Tally:
+        return cls(*map(sum, zip(*(row[2:] for row in responses), strict=True)))
+
+    @property
+    def failures(self) -> int:
+        return self.errors + self.unanswered + self.late
+
+    @property
+    def certain(self) -> Tally:
+        """Leave out the failures that a healthy version has too: long polls, and one client's repeated request."""
+        return Tally(self.requests - self.unanswered - self.late - self.repeats, self.errors - self.repeats)
+
+    @property
+    def is_mostly_errors(self) -> bool:
+        return self.requests >= MIN_REQUESTS_FOR_MAJORITY and 2 * self.failures > self.requests
+
+    @property
+    def is_healthy(self) -> bool:
+        return self.requests >= MIN_REQUESTS_FOR_MAJORITY and 100 * self.failures <= RATE_MARGIN_PERCENT * self.requests
+
+    def over(self, seconds: float) -> Period:
+        prompt = self.requests - self.errors - self.unanswered - self.slow - self.others
+        return Period(prompt, self.failures, self.slow - self.late, seconds)
+
+    def is_outage(self, seconds: float, usual: Period) -> bool:
+        """A route that has always answered slowly is working, but one that answers nothing is not."""
+        answered = Tally(self.requests - self.unanswered, self.errors)
+        if answered.is_mostly_errors or MIN_REQUESTS_FOR_MAJORITY <= self.requests == self.errors + self.unanswered:
+            return True
+        return self.is_mostly_errors and self.over(seconds).has_collapsed_from(usual)
+
+    def has_higher_rate_than(self, old: Tally) -> bool:
+        # The rates are cross-multiplied, so that the boundary is exact.
+        limit = (100 * RATE_FACTOR * old.failures + RATE_MARGIN_PERCENT * old.requests) * self.requests
+        return 100 * self.failures * old.requests >= limit
+
+    def is_clearly_worse_than(self, old: Tally) -> bool:
+        return self.failures >= MIN_ERRORS and self.has_higher_rate_than(old) and fisher_p(self, old) < SIGNIFICANCE
+
+
+class Period(NamedTuple):
+    """The prompt answers, the failures and the slow responses that are neither, in a number of seconds."""
+
+    prompt: float = 0.0
+    failures: float = 0.0
+    slow: float = 0.0
+    seconds: float = 0.0
+
+    @classmethod
+    def of(cls, periods: Iterable[Period]) -> Period:
+        return cls(*map(sum, zip(*periods, strict=True)))
+
+    def scaled_to(self, seconds: float) -> Period:
+        factor = seconds / self.seconds if self.seconds else 0.0
+        return Period(self.prompt * factor, self.failures * factor, self.slow * factor, seconds)
+
+    def has_lost_answers_since(self, before: Period) -> bool:
+        """Return True if failures have taken the place of prompt answers, instead of coming on top of them."""
+        usual = before.scaled_to(self.seconds)
+        expected = usual.prompt - max(self.slow - usual.slow, 0)  # a cold cache has only delayed these
+        missing, added = expected - self.prompt, self.failures - usual.failures
+        if missing <= 1 or added < missing / 4:  # there are merely fewer visitors
+            return False
+        if missing < min(added / 2, expected / 4):  # on a busy route, even a small dip would be significant
+            return False
+        share = expected / (expected + before.prompt)
+        return _deviations(self.prompt + 0.5, self.prompt + before.prompt, share) > MISSING_ANSWERS_DEVIATIONS
+
+    def has_collapsed_from(self, usual: Period) -> bool:
+        return 2 * self.prompt < usual.scaled_to(self.seconds).prompt and self.has_lost_answers_since(usual)
+
+    def followed_by(self, latest: Period, elapsed_seconds: float) -> Period:
+        """Return a moving total of about the last USUAL_SECONDS. An outage never becomes usual, however long it is."""
+        if latest.has_collapsed_from(self):
+            return self
+        if self.seconds < latest.seconds:  # the route's traffic is younger than the latest period
+            return latest.scaled_to(min(self.seconds + elapsed_seconds, latest.seconds))
+        added = latest.scaled_to(min(elapsed_seconds, latest.seconds))
+        total = Period.of((self, added))
+        return total.scaled_to(min(total.seconds, USUAL_SECONDS))
 
 
 class EdgeReport(NamedTuple):
@@ -35,50 +139,10 @@ class EdgeReport(NamedTuple):
     counts_instances: bool = True
     counted_seconds: Mapping[str, float] = {}
     """For each instance, how long its requests had been counted. The report may be much older than it seems."""
-
-
-class Tally(NamedTuple):
-    requests: int = 0
-    errors: int = 0
-    unanswered: int = 0
-    slow: int = 0
-
-    @classmethod
-    def of(cls, responses: Iterable[InstanceResponses]) -> Tally:
-        counts = ((row.requests, row.errors, row.unanswered, row.slow) for row in responses)
-        return cls(*map(sum, zip(*counts, strict=True)))
-
-    @property
-    def failures(self) -> int:
-        return self.errors + self.unanswered
-
-    @property
-    def answered(self) -> Tally:
-        return self._replace(requests=self.requests - self.unanswered, unanswered=0)
-
-    @property
-    def is_prompt(self) -> bool:
-        """False for an app with long polls or impatient clients, whose unanswered requests prove nothing."""
-        return 100 * (self.unanswered + self.slow) <= RATE_MARGIN_PERCENT * self.requests
-
-    @property
-    def is_mostly_errors(self) -> bool:
-        return self.requests >= MIN_REQUESTS_FOR_MAJORITY and 2 * self.failures > self.requests
-
-    @property
-    def is_outage(self) -> bool:
-        """Without a predecessor to compare with, unanswered requests count only if nothing succeeds."""
-        return self.answered.is_mostly_errors or MIN_REQUESTS_FOR_MAJORITY <= self.requests == self.failures
-
-    @property
-    def is_healthy(self) -> bool:
-        return self.requests >= MIN_REQUESTS_FOR_MAJORITY and 100 * self.failures <= RATE_MARGIN_PERCENT * self.requests
-
-    def is_clearly_worse_than(self, old: Tally) -> bool:
-        # The rates are cross-multiplied, so that the boundary is exact.
-        limit = (100 * RATE_FACTOR * old.failures + RATE_MARGIN_PERCENT * old.requests) * self.requests
-        has_high_rate = 100 * self.failures * old.requests >= limit
-        return self.failures >= MIN_ERRORS and has_high_rate and fisher_p(self, old) < SIGNIFICANCE
+    seconds: float = 0.0
+    """The length of the period that the counts cover."""
+    usual: Mapping[str, Period] = {}
+    """Each route's recent past, which the server adds when it stores the report."""
 
 
 def fisher_p(new: Tally, old: Tally) -> float:
@@ -92,6 +156,14 @@ def fisher_p(new: Tally, old: Tally) -> float:
         if is_past_peak and term <= p * NEGLIGIBLE_SHARE:
             break
     return min(p, 1.0)
+
+
+def _deviations(count: float, total: float, share: float) -> float:
+    """The G-test: how many standard deviations `count` is below its `share` of `total`. It also suits small counts."""
+    expected, rest = total * share, total - count
+    if count >= expected:
+        return 0.0
+    return math.sqrt(2 * max(count * math.log(count / expected) + rest * math.log(rest / (total - expected)), 0.0))
 
 
 def _log_binomial(n: int, k: int) -> float:

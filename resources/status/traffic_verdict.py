@@ -19,8 +19,8 @@ def describe_traffic(verdict: Mapping[str, Any]) -> str | None:
             return both
         case "Unwatched" if verdict.get("isWorse"):
             return both
-        case "SlowBefore":
-            return f"not judged, because the old version kept requests waiting too: {new}"
+        case "Inconclusive" | "SlowBefore":
+            return f"not judged, because chance, long polls or a single client may explain the failures: {both}"
         case "TooFewRequests":
             return f"not judged, because of too little traffic: {both if requests else 'no request was counted'}"
         case "SharedErrors":
@@ -47,10 +47,10 @@ def describe_missing_verdict(verdict: Mapping[str, Any]) -> str | None:
 def describe_failures(requests: int, errors: int, unanswered: int) -> str:
     total = f"{requests} request" if requests == 1 else f"{requests} requests"
     if errors and unanswered:
-        return f"failed {errors + unanswered} of {total} ({errors} with 5xx, {unanswered} unanswered)"
+        return f"failed {errors + unanswered} of {total} ({errors} with 5xx or cut off, {unanswered} unanswered in 5s)"
     if unanswered:
-        return f"left {unanswered} of {total} unanswered"
-    return f"answered {errors} of {total} with 5xx"
+        return f"left {unanswered} of {total} unanswered for 5s"
+    return f"answered {errors} of {total} with 5xx or cut off" if errors else f"failed 0 of {total}"
 
 
 def quotes_counts(verdict: Mapping[str, Any]) -> bool:

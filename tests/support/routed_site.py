@@ -25,6 +25,8 @@ class Site:
         self.listens = None
         """Whether a version accepts connections. If unset, the edge's agent is too old to tell."""
         self.seconds_for = lambda _version: 0.0
+        self.visitors = None
+        """Replaces the steady traffic. Returns a step's requests, each a function of the job and its version."""
         fleet.set_up(1)
         fleet.apply("edge/edge", {"nodes": ""})
 
@@ -67,6 +69,11 @@ class Site:
         if self.listens is not None:
             checks = list_checks(config).items()
             fleet.facts.backend_checks("a", {name: self.listens(by_port[f"{port}/tcp"]) for name, port in checks})
+        if self.visitors is not None:
+            requests = self.visitors(fleet.clock.time)
+            sent = [lambda job, _endpoint, request=request: request(job, by_job[job]) for request in requests]
+            self.traffic.send_each(config, sent, fleet.clock.time)
+            return
         self.traffic.seconds_for = lambda job: self.seconds_for(by_job[job])
         self.traffic.send(config, self.per_second * STEP_SECONDS, fleet.clock.time, fails)
 

@@ -2,6 +2,9 @@
 
 The versions are compared only over periods in which the route had the same instances, so that an outage or a bad client
 weighs on both alike. Once no old instance is serving, the minute before the rollout stands in for it.
+
+Long polls and one client's repeated request look like failures, but come on top of the usual traffic. They therefore
+count only if the new version also gives fewer prompt answers than the routes used to get.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from rmctl.resources.kinds.rollout import TrafficBaseline, TrafficOutcome, Traff
 from rmctl.resources.kinds.version_record import VersionRecord
 from rmctl.resources.model import updated
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.responses import InstanceResponses, Tally
+from rmctl.resources.records.responses import InstanceResponses, Period, Tally
 from rmctl.resources.status.traffic_verdict import describe_missing_verdict, describe_traffic
 from rmctl.resources.values import changed
 
@@ -42,24 +45,26 @@ class Judgement(NamedTuple):
 class _Comparison(NamedTuple):
     new: Tally
     old: Tally
-    is_concurrent: bool
 
     @property
     def is_worse(self) -> bool:
-        """Without an old instance that gets the same requests, a client could provoke the errors."""
-        return (self.is_concurrent or self.new.is_mostly_errors) and self.new.is_clearly_worse_than(self.old)
+        return self.new.is_clearly_worse_than(self.old)
 
     @property
     def is_sufficient(self) -> bool:
         """Whether this much traffic would expose a total failure of a version whose predecessor had no errors."""
-        return self._replace(new=Tally(self.new.requests, self.new.requests), old=Tally(self.old.requests)).is_worse
+        return Tally(self.new.requests, self.new.requests).is_clearly_worse_than(Tally(self.old.requests))
+
+    @property
+    def certain(self) -> _Comparison:
+        return _Comparison(self.new.certain, self.old.certain)
 
     def verdict(self, outcome: TrafficOutcome, node: str = "") -> TrafficVerdict:
         return TrafficVerdict(
             outcome=outcome,
             requests=self.new.requests,
             errors=self.new.errors,
-            unanswered=self.new.unanswered,
+            unanswered=self.new.unanswered + self.new.late,
             old_requests=self.old.requests,
             old_errors=self.old.failures,
             node=node,
@@ -72,6 +77,7 @@ class _RoutedEntry:
     jobs: Mapping[str, Job]
     desired: Mapping[str, JobSpec]
     responses: Sequence[InstanceResponses]
+    usual: Period
 
     def is_updated(self, member: RolloutMember) -> bool:
         runs_version = self.jobs[member.name].status.run_fingerprint == run_fingerprint(self.desired[member.name])
@@ -170,8 +176,9 @@ def _routed_entries(
     entries = {}
     for name in sorted({route.spec.job for route in routes} | before.baselines.keys()):
         own = [member for member in members if member.group == name and member.state != "missing"]
-        responses = [row for route in routes if route.spec.job == name for row in view.responses.of(route)]
-        entries[name] = _RoutedEntry(own, jobs, desired, responses)
+        own_routes = [route for route in routes if route.spec.job == name]
+        responses = [row for route in own_routes for row in view.responses.of(route)]
+        entries[name] = _RoutedEntry(own, jobs, desired, responses, view.responses.usual(own_routes))
     return entries
 
 
@@ -191,7 +198,9 @@ def _begin(entry: _RoutedEntry, earlier: TrafficBaseline | None, verdict: Traffi
     outdated = (member.name for member in entry.members if member.state == "outdated")
     if all(is_restart(entry.jobs[name].spec, entry.desired[name]) for name in outdated):
         return None
-    return _with_late_counts(TrafficBaseline(instances=instances, version=entry.version), entry)
+    return _with_late_counts(
+        TrafficBaseline(instances=instances, version=entry.version, usual=tuple(entry.usual)), entry
+    )
 
 
 def _with_late_counts(baseline: TrafficBaseline, entry: _RoutedEntry) -> TrafficBaseline:
@@ -203,7 +212,7 @@ def _with_late_counts(baseline: TrafficBaseline, entry: _RoutedEntry) -> Traffic
     )
     if baseline.is_final or (old.requests <= baseline.requests and old.errors <= baseline.errors):
         return baseline
-    return updated(baseline, requests=old.requests, errors=old.errors, unanswered=old.unanswered, slow=old.slow)
+    return updated(baseline, **old._asdict())
 
 
 def watches_requests(bundle: Bundle, before: Rollout, policy: Policy, view: BundleView) -> bool:
@@ -233,24 +242,24 @@ def _judge(
 ) -> tuple[TrafficVerdict, TrafficBaseline]:
     old = entry.old_instances() | set(baseline.instances)
     new = entry.instances(entry.is_updated) - old
-    earlier = Tally(baseline.requests, baseline.errors, baseline.unanswered, baseline.slow)
-
-    def tally(instances: Collection[str], lineup: str | None = None) -> Tally:
-        counts = entry.tally(instances, lineup)
-        return counts if earlier.is_prompt else counts.answered
-
-    overall = _Comparison(tally(new), earlier if earlier.is_prompt else earlier.answered, is_concurrent=False)
+    earlier = Tally(*(getattr(baseline, name) for name in Tally._fields))
     lineups = sorted({row.lineup for row in entry.responses if row.instance in new})
-    comparisons = [_Comparison(tally(new, each), tally(old, each), is_concurrent=True) for each in lineups]
-    if any(each.old.is_clearly_worse_than(overall.old) for each in comparisons):
+    comparisons = [_Comparison(entry.tally(new, each), entry.tally(old, each)) for each in lineups]
+    has_lost_answers = _has_lost_answers(entry, new, lineups, baseline, view)
+
+    def weighed(comparison: _Comparison) -> _Comparison:
+        return comparison if has_lost_answers else comparison.certain
+
+    if any(weighed(_Comparison(each.old, earlier)).is_worse for each in comparisons):
         baseline = updated(baseline, is_obsolete=True)
+    overall = _Comparison(entry.tally(new), earlier)
     if any(tag in old for route in view.routes for tag in route.spec.instances.values()):
-        overall = overall._replace(old=tally(old))
+        overall = overall._replace(old=entry.tally(old))
     elif not baseline.is_obsolete:
         comparisons.append(overall)
     if not is_watched and (previous.outcome != "Unwatched" or previous.is_worse or not overall.new.requests):
         return previous, baseline
-    if worse := next((each for each in comparisons if each.is_worse), None):
+    if worse := next((each for each in comparisons if weighed(each).is_worse), None):
         return updated(worse.verdict("Worse" if is_watched else "Unwatched"), is_worse=True), baseline
     if not is_watched:
         return overall.verdict("Unwatched"), baseline
@@ -258,13 +267,24 @@ def _judge(
         return overall.verdict(*gap), baseline
     if baseline.is_obsolete:
         return overall.verdict("SharedErrors"), baseline
-    if any(each.is_sufficient for each in comparisons):
+    if overall.new.failures and overall.old.requests and overall.new.has_higher_rate_than(overall.old):
+        return overall.verdict("Inconclusive"), baseline
+    if any(each.certain.is_sufficient for each in comparisons):
         return overall.verdict("Passed"), baseline
     if previous.outcome == "Passed":
         return previous, baseline
-    if not earlier.is_prompt and entry.tally(new).unanswered:
-        return overall._replace(new=entry.tally(new)).verdict("SlowBefore"), baseline
+    if any(each.is_sufficient for each in comparisons):
+        return overall.verdict("Inconclusive"), baseline
     return overall.verdict("TooFewRequests" if new else "NotRestarted"), baseline
+
+
+def _has_lost_answers(
+    entry: _RoutedEntry, new: set[str], lineups: Sequence[str], baseline: TrafficBaseline, view: BundleView
+) -> bool:
+    """Beside old instances, the new ones owe only their share of the usual answers."""
+    tally, total = entry.tally(new), sum(row.requests for row in entry.responses if row.lineup in lineups)
+    seconds = view.responses.covered_seconds(new) * tally.requests / max(total, 1)
+    return tally.over(seconds).has_lost_answers_since(Period(*baseline.usual))
 
 
 def _find_gap(responses: EdgeResponses) -> tuple[TrafficOutcome, str] | None:

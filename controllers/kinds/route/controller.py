@@ -268,7 +268,7 @@ def _no_holder(ready: Condition) -> Condition | None:
 def _server_errors(view: RouteView) -> Condition | None:
     if (tally := view.server_errors) is None:
         return None
-    message = f"{describe_failures(tally.requests, tally.errors, tally.unanswered)} in the last minute"
+    message = f"{describe_failures(tally.requests, tally.errors, tally.unanswered + tally.late)} in the last minute"
     return condition(SERVER_ERRORS, True, SERVER_ERRORS, message)
 
 

@@ -61,7 +61,7 @@ class RouteView:
     """When the first of the backends was ready and listening. Read only for a host that is `failing`."""
     has_starting_proxy: bool = False
     server_errors: Tally | None = None
-    """The backends' responses in the last minute, if most were 5xx, or none succeeded."""
+    """The backends' responses in the last minute, if the route is failing."""
     unheard_proxies: Sequence[Job] = ()
 
     @property
@@ -133,8 +133,8 @@ def is_unheard(proxy: Job) -> bool:
 
 def _find_server_errors(route: Route, edge: Edge | None, reader: FleetReader) -> Tally | None:
     """A rollout speaks for itself, but neither ends an earlier problem nor hides one while it awaits an operator."""
-    tally = reader.responses(edge, [route]).of_backends(route)
-    if not tally.is_outage:
+    tally = reader.responses(edge, [route]).find_outage(route)
+    if tally is None:
         return None
     bundle = reader.by_name(Bundle, route.spec.bundle, route.project)
     if bundle is None or find(route.status.conditions, SERVER_ERRORS) is not None:

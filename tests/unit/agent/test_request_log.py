@@ -11,13 +11,16 @@ import pytest
 
 from rmctl.agent.edge import open_requests, proxies, sessions
 from rmctl.agent.edge import request_log as requests
+from rmctl.agent.edge.open_requests import OpenRequests
 from rmctl.agent.edge.request_log import RequestCounter, read_route
 from rmctl.agent.logs import reading as logs
 from rmctl.agent.proxy_programs import command_of
 from rmctl.agent.shim.output import Writer
 from rmctl.api.proto.responses import parse_edge_report
+from rmctl.controllers.providers import proxy_log
 from rmctl.controllers.providers.proxy_config import proxy_files
 from rmctl.resources.records.requests import parse_requests, without_requests
+from rmctl.resources.records.responses import EdgeReport, InstanceResponses, Tally
 from tests.support.request_lines import START, a_line
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
@@ -76,6 +79,7 @@ def test_haproxy_logs_the_requests_of_routes_without_their_query(tmp_path, shows
         ("shop", "shop.primary.web", 1, 500),
         ("down", "", 1, 503),
     ]
+    assert not lines[0].is_late
     assert lines[0].client_text == ('192.0.2.1 GET "/a#22b"' if shows_clients else "- GET -")
 
 
@@ -98,6 +102,7 @@ def test_a_busy_route_logs_every_error_and_a_sample_whose_weights_add_up(tmp_pat
 @pytest.mark.needs("haproxy")
 def test_the_agent_sees_closed_ports_waiting_requests_and_clients_that_have_left(tmp_path, monkeypatch):
     monkeypatch.setattr(open_requests, "PROMPT_SECONDS", 1)
+    monkeypatch.setattr(proxy_log, "PROMPT_SECONDS", 0.5)
     with ExitStack() as stack:
         app, front = (stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2))
         app.settimeout(TIMEOUT_SECONDS)
@@ -131,12 +136,13 @@ def test_the_agent_sees_closed_ports_waiting_requests_and_clients_that_have_left
             lambda: open_requests.inspect_open_requests(tmp_path), lambda seen: seen and 2 in seen.waiting.values()
         )
         sample = RequestCounter(0).sample(tmp_path / "logs", inspected.listed_at + 8, inspected)
-        assert parse_edge_report(sample) == ({"shop": [("x", "new", 2, 0, 2, 0)]}, True, {"new": 8})
+        assert parse_edge_report(sample)[:3] == ({"shop": [InstanceResponses("x", "new", 2, 0, 2)]}, True, {"new": 8})
         for accepted in (first, second):
             accepted.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
         assert impatient.recv(4096).startswith(b"HTTP/1.1 200 ")
         lines = until(lambda: list(parse_requests((tmp_path / "output").read_bytes())), lambda seen: len(seen) == 2)
     assert {each.client_text.split()[-1]: each.status for each in lines} == {'"/left"': 499, '"/stayed"': 200}
+    assert [each.is_late for each in lines] == [True, True]
 
 
 def test_a_client_that_leaves_is_not_a_server_error():
@@ -190,13 +196,59 @@ def test_responses_are_counted_per_instance_and_lineup_unless_the_agent_is_old(t
     log.write(a_line(tag=":y:new", status=503, state="CH--") + a_line(job="", status=503))
     sample = counter.sample(tmp_path / "logs", START + 20)
     sample.by_instance.add(route_uid="shop", instance="impossible", requests=1, errors=2)
-    assert parse_edge_report(sample) == (
-        {"shop": [("x", "old", 3, 0, 0, 0), ("y", "new", 2, 1, 1, 0), ("y", "old", 1, 0, 0, 0)]},
-        True,
-        {},
-    )
+    rows = [("x", "old", 3, 0), ("y", "new", 2, 1, 1, 0, 0, 1), ("y", "old", 1, 0, 0, 0, 0, 0, 1)]
+    assert parse_edge_report(sample) == EdgeReport({"shop": [InstanceResponses(*row) for row in rows]}, seconds=20)
     sample.counts_instances = False
-    assert parse_edge_report(sample) == ({"shop": [("", "", 6, 1, 0, 0)]}, False, {})
+    assert parse_edge_report(sample) == EdgeReport({"shop": [InstanceResponses("", "", 6, 1)]}, False, seconds=20)
+
+
+def count(tmp_path, lines):
+    a_log(tmp_path, keep=80_000).write(b"".join(lines))
+    listed = OpenRequests(instances=frozenset({"new"}), listed_at=START)
+    return RequestCounter(START).sample(tmp_path / "logs", START + 40, listed)
+
+
+def new(**fields):
+    return a_line(tag=":x:new", **fields)
+
+
+@pytest.mark.parametrize(
+    ("line", "counts"),
+    [
+        (new(state="SD--"), {"errors": 1}),
+        (new(state="SD--", status=413), {"others": 1}),
+        (new(state="SD--", status=101, ms=60_000), {"others": 1}),
+        (new(state="CD--"), {"others": 1}),
+        (new(at=30, ms=9000), {"slow": 1}),
+        (new(at=30, ms=9000, state="---L"), {"slow": 1, "late": 1}),
+        (new(at=12, ms=9000, state="---L"), {"slow": 1}),
+    ],
+    ids=["broken off", "early 413", "WebSocket", "client left", "download", "late header", "warming up"],
+)
+def test_a_request_fails_only_through_its_job(tmp_path, line, counts):
+    (row,) = parse_edge_report(count(tmp_path, [line])).routes["shop"]
+    assert Tally.of([row]) == Tally(1, **counts)
+
+
+@pytest.mark.parametrize(
+    ("lines", "repeats"),
+    [
+        ([new(path="/a", status=500)] * 3 + [new(path="/b", status=500), new()], 3),
+        ([new(status=500)] * 3 + [new()], 0),
+    ],
+    ids=["one request always fails", "it sometimes succeeds"],
+)
+def test_one_clients_repeats_are_counted_only_for_a_request_that_never_succeeds(tmp_path, lines, repeats):
+    (row,) = parse_edge_report(count(tmp_path, lines)).routes["shop"]
+    assert row.repeats == repeats
+
+
+@pytest.mark.parametrize(("errors", "has_peer", "repeats"), [(10, False, 10), (30, False, 0), (10, True, 0)])
+def test_without_clients_names_a_lone_instances_minority_of_errors_may_be_repeats(tmp_path, errors, has_peer, repeats):
+    lines = [new(status=500)] * errors + [new()] * 20 + [a_line(tag=":x:old")] * has_peer
+    sample = count(tmp_path, [line.replace(b'192.0.2.1 GET "/"', b"- GET -") for line in lines])
+    assert not sample.by_instance[0].HasField("repeats"), "as from an older agent"
+    assert parse_edge_report(sample).routes["shop"][0].repeats == repeats
 
 
 @pytest.mark.parametrize(("keep", "limit"), [(1 << 20, 1000), (4000, 1 << 20)], ids=["too much", "discarded"])

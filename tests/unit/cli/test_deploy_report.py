@@ -58,7 +58,7 @@ def output(text: str, generation: int) -> Response:
         (
             "configured",
             PASSED,
-            ["the new version answered 0 of 212 requests with 5xx, and the old one 1 of 600" + COUNTED],
+            ["the new version failed 0 of 212 requests, and the old one 1 of 600" + COUNTED],
         ),
         ("configured", {"outcome": "SilentEdge"}, ["not judged, because no edge node is serving"]),
         ("unchanged", PASSED, []),

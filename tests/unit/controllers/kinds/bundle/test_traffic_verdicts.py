@@ -56,13 +56,12 @@ def test_a_healthy_release_is_no_slower_for_being_judged(site):
 @pytest.mark.parametrize(
     ("update", "failing", "outcome"),
     [
-        (UNDO, 0.3, ("idle", "Passed")),
-        (UNDO, 0.8, ("stopped", "Worse")),
+        (UNDO, 0.3, ("stopped", "Worse")),
         (UNDO | {"haltOnErrors": False}, 1, ("idle", "Unwatched")),
         ({"minReadySeconds": 30}, 1, ("idle", "Unwatched")),
     ],
 )
-def test_a_lone_job_halts_only_if_it_is_watched_and_most_responses_fail(site, update, failing, outcome):
+def test_a_lone_job_halts_only_if_it_is_watched(site, update, failing, outcome):
     site.start(1, update)
     site.release(failing)
     site.finish()
@@ -216,7 +215,7 @@ def test_a_route_that_fails_most_requests_is_a_problem_but_stays_ready(site, end
     site.start(1, {})
     health = health_of(fleet.get(ROUTE))
     assert (health.reason, health.needs_attention(0), fleet.condition(ROUTE)[0]) == ("ServerErrors", True, "Serving")
-    assert health.message == "is serving, but answered 120 of 120 requests with 5xx in the last minute"
+    assert health.message == "is serving, but answered 120 of 120 requests with 5xx or cut off in the last minute"
     assert first_alert(fleet, ROUTE) == ("ServerErrors", 1)
     with fleet.store.read() as tx:
         assert diagnose(tx)["trafficProblems"] == [f"{ROUTE} {health.message}"]
@@ -246,17 +245,17 @@ def test_a_release_whose_pages_hang_halts_at_its_first_job(site, count):
     site.release(0)
     site.finish()
     assert (site.outcome, site.versions) == (("stopped", "Worse"), [2, 1, 1][:count])
-    assert "requests unanswered, and the old one 0 of " in site.rollout.halt.message
+    assert "requests unanswered for 5s, and the old one 0 of " in site.rollout.halt.message
 
 
-@pytest.mark.parametrize(("poll_seconds", "outcome"), [(8, "Passed"), (50, "SlowBefore")])
-def test_long_polls_halt_nothing(site, poll_seconds, outcome):
+@pytest.mark.parametrize("poll_seconds", [8, 50])
+def test_long_polls_halt_nothing_and_prove_nothing(site, poll_seconds):
     site.seconds_for = lambda _version: poll_seconds
     site.start(1, UNDO)
     site.run(90)
     site.release(0)
     site.finish()
-    assert site.outcome == ("idle", outcome)
+    assert site.outcome == ("idle", "Inconclusive")
 
 
 @pytest.mark.night
@@ -283,7 +282,8 @@ def test_a_route_that_answers_nothing_is_an_outage_of_its_bundle(site):
     fleet = site.fleet
     site.seconds_for = lambda _version: 300
     site.start(1, {})
-    assert health_of(fleet.get(ROUTE)).message == "is serving, but left 60 of 60 requests unanswered in the last minute"
+    message = "is serving, but left 60 of 60 requests unanswered for 5s in the last minute"
+    assert health_of(fleet.get(ROUTE)).message == message
     assert health_of(fleet.get(SHOP)).message == f"1 of 1 job running, but {ROUTE} is failing most requests"
     assert fleet.condition(SHOP)[0] == "AllRunning"
     (incident,) = find_incidents(state_of(fleet.get(ref), fleet.clock.time) for ref in (SHOP, ROUTE))
