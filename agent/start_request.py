@@ -173,6 +173,8 @@ class StartRequest:
     """The jobs of its replica that a shutdown stops after it. Stored separately, so that older agents can adopt it."""
     stamp: str = ""
     """Opaque, and returned to the server in each Hello. Stored separately too."""
+    routed_ports: tuple[int, ...] = ()
+    """The TCP host ports that routes lead to. Stored separately too."""
 
     @property
     def key(self) -> JobKey:
@@ -208,10 +210,11 @@ class StartRequest:
             "account": None,
             "submit_dir": "",
         }
+        elsewhere = ("after", "stamp", "required_paths", "routed_ports")
         return {
             name: _field_to_document(value)
             for name, value in vars(self).items()
-            if name not in ("after", "stamp", "required_paths") and (name not in unused or value != unused[name])
+            if name not in elsewhere and (name not in unused or value != unused[name])
         }
 
 
@@ -307,6 +310,7 @@ def from_wire(start: wire.Start) -> StartRequest:
         stop_grace_seconds=start.stop_grace_seconds,
         after=tuple(start.after),
         stamp=start.stamp,
+        routed_ports=tuple(start.routed_ports),
         on_disconnect=start.on_disconnect or "replace",
         takes_over=start.takes_over,
         container=Container(

@@ -264,6 +264,7 @@ def put_instance(tx: Tx, instance: Instance, *, trim: bool = True, allocated: Co
     values = {**instance.__dict__, "ports": canonical(list(instance.ports)), "ready": int(instance.ready)}
     values["image_volumes"] = canonical(list(instance.image_volumes)) if instance.image_volumes else None
     del values["cpu_seconds"], values["peak_memory_bytes"], values["cut_connections"], values["fallback_directory"]
+    del values["listeners"]
     INSTANCES.put(tx, _upsert_instance, values, instance)
     if trim and not instance.alive:
         trim_instances(tx, instance.uid, allocated)

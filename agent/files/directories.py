@@ -109,6 +109,13 @@ class InstanceDirectory:
     def stamp(self) -> str:
         return str((read_json(self._file("stamp.json")) or {}).get("stamp", ""))
 
+    def set_routed_ports(self, ports: tuple[int, ...]) -> None:
+        if ports:
+            replace_json(self._file("routed.json"), {"ports": ports}, sync="none")
+
+    def routed_ports(self) -> tuple[int, ...]:
+        return tuple((read_json(self._file("routed.json")) or {}).get("ports", ()))
+
     def shim(self) -> ShimFile | None:
         record = read_json(self._file("shim.json"))
         return None if record is None else ShimFile(**record)

@@ -8,6 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from signal import SIGTERM
 
@@ -24,6 +25,7 @@ from rmctl.agent.jobs import probes, scopes
 from rmctl.agent.jobs.adoption import determine_exit, exited, needs_container_removal, save_readiness
 from rmctl.agent.jobs.handover import HandoverSocket
 from rmctl.agent.jobs.interactive import Attachment, with_command_exit
+from rmctl.agent.jobs.listeners import find_listeners
 from rmctl.agent.jobs.pinning import Pinning
 from rmctl.agent.jobs.probes import (
     DEFAULT_READY_DELAY_SECONDS,
@@ -34,6 +36,7 @@ from rmctl.agent.jobs.probes import (
     ProbeTarget,
     run_probe,
 )
+from rmctl.agent.jobs.process_usage import is_container_init
 from rmctl.agent.logs.masking import EMPTY_MASK, Mask
 from rmctl.agent.shim.connections import Drain
 from rmctl.agent.shim.files import read_json, replace_json
@@ -52,6 +55,7 @@ from rmctl.agent.tasks import wait_in_thread
 from rmctl.resources.ports import port_numbers
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import ExitCause
+from rmctl.resources.records.listeners import describe_listeners
 from rmctl.resources.records.resource_usage import Consumption
 
 KILL_DELAY_SECONDS = 15.0
@@ -59,6 +63,7 @@ KILL_DELAY_SECONDS = 15.0
 ENGINE_CHECK_SECONDS = 5.0
 POLL_SECONDS = 0.2
 CONTAINER_POLL_SECONDS = 0.05
+MIN_LISTENER_POLL_SECONDS, MAX_LISTENER_POLL_SECONDS = 1.0, 10.0
 REMOVE_RETRY_SECONDS = 1.0
 SLOW_START_SECONDS = 10.0
 """If an instance is not ready after this long, the reason is reported. It is also the minimum interval between
@@ -133,6 +138,8 @@ class JobInstance:
         self._inconclusive = ""
         self._detail_age = 0.0
         self._watches_exit = False
+        self._container: tuple[int, bool] | None = None
+        """The container's first process, and whether it has its own network. Looked up only for a routed job."""
 
     @property
     def engine(self) -> ImageManager | None:
@@ -217,6 +224,34 @@ class JobInstance:
             tasks.start_soon(self._probe_liveness, self.request.liveness)
         if self.attachment is not None:
             tasks.start_soon(self._stop_once_detached, self.attachment)
+        if self.request.routed_ports:
+            tasks.start_soon(self._watch_listeners)
+
+    async def _watch_listeners(self) -> None:
+        """Report where the job listens, until its routed ports are open."""
+        await self.await_container()
+        listeners: tuple[str, ...] | None = ()
+        while listeners is not None:
+            await anyio.sleep(min(max(self._age() / 20, MIN_LISTENER_POLL_SECONDS), MAX_LISTENER_POLL_SECONDS))
+            listeners = await self._find_listeners()
+            if (listeners or ()) != self.facts.listeners and self.facts.state in ("running", "ready"):
+                await self.change(listeners=listeners or ())
+                self._detail_age = -SLOW_START_SECONDS  # a failing probe reports them immediately
+
+    async def _find_listeners(self) -> tuple[str, ...] | None:
+        ports = self._inner_ports(self.request.routed_ports)
+        find = partial(find_listeners, ports=ports, node_address=self.target.address)
+        if self._engine is None:
+            shim = self.directory.shim()
+            return () if shim is None else await wait_in_thread(partial(find, shim.pid, has_own_network=False))
+        with anyio.move_on_after(ENGINE_CHECK_SECONDS), suppress(EngineError):
+            if self._container is None and is_container_init(pid := await self._find_container_pid()):
+                mode, _ = await self._engine.call(lambda engine: engine.network_of_container(self.request.instance))
+                self._container = (pid, mode != "host")
+        if self._container is None:
+            return ()
+        pid, has_own_network = self._container
+        return await wait_in_thread(partial(find, pid, has_own_network=has_own_network))
 
     async def _stop_once_detached(self, attachment: Attachment) -> None:
         reason = await attachment.await_end()
@@ -268,16 +303,24 @@ class JobInstance:
         if self._engine is None:
             job = self.directory.job()
             return Drain(seconds, 0 if job is None else job.pid, list(host_ports))
+        return Drain(seconds, await self._find_container_pid(), self._inner_ports(host_ports))
+
+    async def _find_container_pid(self) -> int:
+        """Return 0 if it is unknown."""
         state = None
         with anyio.move_on_after(ENGINE_CHECK_SECONDS), suppress(EngineError):
-            state = await self._engine.call(lambda engine: engine.find_container(self.request.instance))
+            if self._engine is not None:
+                state = await self._engine.call(lambda engine: engine.find_container(self.request.instance))
+        return (state or {}).get("Pid") or 0
+
+    def _inner_ports(self, host_ports: Sequence[int]) -> list[int]:
         inner = {
             number: inner_number
             for port, first in self.request.container.inner_ports.items()
             if port.endswith("tcp")
             for inner_number, number in enumerate(port_numbers(port), first)
         }
-        return Drain(seconds, (state or {}).get("Pid") or 0, [inner.get(port, port) for port in host_ports])
+        return [inner.get(port, port) for port in host_ports]
 
     async def await_container(self) -> None:
         """Wait until the container, if there is one, has started. It may lag behind the instance's `running` state."""
@@ -356,6 +399,9 @@ class JobInstance:
         while True:
             if probe is not None:
                 problem = await self.check(probe, self.target)
+                if isinstance(problem, str) and self.facts.listeners:
+                    ports = ", ".join(map(str, self._inner_ports(self.request.routed_ports)))
+                    problem += f"; {describe_listeners(self.facts.listeners)}, and its route needs port {ports}"
                 self._health = probes.after_readiness_probe(self._health, probe, problem)
             age = self._age()
             self._health = probes.after_time(self._health, probe, age)

@@ -684,6 +684,7 @@ class Supervisor:
             instance.directory.create(request.to_document())
             instance.directory.set_dependencies(request.after)
             instance.directory.set_stamp(request.stamp)
+            instance.directory.set_routed_ports(request.routed_ports)
             masking.save_digests(instance.directory.path, prepared.secrets_to_mask(request), self._key)
             if isinstance(instance, SlotInstance):
                 instance.create_files(prepared.batch)

@@ -405,6 +405,7 @@ def _start(command: StartJob) -> wire.Start:
         stop_grace_seconds=spec.stop_grace_seconds,
         after=command.after,
         stamp=command.stamp,
+        routed_ports=command.routed_ports,
         on_disconnect=spec.on_disconnect,
         run_as=spec.run_as or "",
         gpu_index=command.gpu_index,

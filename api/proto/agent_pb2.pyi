@@ -674,6 +674,7 @@ class Instance(_message.Message):
     IMAGE_VOLUMES_FIELD_NUMBER: _builtins.int
     FALLBACK_DIRECTORY_FIELD_NUMBER: _builtins.int
     STAMP_FIELD_NUMBER: _builtins.int
+    LISTENERS_FIELD_NUMBER: _builtins.int
     job_uid: _builtins.str
     job: _builtins.str
     instance_id: _builtins.str
@@ -719,6 +720,12 @@ class Instance(_message.Message):
     def image_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The VOLUME paths of its image at which it mounts nothing else."""
 
+    @_builtins.property
+    def listeners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The TCP addresses that it listens on, such as 127.0.0.1:80 or [::]:80, while one of its `routed_ports` is not open.
+        A container's are its inner ones. Empty otherwise, and if they are unknown.
+        """
+
     def __init__(
         self,
         *,
@@ -747,10 +754,11 @@ class Instance(_message.Message):
         image_volumes: _abc.Iterable[_builtins.str] | None = ...,
         fallback_directory: _builtins.str = ...,
         stamp: _builtins.str = ...,
+        listeners: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_handover", b"_handover", "consumption", b"consumption", "exit", b"exit", "handover", b"handover", "progress", b"progress"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_handover", b"_handover", "at", b"at", "attempt", b"attempt", "consumption", b"consumption", "cpus", b"cpus", "detail", b"detail", "exit", b"exit", "fallback_directory", b"fallback_directory", "handover", b"handover", "image_digest", b"image_digest", "image_volumes", b"image_volumes", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "not_ready", b"not_ready", "pid", b"pid", "ports", b"ports", "progress", b"progress", "ran_seconds", b"ran_seconds", "ready_at", b"ready_at", "reason", b"reason", "stamp", b"stamp", "started_at", b"started_at", "state", b"state", "unpinned_reason", b"unpinned_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_handover", b"_handover", "at", b"at", "attempt", b"attempt", "consumption", b"consumption", "cpus", b"cpus", "detail", b"detail", "exit", b"exit", "fallback_directory", b"fallback_directory", "handover", b"handover", "image_digest", b"image_digest", "image_volumes", b"image_volumes", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "listeners", b"listeners", "not_ready", b"not_ready", "pid", b"pid", "ports", b"ports", "progress", b"progress", "ran_seconds", b"ran_seconds", "ready_at", b"ready_at", "reason", b"reason", "stamp", b"stamp", "started_at", b"started_at", "state", b"state", "unpinned_reason", b"unpinned_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__handover: _TypeAlias = _typing.Literal["handover"]  # noqa: Y015
     _WhichOneofArgType__handover: _TypeAlias = _typing.Literal["_handover", b"_handover"]  # noqa: Y015
@@ -1651,6 +1659,7 @@ class Start(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     REQUIRED_PATHS_FIELD_NUMBER: _builtins.int
     STAMP_FIELD_NUMBER: _builtins.int
+    ROUTED_PORTS_FIELD_NUMBER: _builtins.int
     project: _builtins.str
     job: _builtins.str
     """BUNDLE.ROLE.JOB"""
@@ -1743,6 +1752,10 @@ class Start(_message.Message):
         write. Older agents start the job regardless.
         """
 
+    @_builtins.property
+    def routed_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The TCP host ports that routes lead to; see `Instance.listeners`. Older agents ignore them."""
+
     def __init__(
         self,
         *,
@@ -1787,10 +1800,11 @@ class Start(_message.Message):
         after: _abc.Iterable[_builtins.str] | None = ...,
         required_paths: _abc.Iterable[_builtins.str] | None = ...,
         stamp: _builtins.str = ...,
+        routed_ports: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "container", b"container", "gpu_index", b"gpu_index", "liveness", b"liveness", "private_network", b"private_network", "readiness", b"readiness"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "after", b"after", "attempt", b"attempt", "capacity_milli", b"capacity_milli", "command", b"command", "container", b"container", "cores", b"cores", "defer_start", b"defer_start", "devices", b"devices", "env", b"env", "files", b"files", "gpu_index", b"gpu_index", "image", b"image", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "liveness", b"liveness", "log_mib", b"log_mib", "member", b"member", "memory_mib", b"memory_mib", "on_disconnect", b"on_disconnect", "owner", b"owner", "parameters", b"parameters", "ports", b"ports", "private_network", b"private_network", "project", b"project", "proxy", b"proxy", "readiness", b"readiness", "required_paths", b"required_paths", "run_as", b"run_as", "run_time", b"run_time", "secret_env", b"secret_env", "stamp", b"stamp", "stop_grace_seconds", b"stop_grace_seconds", "submit_dir", b"submit_dir", "takes_over", b"takes_over", "time_limit_seconds", b"time_limit_seconds", "unmasked_env", b"unmasked_env", "warning_seconds", b"warning_seconds", "warning_signal", b"warning_signal", "working_dir", b"working_dir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "after", b"after", "attempt", b"attempt", "capacity_milli", b"capacity_milli", "command", b"command", "container", b"container", "cores", b"cores", "defer_start", b"defer_start", "devices", b"devices", "env", b"env", "files", b"files", "gpu_index", b"gpu_index", "image", b"image", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "liveness", b"liveness", "log_mib", b"log_mib", "member", b"member", "memory_mib", b"memory_mib", "on_disconnect", b"on_disconnect", "owner", b"owner", "parameters", b"parameters", "ports", b"ports", "private_network", b"private_network", "project", b"project", "proxy", b"proxy", "readiness", b"readiness", "required_paths", b"required_paths", "routed_ports", b"routed_ports", "run_as", b"run_as", "run_time", b"run_time", "secret_env", b"secret_env", "stamp", b"stamp", "stop_grace_seconds", b"stop_grace_seconds", "submit_dir", b"submit_dir", "takes_over", b"takes_over", "time_limit_seconds", b"time_limit_seconds", "unmasked_env", b"unmasked_env", "warning_seconds", b"warning_seconds", "warning_signal", b"warning_signal", "working_dir", b"working_dir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__gpu_index: _TypeAlias = _typing.Literal["gpu_index"]  # noqa: Y015
     _WhichOneofArgType__gpu_index: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index"]  # noqa: Y015

@@ -15,6 +15,7 @@ from rmctl.resources.records.exits import CAUSES
 from rmctl.resources.records.floating import MAX_RANK, Rank
 from rmctl.resources.records.image_volumes import MAX_PATHS, is_reportable
 from rmctl.resources.records.images import DIGEST
+from rmctl.resources.records.listeners import MAX_LISTENERS, parse_listeners
 from rmctl.resources.records.permissions import PERMISSIONS
 from rmctl.resources.records.resource_usage import Consumption
 
@@ -70,6 +71,7 @@ def instance_to_wire(facts: Instance) -> wire.Instance:
         image_digest=facts.image_digest or "",
         image_volumes=facts.image_volumes[:MAX_PATHS],
         fallback_directory=facts.fallback_directory,
+        listeners=facts.listeners,
         cpus=facts.cpus or "",
         unpinned_reason=facts.unpinned_reason or "",
     )
@@ -120,6 +122,9 @@ def instance_from_wire(message: wire.Instance, node: str, *, now: float) -> Inst
         cause=CAUSES.get(message.exit.cause),
         cut_connections=message.exit.cut_connections,
         fallback_directory=message.fallback_directory[:MAX_PROBLEM_LENGTH],
+        listeners=tuple(
+            map(str, parse_listeners(text[:MAX_STRING_LENGTH] for text in message.listeners[:MAX_LISTENERS]))
+        ),
         cpus=_cpu_list(message.cpus),
         unpinned_reason=message.unpinned_reason[:MAX_PROBLEM_LENGTH] or None,
         **(vars(consumption_from_wire(message.consumption)) if message.HasField("consumption") else {}),

@@ -93,6 +93,8 @@ class StartRequest:
     """The release that the instance runs, for logs and reports. It is not sent to the agent."""
     stamp: str = ""
     """A `StartStamp` in JSON."""
+    routed_ports: tuple[int, ...] = ()
+    """The TCP host ports that routes lead to. Until they are open, the agent reports where the instance listens."""
 
     @property
     def image(self) -> str:

@@ -63,6 +63,8 @@ def put_newer(tx: Tx, instance: Instance, known: Instance | None, progress: Slot
         return
     if instance.fallback_directory:
         _record_fallback_directory(tx, instance)
+    if instance.ports and instance.alive:
+        _record_listeners(tx, instance)
     if known != instance:
         put_instance(tx, instance, progress)
         has_started = instance.started_at is not None or instance.state in ("running", "ready")
@@ -83,6 +85,17 @@ def _record_fallback_directory(tx: Tx, instance: Instance) -> None:
     if recorded.get(instance.node) != instance.fallback_directory:
         directories = {**recorded, instance.node: instance.fallback_directory}
         resources.replace_status(tx, job, updated(job.status, fallback_directories=directories))
+        queue.enqueue(tx, job.ref)
+
+
+def _record_listeners(tx: Tx, instance: Instance) -> None:
+    job = resources.by_uid(tx, instance.uid)
+    if not isinstance(job, Job) or job.status.instance_id != instance.id:
+        return
+    recorded = job.status.listeners or {}
+    if recorded.keys() != set(instance.listeners):
+        listeners = {address: recorded.get(address, tx.now) for address in instance.listeners}
+        resources.replace_status(tx, job, updated(job.status, listeners=listeners or None))
         queue.enqueue(tx, job.ref)
 
 

@@ -850,6 +850,9 @@ class JobStatus(Status):
     """Names a device of the running instance that has failed, or that an outside process is filling."""
     unpinned_reason: str | None = None
     """Why the current instance is not pinned, although the job has `requiredCores`."""
+    listeners: dict[str, Instant] | None = None
+    """The TCP addresses that the instance listens on while its routed port is not open, and since when. A container's
+    are its inner ones. Agents before 0.7.0 report none."""
     fallback_directories: dict[str, str] | None = None
     """Where the latest attempt, or any of an array's tasks, started because it could not enter `submitDir`, by node.
     These directories are deleted with the job. Agents before 0.5.0 report none."""

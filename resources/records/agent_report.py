@@ -184,6 +184,8 @@ class Instance:
     """The connections that were still open when a stop's wait ended. Recorded as an event, and not stored either."""
     fallback_directory: str = field(default="", compare=False)
     """Where it started because it could not enter its `submitDir`. Stored in the job's status, which outlasts it."""
+    listeners: tuple[str, ...] = field(default=(), compare=False)
+    """Where it listens while a routed port is not open. Empty if that is unknown. Stored in the job's status too."""
 
     @property
     def alive(self) -> bool:

@@ -31,6 +31,7 @@ from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.process_tree import stat
 from rmctl.resources.kinds.job import JobSpec
+from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance, LogTail
 from rmctl.resources.records.allocation import Allocation
@@ -272,6 +273,20 @@ class World:
 
     async def send(self, command: Command, node: str = "node-a", seconds: float = 60.0) -> ApplyResult:
         return await to_thread.run_sync(lambda: self.connections.send(node, command, seconds=seconds))
+
+    async def send_routed(self, job: StartJob, port: int) -> ApplyResult:
+        """Start the job's current instance, with a route to this host port."""
+
+        def place(tx: Tx) -> None:
+            stored = resources.by_uid(tx, job.job_uid)
+            resources.replace_status(tx, stored, updated(stored.status, instance_id=job.instance))
+
+        self.store.write(place)
+        return await self.send(replace(job, routed_ports=(port,)))
+
+    async def listeners(self, job: StartJob, *expected: str) -> None:
+        """Wait until the job's status has exactly these listeners."""
+        await self.until(lambda tx: set(resources.by_uid(tx, job.job_uid).status.listeners or ()) == set(expected))
 
     async def stop(self, job: StartJob, node: str = "node-a", grace: float | None = None) -> ApplyResult:
         return await self.send(StopJob(f"{job.job_uid}:stop/1/1", "f2", job.instance, grace), node)

@@ -59,6 +59,7 @@ def start(
     after: tuple[str, ...] = (),
     owner_generation: int = 0,
     stamp: str = "",
+    routed_ports: tuple[int, ...] = (),
 ) -> Effect:
     """Build a StartJob effect. `key` is the instance key and defaults to the job's role.
 
@@ -87,6 +88,7 @@ def start(
         after=after,
         owner_generation=owner_generation,
         stamp=stamp,
+        routed_ports=routed_ports,
         is_first_run=is_first_run and instance.attempt > 1,
     )
     document = request.to_document() | filled_values(job.spec) | ready_lists.request_fields(job.spec)

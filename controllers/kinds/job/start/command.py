@@ -9,6 +9,7 @@ from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import InstanceId
 from rmctl.controllers.kinds.job.start import image_volumes, ranks, volumes
 from rmctl.controllers.kinds.job.start.cron_report import open_run
+from rmctl.controllers.kinds.job.stop.open_requests import own_routes, routed_ports
 from rmctl.controllers.workloads.disruption.stop_chain import dependency_names
 from rmctl.controllers.workloads.peers import restarting_references
 from rmctl.controllers.workloads.rollout.inputs import timeless_version
@@ -30,6 +31,7 @@ def build_start(
     """`status` names the run and the image digest. `move` is set if the instance is its target."""
     job = builder.job
     view = builder.view
+    has_tcp_route = any(route.spec.protocol == "tcp" for route in own_routes(builder))
     start = partial(
         effects.start,
         job,
@@ -40,6 +42,7 @@ def build_start(
         owner_generation=job.spec.owner_generation,
         after=dependency_names(job, view.sibling_jobs),
         stamp=stamp_of(builder, devices, status).model_dump_json(by_alias=True, exclude_defaults=True),
+        routed_ports=routed_ports(builder, job.spec.requirements.host_ports) if has_tcp_route else (),
     )
     if move is not None:
         return start(move.gpu_index, key=target_key(job, move), takes_over=move.strategy == "handover")

@@ -7,6 +7,7 @@ decision is retained in its pending stop.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 
 from rmctl.controllers.kinds.job.core import instances
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
@@ -19,7 +20,6 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import next_after
 from rmctl.resources.kinds.route import SHARE_OF_HOLD, Route
 from rmctl.resources.names import Ref
-from rmctl.resources.records.agent_report import Instance
 
 
 def may_drain(builder: DecisionBuilder, instance: str) -> bool:
@@ -50,7 +50,7 @@ def drain_for(builder: DecisionBuilder, instance: str, node: str) -> ConnectionD
         holds = filter(None, (route.spec.max_hold_seconds for route in own_routes(builder)))
         seconds = min(seconds, SHARE_OF_HOLD * min(holds, default=math.inf))
     seconds = round(min(seconds, latest_sigterm(builder, instance, node) - builder.now), 3)
-    ports = _routed_ports(builder, row)
+    ports = routed_ports(builder, row.ports)
     restarts = builder.job.spec.proxy is not None and not builder.job.deleting
     return ConnectionDrain(seconds, ports, restarts) if seconds > 0 and ports else None
 
@@ -59,15 +59,15 @@ def own_routes(builder: DecisionBuilder) -> list[Route]:
     return [route for route in builder.view.routes if route.spec.job == builder.job.spec.entry and not route.deleting]
 
 
-def _routed_ports(builder: DecisionBuilder, row: Instance) -> tuple[int, ...]:
+def routed_ports(builder: DecisionBuilder, ports: Sequence[str]) -> tuple[int, ...]:
     """An entry that was removed or renamed has no routes any more, so its default port is assumed."""
     spec = builder.job.spec
     if spec.proxy:
-        return tuple(sorted(int(port.removesuffix("/tcp")) for port in row.ports if port.endswith("/tcp")))
+        return tuple(sorted(int(port.removesuffix("/tcp")) for port in ports if port.endswith("/tcp")))
     members = (other.spec for other in builder.view.sibling_jobs if other.spec.entry == spec.entry)
     first = min((spec, *members), key=lambda member: member.member).requirements.required_host_ports
     indexes = {port_index(route.spec, first) or 0 for route in own_routes(builder) if route.spec.protocol == "tcp"}
-    return tuple(sorted(set(filter(None, (backend_port(spec, row.ports, index, "tcp") for index in indexes or {0})))))
+    return tuple(sorted(set(filter(None, (backend_port(spec, ports, index, "tcp") for index in indexes or {0})))))
 
 
 def latest_sigterm(builder: DecisionBuilder, instance: str, node: str) -> float:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import stat
 from collections.abc import Iterator
 from dataclasses import replace
@@ -99,6 +100,38 @@ async def test_a_host_port_maps_to_a_different_container_port(world: World, site
         assert (page.stdout, page.stderr, ready.ports) == (b"inside\n", b"", ("8101/tcp",))
         await world.stop(job, grace=0)
         await world.state(job, "exited")
+
+
+async def test_a_routed_container_reports_its_inner_listeners_until_its_port_is_open(
+    world: World, site: Site, tmp_path: Path
+):
+    path = tmp_path / "apart.sock"
+    with running_engine(site, path, isolate_network=True):
+        await world.agent(engine=f"unix:{path}")
+        code = """busybox httpd -p 127.0.0.1:80; busybox httpd -p 0.0.0.0:90
+            until [ -e /rmctl/migrated ]; do busybox sleep 0.1; done
+            busybox killall busybox; busybox httpd -p 0.0.0.0:91; until busybox httpd -f -p 80; do :; done"""
+        requirements = {"requiredHostPorts": ["8101:80/tcp"]}
+        job = a_job(world, site, code, container={"network": "bridge"}, requirements=requirements)
+        await world.send_routed(job, 8101)
+        await world.listeners(job, "127.0.0.1:80", "0.0.0.0:90")
+        (world.work(job) / "migrated").touch()
+        await world.listeners(job)
+        await world.stop(job, grace=0)
+        await world.state(job, "exited")
+
+
+@pytest.mark.night
+async def test_a_container_on_the_nodes_network_reports_only_its_own_listeners(world: World, site: Site):
+    await world.agent(engine=f"unix:{site.socket}")
+    with socket.create_server(("127.0.0.43", 0)) as foreign:
+        port = foreign.getsockname()[1]
+        code, requirements = f"busybox httpd -f -p 127.0.0.42:{port} & wait", {"requiredHostPorts": [f"{port}/tcp"]}
+        job = a_job(world, site, code, container={"network": "host"}, requirements=requirements)
+        await world.send_routed(job, port)
+        await world.listeners(job, f"127.0.0.42:{port}")
+    await world.stop(job, grace=0)
+    await world.state(job, "exited")
 
 
 async def test_a_restart_uses_the_image_digest_that_was_last_ready(world: World, site: Site):
