@@ -16,6 +16,7 @@ from rmctl.resources.model import Bool, Frozen, Instant, Int, Text
 from rmctl.resources.names import LABEL, MAX_LABEL, MAX_SUBDOMAIN, label_problem
 from rmctl.resources.quoting import quoted
 from rmctl.resources.records.certificate import StoredCertificate
+from rmctl.resources.records.listeners import describe_listeners
 from rmctl.resources.resource import ManagedResource, Spec, Status
 
 MAX_HOSTS = 200
@@ -302,6 +303,10 @@ class BackendCheck(Frozen):
     """When the job became ready or, for `Reached` and `Unreachable`, when the edge first reported that."""
     is_required: Bool = False
     """Whether a rollout waits for the check, because the edge could reach the job before."""
+    listeners: tuple[str, ...] | None = None
+    """While the job is not ready or `Unreachable`, the addresses that it listens on, if its agent has reported any."""
+    inner_port: Int | None = None
+    """Set with `listeners`: the port that it has to listen on, which for a container is the one inside it."""
 
     @property
     def is_awaited(self) -> bool:
@@ -311,8 +316,17 @@ class BackendCheck(Frozen):
     def problem(self) -> str:
         if self.state != "Unreachable":
             return f"the edge has yet to connect to it at {self.endpoint}"
+        if self.listeners:
+            return f"the edge cannot connect to it at {self.describe_endpoint()}"
         advice = "check that it listens on that port and not only on 127.0.0.1, and that no firewall is in the way"
         return f"the edge cannot connect to it at {self.endpoint}; {advice}"
+
+    def describe_endpoint(self) -> str:
+        """Name the endpoint, and where the job listens instead if that is known."""
+        if not self.listeners:
+            return self.endpoint
+        inside = "" if self.endpoint.endswith(f":{self.inner_port}") else f" (port {self.inner_port} in its container)"
+        return f"{self.endpoint}{inside}; {describe_listeners(self.listeners)}"
 
 
 class RouteSpec(RouteEntry, Spec):

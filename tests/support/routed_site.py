@@ -22,6 +22,7 @@ class Site:
         self.per_second, self.outage, self.edit_report = 10, lambda: 0.0, lambda report: report
         self.bundle, self.entry, self.others, self.version, self.sampled_at = {}, {}, [], 0, 0.0
         self.route = {"host": "app.example.com", "tls": False}
+        self.port = "8101+/tcp"
         self.listens = None
         """Whether a version accepts connections. If unset, the edge's agent is too old to tell."""
         self.seconds_for = lambda _version: 0.0
@@ -41,7 +42,7 @@ class Site:
         self.apply(**options)
 
     def apply(self, **options):
-        requirements = {"requiredCapacity": 0.25, "requiredHostPorts": ["8101+/tcp"]}
+        requirements = {"requiredCapacity": 0.25, "requiredHostPorts": [self.port]}
         web = a_job_entry(requirements=requirements, routes=[self.route], **self.entry)
         self.user.apply(SHOP, a_bundle(web, *self.others, **self.bundle), **options)
 

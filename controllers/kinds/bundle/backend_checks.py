@@ -9,13 +9,14 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from rmctl.controllers.fleet.edge_responses import instance_tag
 from rmctl.controllers.kinds.bundle.view import BundleView
-from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
+from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob, run_fingerprint
 from rmctl.controllers.workloads.expansion.traffic_fields import backend_port, port_index
 from rmctl.controllers.workloads.peers import is_listed_as_ready
 from rmctl.controllers.workloads.rollout.batches import RolloutMember
 from rmctl.resources.canonical_json import digest_of
-from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.bundle import Bundle, BundleSpec
+from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.kinds.job_entry import container_port
 from rmctl.resources.kinds.job_fields.references import Place
 from rmctl.resources.kinds.route import BackendCheck, RouteEntry, RouteSpec
 from rmctl.resources.model import updated
@@ -32,7 +33,7 @@ def with_checks(bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleVie
     """Fill in `view.checks`, from which both the rollout and the routes are planned."""
     stored = {route.name: route.spec for route in view.routes}
     checks: dict[str, dict[str, BackendCheck]] = {}
-    for entry, route, index in list_routes(bundle, expected):
+    for entry, route, index in list_routes(bundle.spec, expected):
         before = stored.get(route_name(route.claim))
         earlier = {} if before is None else before.checks
         if route.protocol != "tcp" or route.redirect or (view.check_results is None and not earlier):
@@ -40,14 +41,15 @@ def with_checks(bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleVie
         checks[route.claim] = {}
         for job in (job for job in view.jobs if job.spec.entry == entry):
             name = job_display_name(job.name)
-            check = _check_of(job, find_place(job, route, index, view), before, now)
-            checks[route.claim][name] = _with_result(check, view.check_results, bundle, now)
+            place = find_place(job, route, index, view)
+            check = _with_result(_check_of(job, place, before, now), view.check_results, bundle, now)
+            checks[route.claim][name] = _with_listeners(check, job, place, index)
     return changed(view, checks=checks) if checks else view
 
 
-def list_routes(bundle: Bundle, expected: Sequence[ExpectedJob]) -> Iterator[tuple[str, RouteEntry, int]]:
+def list_routes(spec: BundleSpec, expected: Sequence[ExpectedJob]) -> Iterator[tuple[str, RouteEntry, int]]:
     """Yield each route with its entry's name and its `port_index`."""
-    for entry in bundle.spec.jobs:
+    for entry in spec.jobs:
         for route in entry.routes:
             first = next((job.spec for job in expected if job.spec.job_name == entry.job_name), None)
             ports = () if first is None else first.requirements.required_host_ports
@@ -92,6 +94,22 @@ def _with_result(check: BackendCheck, results: Mapping[str, bool] | None, bundle
     return check
 
 
+def _with_listeners(check: BackendCheck, job: Job, place: Place | None, index: int) -> BackendCheck:
+    """While an update is deferred, the spec's ports may not be the instance's."""
+    is_known = job.status.listeners and job.status.run_fingerprint == run_fingerprint(job.spec)
+    if not is_known or place is None or check.state not in ("NotReady", "Unreachable"):
+        return check if check.listeners is None else updated(check, listeners=None, inner_port=None)
+    port = find_inner_port(job.spec, index)
+    listeners = sorted(job.status.listeners or (), key=lambda address: (not address.endswith(f":{port}"), address))
+    return updated(check, endpoint=str(place), listeners=tuple(listeners), inner_port=port)
+
+
+def find_inner_port(spec: JobSpec, index: int) -> int | None:
+    """Return the port that the job has to listen on for the route with this `port_index`."""
+    ports = spec.requirements.required_host_ports
+    return container_port(ports[index]) if index < len(ports) else None
+
+
 def list_timeouts(view: BundleView) -> Iterator[float]:
     for checks in view.checks.values():
         yield from (check.since + RESULT_TIMEOUT_SECONDS for check in checks.values() if check.state == "Pending")
@@ -133,5 +151,7 @@ def as_seen_by_edge(
 def describe_unreachable(member: RolloutMember | None, view: BundleView) -> str | None:
     if member is None or member.state != "unready":
         return None
-    failed = (check for check in view.checks_of(member.label) if check.state == "Unreachable")
-    return next((f"waiting for {member.label} to accept connections at {check.endpoint}" for check in failed), None)
+    for check in view.checks_of(member.label):
+        if check.state == "Unreachable" or check.listeners:
+            return f"waiting for {member.label} to accept connections at {check.describe_endpoint()}"
+    return None

@@ -13,6 +13,7 @@ from rmctl.controllers.kinds.bundle.fallback import fall_back
 from rmctl.controllers.kinds.bundle.surplus import RECHECK_SECONDS, Surplus, keep_surplus
 from rmctl.controllers.kinds.bundle.traffic_verdicts import judge_traffic, watches_requests, with_late_watch
 from rmctl.controllers.kinds.bundle.view import BundleView, Peers
+from rmctl.controllers.kinds.bundle.wrong_ports import with_port_deadline
 from rmctl.controllers.messages import counted
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
 from rmctl.controllers.workloads.expansion.members import PROBES
@@ -162,6 +163,16 @@ def _await_edge(draft: _Draft) -> _Draft:
     return changed(draft, members=members)
 
 
+def _limit_wrong_ports(draft: _Draft) -> _Draft:
+    if not any(job.status.listeners for job in draft.view.jobs):
+        return draft
+    members = [
+        with_port_deadline(member, draft.jobs.get(member.name), draft.bundle, draft.view, draft.now)
+        for member in draft.members
+    ]
+    return changed(draft, members=members)
+
+
 def _mark_split_gangs(draft: _Draft) -> _Draft:
     """Mark the outdated members of resized gangs. Jobs are created and deleted even while a rollout is halted."""
     if all(member.state != "outdated" for member in draft.members):
@@ -238,6 +249,7 @@ STEPS: tuple[Callable[[_Draft], _Draft], ...] = (
     _order_replicas,
     # Before the traffic is judged, because a job's watch begins only once the edge has reached it.
     _await_edge,
+    _limit_wrong_ports,
     # These two need to know which jobs really have the old spec. The steps below mark others as outdated too.
     _mark_split_gangs,
     _judge_traffic,

@@ -69,7 +69,7 @@ def plan_routes(
     changes: list[Apply | Delete] = []
     events: list[Event] = []
     timeouts = list(list_timeouts(view))
-    for entry, route, index in list_routes(bundle, expected):
+    for entry, route, index in list_routes(bundle.spec, expected):
         before = existing.pop(route_name(route.claim), None)
         document = route.model_dump(mode="json", by_alias=True, exclude_none=True) | {
             "bundle": bundle.name,
@@ -78,7 +78,9 @@ def plan_routes(
             **_backends(route, entry, index, plan.role, before, view),
         }
         if checks := view.checks.get(route.claim):
-            document["checks"] = {job: check.model_dump(mode="json", by_alias=True) for job, check in checks.items()}
+            document["checks"] = {
+                job: check.model_dump(mode="json", by_alias=True, exclude_none=True) for job, check in checks.items()
+            }
         if before is not None and (hold_until := _hold_for_check(route, document, before.spec, view)) is not None:
             if now < hold_until:
                 document |= _holding(hold_until)

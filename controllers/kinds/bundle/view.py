@@ -97,7 +97,7 @@ class BundleView:
     epoch: int = 0
     clock_jump: ClockJump | None = None
     good_version: GoodVersion | None = None
-    """Read only if a job has to be created during a rollout."""
+    """Read only if a job has to be created during a rollout, or is not listening on its routed port."""
 
     def checks_of(self, job: str) -> list[BackendCheck]:
         return [checks[job] for checks in self.checks.values() if job in checks]

@@ -8,6 +8,7 @@ ready with its group's version for `minReadySeconds`.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
@@ -30,6 +31,8 @@ State = Literal["missing", "outdated", "busy", "lastReady", "unready", "ready"]
 """`missing`: not created yet. `outdated`: has not received the version. Jobs in the other states have received it;
 `busy` and `lastReady` jobs are waiting for a permit to apply it."""
 EVIDENCE_POLL_SECONDS = 2.0
+WRONG_PORT_SECONDS = 60.0
+"""Long enough for a job that serves on loopback during a short migration."""
 RETRIAL_MARGIN_SECONDS, MAX_RETRIAL_SECONDS = 5.0, 60.0
 """A restarted job has overcome a crash once it has outlived it by the margin, or has been ready for the maximum."""
 
@@ -96,6 +99,8 @@ class RolloutMember:
     """How much longer than usual its old instance may take to stop. This extends the job's timeout."""
     edge_delay_seconds: float = 0.0
     """How long the edge has taken to try to connect to the ready job. This extends its timeout too."""
+    wrong_port_at: float = math.inf
+    """When the job will have listened in the wrong place for `WRONG_PORT_SECONDS`. This ends its timeout."""
 
     @property
     def awaits_evidence(self) -> bool:
@@ -257,6 +262,8 @@ class _Rollout:
         for member in self.unready():
             if member.name in deadlines and self.now >= deadlines[member.name]:
                 limit = format_duration(self.policy.timeout_seconds or 0)
+                if deadlines[member.name] == member.wrong_port_at:
+                    limit = f"{format_duration(WRONG_PORT_SECONDS)} (set update.readyTimeoutSeconds to wait longer)"
                 detail = member.blocked or member.detail
                 problem = f"not ready with the new spec within {limit}" + (detail and f": {detail}")
                 return Halt(reason="TimedOut", job=member.name, message=f"{member.label}: {problem}")
@@ -429,8 +436,12 @@ class _Rollout:
             return {}
         busy = {member.name for member in self.members if member.state == "busy"}
         waits = {member.name: member.extra_stop_seconds + member.edge_delay_seconds for member in self.members}
-        timed = (job for job in awaited if job.name not in busy)
-        return {job.name: job.since + waits.get(job.name, 0.0) + timeout for job in timed if job.since is not None}
+        limits = {member.name: member.wrong_port_at for member in self.members}
+        return {
+            job.name: min(job.since + waits.get(job.name, 0.0) + timeout, limits.get(job.name, math.inf))
+            for job in awaited
+            if job.since is not None and job.name not in busy
+        }
 
     def outdated(self) -> list[RolloutMember]:
         return [member for member in self.members if member.state == "outdated"]

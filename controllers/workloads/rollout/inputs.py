@@ -252,7 +252,7 @@ def describe_wait(batch: RolloutBatch, policy: Policy, owner: Bundle | NodeServi
         return f"paused after the canary{names and f' on {names}'}: run {quoted('promote', owner.ref)} to continue"
     if member is None or (member.state in ("missing", "unready") and not (member.serving and member.detail)):
         return ""
-    if member.unheard_node:
+    if member.unheard_node and member.state == "ready":  # otherwise the edge has more to say
         return f"waiting for node {member.unheard_node} to report on its updated job"
     if member.awaits_counts:
         return f"waiting for the edge to count the requests to {member.label}"

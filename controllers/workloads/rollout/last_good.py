@@ -39,7 +39,10 @@ def read_good_version(bundle: Bundle, jobs: Collection[Job], reader: Reader) -> 
     if rollout.cause is None:
         return None
     may_fall_back = rollout.halt is not None and any(job.spec.after for job in jobs)
-    return find_good_version(bundle, reader) if may_fall_back or _lacks_jobs(bundle, jobs) else None
+    may_have_wrong_port = any(job.status.listeners for job in jobs)
+    return (
+        find_good_version(bundle, reader) if may_fall_back or may_have_wrong_port or _lacks_jobs(bundle, jobs) else None
+    )
 
 
 def find_good_version(owner: Bundle | NodeService, reader: Reader) -> GoodVersion | None:
