@@ -44,7 +44,7 @@ class LoggedRequest(NamedTuple):
     client_text: str
     """The client's address, the method and the quoted path. It is never interpreted."""
     is_abandoned: bool = False
-    """True if the client left before the response header."""
+    """True if the client left before the response header, unless the job had stopped reading its upload."""
     is_broken: bool = False
     """True if the job broke off a successful response. An early refusal of an upload looks the same, but has a 4xx."""
     is_late: bool = False
@@ -98,7 +98,7 @@ def parse_requests(output: bytes) -> Iterator[LoggedRequest]:
             int(size),
             termination[:2],
             client_text,
-            has_left,
+            has_left and not termination.startswith(BROKEN_BY_JOB),
             broke_off and termination.startswith(BROKEN_BY_JOB) and int(status) < 400,
             termination[3] == LATE_HEADER,
             *suffix.split(":")[1:3],

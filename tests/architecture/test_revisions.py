@@ -36,6 +36,7 @@ CHECKSUMS = {
     "0021_document_fields.py": "e88dada5fcc2be14",
     "0022_owners.py": "879cbdde306af292",
     "0023_steps.py": "79558d1f74ff487d",
+    "0024_release_verdicts.py": "c115f2be16ad4491",
 }
 
 

@@ -134,11 +134,11 @@ def judge_traffic(
             if is_watched:
                 uncounted = {each.name for each in entry.members if _awaits_counts(each, policy, view, now)}
                 members = [changed(each, awaits_counts=True) if each.name in uncounted else each for each in members]
-        if baseline is not None and baseline.condemned is not None and verdict.outcome != "Worse":
+        if baseline is not None and (condemned := baseline.condemned) is not None and verdict.outcome != "Worse":
             if verdict.outcome == "Passed":
                 baseline = updated(baseline, condemned=None)
             elif entry.list_watched_to_the_end(policy, now) - uncounted:
-                verdict = baseline.condemned
+                verdict = condemned
         if baseline is not None:
             verdicts[name], baselines[name] = verdict, baseline
         if verdict.outcome == "Worse":

@@ -215,15 +215,16 @@ def new(**fields):
 @pytest.mark.parametrize(
     ("line", "counts"),
     [
-        (new(state="SD--"), {"errors": 1}),
+        (new(state="SD--"), {"errors": 1, "repeats": 1}),
         (new(state="SD--", status=413), {"others": 1}),
+        (new(state="SD--", status=-1), {"others": 1}),
         (new(state="SD--", status=101, ms=60_000), {"others": 1}),
         (new(state="CD--"), {"others": 1}),
         (new(at=30, ms=9000), {"slow": 1}),
         (new(at=30, ms=9000, state="---L"), {"slow": 1, "late": 1}),
         (new(at=12, ms=9000, state="---L"), {"slow": 1}),
     ],
-    ids=["broken off", "early 413", "WebSocket", "client left", "download", "late header", "warming up"],
+    ids=["broken off", "early 413", "lost 413", "WebSocket", "client left", "download", "late header", "warming up"],
 )
 def test_a_request_fails_only_through_its_job(tmp_path, line, counts):
     (row,) = parse_edge_report(count(tmp_path, [line])).routes["shop"]

@@ -181,5 +181,4 @@ def test_at_most_two_of_five_hundred_healthy_rollouts_halt(site):
             halts.append((number, sorted(visitors.kinds), site.rollout.halt.message))
             site.user.promote(SHOP)
             site.finish()
-        print(number, outcomes, halts, flush=True)
     assert len(halts) <= 2, (halts, outcomes)
