@@ -30,6 +30,7 @@ NIGHTS_PER_FLEET_CYCLE = 4
 NIGHTS_PER_MUTANT_CYCLE = 21
 NIGHTS_PER_RESTIC_CYCLE = 7
 NIGHTS_PER_TEST_CYCLE = 7
+RELEASE_CYCLE = (("1.busy",), ("3.busy",), ("1.quiet", "slow-edge"), ("3.quiet",))
 STOP_GRACE_SECONDS = 5
 
 
@@ -59,6 +60,7 @@ def suites(day: int, seed: int) -> list[Suite]:
     some_files = list_test_files()[day % NIGHTS_PER_TEST_CYCLE :: NIGHTS_PER_TEST_CYCLE]
     some_backups = restic_versions.list_tests()[day % NIGHTS_PER_RESTIC_CYCLE :: NIGHTS_PER_RESTIC_CYCLE]
     some_fleets = list(FLEETS)[day % NIGHTS_PER_FLEET_CYCLE :: NIGHTS_PER_FLEET_CYCLE]
+    some_releases = RELEASE_CYCLE[day % len(RELEASE_CYCLE)]
     journeys = list_journeys()
     pytest = ("pytest", "-q", "--dist", "worksteal")
     shuffled = ("--random-order", f"--random-order-seed={seed}")
@@ -88,6 +90,8 @@ def suites(day: int, seed: int) -> list[Suite]:
         Suite("powerloss", 3, ("tests.powerloss", "1000", str(seed))),
         Suite("journey", IN_BACKGROUND, (*pytest, "-n", "0", "-s", journeys[day % len(journeys)])),
         Suite("years", IN_BACKGROUND, (*pytest, "-n", "0", "--all", "tests/years")),
+        # An edge that is short of CPU time lags, so the releases are further apart than when this suite runs alone.
+        Suite("releases", IN_BACKGROUND, ("tests.releases", "--seed", str(seed), "--stagger", "20", *some_releases)),
         Suite("manual", 3, ("sphinx", "-E", "-W", "--keep-going", "docs", ".docs")),
         Suite("guides", 4.5, ("docs.tools.page_commands", "--night")),
         Suite("proxies", IN_BACKGROUND, ("tests.proxy_versions",)),
