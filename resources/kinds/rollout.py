@@ -55,8 +55,8 @@ class Halt(Frozen):
     reason: Literal["Failed", "Stuck", "TimedOut"]
     """`Failed`: an updated job has crashed, or is failing requests; the halt lasts until a new version or
     `rmctl promote`. `Stuck`: the job cannot start, or will not be restarted. `TimedOut`: the job was not ready within
-    `readyTimeoutSeconds`, or has listened in the wrong place for a minute. The last two also
-    clear when the job recovers."""
+    `readyTimeoutSeconds`, or has listened in the wrong place for a minute. The last two also clear when the job
+    recovers."""
     job: str
     """The name of the job."""
     message: str
