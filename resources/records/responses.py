@@ -73,7 +73,7 @@ class Tally(NamedTuple):
 
     def over(self, seconds: float) -> Period:
         prompt = self.requests - self.errors - self.unanswered - self.slow - self.others
-        return Period(prompt, self.failures, self.slow - self.late, seconds)
+        return Period(prompt, self.failures, self.slow - self.late + self.others, seconds)
 
     def is_outage(self, seconds: float, usual: Period) -> bool:
         """A route that has always answered slowly is working, but one that answers nothing is not."""
@@ -92,11 +92,11 @@ class Tally(NamedTuple):
 
 
 class Period(NamedTuple):
-    """The prompt answers, the failures and the slow responses that are neither, in a number of seconds."""
+    """The prompt answers, the failures and the responses that are neither, in a number of seconds."""
 
     prompt: float = 0.0
     failures: float = 0.0
-    slow: float = 0.0
+    neither: float = 0.0
     seconds: float = 0.0
 
     @classmethod
@@ -105,12 +105,12 @@ class Period(NamedTuple):
 
     def scaled_to(self, seconds: float) -> Period:
         factor = seconds / self.seconds if self.seconds else 0.0
-        return Period(self.prompt * factor, self.failures * factor, self.slow * factor, seconds)
+        return Period(self.prompt * factor, self.failures * factor, self.neither * factor, seconds)
 
     def has_lost_answers_since(self, before: Period) -> bool:
         """Return True if failures have taken the place of prompt answers, instead of coming on top of them."""
         usual = before.scaled_to(self.seconds)
-        expected = usual.prompt - max(self.slow - usual.slow, 0)  # a cold cache has only delayed these
+        expected = usual.prompt - max(self.neither - usual.neither, 0)  # as with a cold cache, or a new 413
         missing, added = expected - self.prompt, self.failures - usual.failures
         if missing <= 1 or added < missing / 4:  # there are merely fewer visitors
             return False

@@ -28,6 +28,8 @@ class Site:
         self.seconds_for = lambda _version: 0.0
         self.visitors = None
         """Replaces the steady traffic. Returns a step's requests, each a function of the job and its version."""
+        self.loaded_config = None
+        """The configuration that a slow edge is still using."""
         fleet.set_up(1)
         fleet.apply("edge/edge", {"nodes": ""})
 
@@ -58,7 +60,7 @@ class Site:
 
     def _send(self):
         fleet = self.fleet
-        config = fleet.files[fleet.get("job/rmctl-edge/primary/a").status.instance_id][CONFIG]
+        config = self.loaded_config or fleet.files[fleet.get("job/rmctl-edge/primary/a").status.instance_id][CONFIG]
         shares = {start.job: float(start.spec.env.get("FAILING", 0)) for start in fleet.agents["a"].starts}
 
         def fails(job, _endpoint):

@@ -31,6 +31,8 @@ from rmctl.resources.records.responses import InstanceResponses, Period, Tally
 from rmctl.resources.status.traffic_verdict import describe_missing_verdict, describe_traffic
 from rmctl.resources.values import changed
 
+COUNT_LAG_SECONDS = 12.0
+"""One sample at the default heartbeat interval, and its delivery."""
 LATE_COUNTS_SECONDS = 60.0
 """How long a silent edge's counts are awaited after a watch, and counts are compared after a rollout without one."""
 
@@ -126,10 +128,10 @@ def judge_traffic(
         baseline, verdict = before.baselines.get(name), before.traffic.get(name, TrafficVerdict())
         uncounted: set[str] = set()
         if name not in before.groups or before.groups[name].version != version.groups.get(name):
-            baseline = None if view.change.undo else _begin(entry, baseline, verdict)
+            baseline = None if view.change.undo else _begin(entry, baseline, verdict, now)
             verdict = TrafficVerdict()
         elif baseline is not None and verdict.outcome not in ("Worse", "Overruled") and before.counts_requests(now):
-            baseline = _with_late_counts(baseline, entry)
+            baseline = _with_late_counts(baseline, entry, now)
             verdict, baseline = _judge(entry, baseline, verdict, view, is_watched=is_watched)
             if is_watched:
                 uncounted = {each.name for each in entry.members if _awaits_counts(each, policy, view, now)}
@@ -182,7 +184,9 @@ def _routed_entries(
     return entries
 
 
-def _begin(entry: _RoutedEntry, earlier: TrafficBaseline | None, verdict: TrafficVerdict) -> TrafficBaseline | None:
+def _begin(
+    entry: _RoutedEntry, earlier: TrafficBaseline | None, verdict: TrafficVerdict, now: float
+) -> TrafficBaseline | None:
     """Return None if the entry is unchanged, or only restarts. A change during a rollout keeps its baseline."""
     instances = tuple(sorted(entry.old_instances()))
     if earlier is not None:
@@ -198,19 +202,24 @@ def _begin(entry: _RoutedEntry, earlier: TrafficBaseline | None, verdict: Traffi
     outdated = (member.name for member in entry.members if member.state == "outdated")
     if all(is_restart(entry.jobs[name].spec, entry.desired[name]) for name in outdated):
         return None
-    return _with_late_counts(
-        TrafficBaseline(instances=instances, version=entry.version, usual=tuple(entry.usual)), entry
-    )
+    baseline = TrafficBaseline(instances=instances, version=entry.version, usual=tuple(entry.usual))
+    return _with_late_counts(baseline, entry, now)
 
 
-def _with_late_counts(baseline: TrafficBaseline, entry: _RoutedEntry) -> TrafficBaseline:
-    """The counts lag, so the last requests from before the rollout arrive after it has begun."""
+def _with_late_counts(baseline: TrafficBaseline, entry: _RoutedEntry, now: float) -> TrafficBaseline:
+    """The counts lag, so the last requests from before the rollout arrive after it has begun.
+
+    Later ones are ignored: until an edge has reloaded, it counts a new instance as the old one whose port it has taken.
+    """
+    ready_times = (entry.jobs[member.name].status.ready_at for member in entry.members if entry.is_updated(member))
+    if baseline.is_final or now > min(filter(None, ready_times), default=now) + COUNT_LAG_SECONDS:
+        return baseline
     new = entry.instances(entry.is_updated)
     new_lineups = {row.lineup for row in entry.responses if row.instance in new}
     old = Tally.of(
         row for row in entry.responses if row.instance in baseline.instances and row.lineup not in new_lineups
     )
-    if baseline.is_final or (old.requests <= baseline.requests and old.errors <= baseline.errors):
+    if old.requests <= baseline.requests and old.errors <= baseline.errors:
         return baseline
     return updated(baseline, **old._asdict())
 

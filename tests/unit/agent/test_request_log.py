@@ -101,7 +101,7 @@ def test_a_busy_route_logs_every_error_and_a_sample_whose_weights_add_up(tmp_pat
 
 @pytest.mark.needs("haproxy")
 def test_the_agent_sees_closed_ports_waiting_requests_and_clients_that_have_left(tmp_path, monkeypatch):
-    monkeypatch.setattr(open_requests, "PROMPT_SECONDS", 1)
+    monkeypatch.setattr(open_requests, "PROMPT_SECONDS", 2)  # ages are in whole seconds, so this may be just over one
     monkeypatch.setattr(proxy_log, "PROMPT_SECONDS", 0.5)
     with ExitStack() as stack:
         app, front = (stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2))
