@@ -1,16 +1,17 @@
-"""Creates an undo guard in the same transaction as the write that it guards."""
+"""Creates or extends an undo guard in the same transaction as the write that it guards."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.services import Caller
-from rmctl.controllers.workloads.rollout.spec_fields import ONE_SHOT_FIELDS
+from rmctl.controllers.workloads.rollout.spec_fields import ONE_SHOT_FIELDS, changed_fields, entries, is_rolled
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.merge import same
+from rmctl.resources.model import updated
 from rmctl.resources.quoting import describe_type
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
@@ -44,6 +45,41 @@ def guard_rollout(tx: Tx, caller: Caller, resource: AnyResource) -> None:
         undo_guards.create(tx, _guard(_rollout_guard_id(resource), caller, [_member(resource, changed=True)]))
 
 
+def extend_guard(tx: Tx, resource: AnyResource) -> None:
+    """Keep an apply's guard in effect if a newly written generation only scales or restarts what it has changed."""
+    if not isinstance(resource, Bundle | NodeService) or resource.generation < 3:
+        return
+    if not resource.status.rollout.is_active and resource.status.observed_generation == resource.generation - 1:
+        return
+    previous = _find_previous(tx, resource)
+    guard = undo_guards.find(tx, previous.guard) if previous is not None and previous.guard else None
+    if previous is None or guard is None or guard.outcome is not None:
+        return
+    fields = changed_fields(previous.document, resource.document)
+    if all(field.name == "count" and not is_rolled(field, resource.document) for field in fields):
+        member = next(member for member in guard.members if member.uid == resource.uid)
+        scaled = tuple(sorted({*member.scaled, *map(str, fields)}))
+        undo_guards.extend(tx, guard, updated(member, latest=resource.generation, scaled=scaled))
+
+
+def warn_of_unwatched_routes(tx: Tx, resource: AnyResource) -> Iterator[str]:
+    """Requests are judged only during a rollout, and a change of routes begins none."""
+    if not isinstance(resource, Bundle) or not any(entry.routes for entry in resource.spec.jobs):
+        return
+    if (previous := _find_previous(tx, resource)) is None:
+        return
+    specs = previous.document, resource.document
+    rolled = {field.entry for field in changed_fields(*specs) if is_rolled(field, *specs)}
+    before, after = (entries("", spec) for spec in specs)
+    for name in sorted(before.keys() - rolled):
+        old, new = before[name].get("routes", ()), after[name].get("routes", ())
+        if any(route not in old for route in new) and any(route not in new for route in old):
+            yield (
+                f"the change to the routes of {name} restarts no job, so it is not judged, and will not be undone if "
+                "requests fail; check them with `rmctl get routes`"
+            )
+
+
 def guard_batch(
     tx: Tx, caller: Caller, written: Sequence[tuple[AnyResource, bool]], timeout_seconds: float | None
 ) -> list[str]:
@@ -69,8 +105,12 @@ def _undoes_on_failure(resource: AnyResource) -> bool:
     return isinstance(resource, Bundle | NodeService) and resource.spec.update.on_failure == "undo"
 
 
+def _find_previous(tx: Tx, resource: AnyResource) -> generations.Generation | None:
+    return next((old for old in generations.of(tx, resource.uid) if old.number < resource.generation), None)
+
+
 def _is_restart(tx: Tx, resource: AnyResource) -> bool:
-    previous = next((old for old in generations.of(tx, resource.uid) if old.number < resource.generation), None)
+    previous = _find_previous(tx, resource)
     return previous is not None and same(undone_fields(previous.document), undone_fields(resource.document))
 
 

@@ -62,6 +62,8 @@ class Generation:
     images: tuple[ImagePin, ...] = ()
     """Newest first. A template change can give an entry a new image version within the same generation."""
     reason: str = ""
+    guard: str | None = None
+    """The ID of the `apply --undo-on-failure` guard that has watched this generation."""
 
 
 class Deleted(NamedTuple):
@@ -343,6 +345,7 @@ def _read(rows: Any) -> Iterator[Generation]:
             row.undone_at,
             _pins(row.images),
             row.reason or "",
+            row.guard,
         )
 
 

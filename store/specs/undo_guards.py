@@ -27,6 +27,14 @@ class GuardedResource(Frozen):
     generation: int
     changed: bool = False
     """Whether the guarded write replaced its spec. Only those members are undone."""
+    latest: int | None = None
+    """The latest generation, if the resource has since been only scaled or restarted."""
+    scaled: tuple[str, ...] = ()
+    """The `count` fields that those writes changed, and that an undo keeps."""
+
+    @property
+    def expected_generation(self) -> int:
+        return self.latest or self.generation
 
 
 class GuardOutcome(Frozen):
@@ -77,6 +85,13 @@ def create(tx: Tx, guard: Guard) -> None:
     for member in guard.members:
         if member.changed and guard.timeout_seconds is not None:
             tx.write(_mark, {"b_uid": member.uid, "b_number": member.generation, "guard": guard.id})
+
+
+def extend(tx: Tx, guard: Guard, member: GuardedResource) -> None:
+    """Replace the guard's member with the same UID, and watch its latest generation too."""
+    members = tuple(member if each.uid == member.uid else each for each in guard.members)
+    replace(tx, guard.model_copy(update={"members": members}))
+    tx.write(_mark, {"b_uid": member.uid, "b_number": member.expected_generation, "guard": guard.id})
 
 
 def replace(tx: Tx, guard: Guard) -> None:

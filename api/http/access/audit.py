@@ -12,7 +12,7 @@ from rmctl.api.http.envelope import printable
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.services import Caller
 from rmctl.api.http.threads import Threads
-from rmctl.api.http.undo_guarding import guard_rollout
+from rmctl.api.http.undo_guarding import extend_guard, guard_rollout
 from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION, LOST_REASON
 from rmctl.resources.canonical_json import Document, fingerprint, without
 from rmctl.resources.instants import rfc3339
@@ -87,6 +87,7 @@ def record_write(
         release = _release_digest(resource.document) if isinstance(resource, Bundle) else None
         generations.record(tx, resource, caller.name, repeats, _last_good_generations(tx, resource), release=release)
         if outcome == "configured" and repeats is None:
+            extend_guard(tx, resource)
             guard_rollout(tx, caller, resource)
 
 

@@ -65,6 +65,7 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.rollout import Restart
+from rmctl.resources.kinds.template import Template
 from rmctl.resources.merge import same
 from rmctl.resources.names import Ref, bundle_of, job_key
 from rmctl.resources.records.event import Event
@@ -93,6 +94,8 @@ class UndoRequest:
     expected_generation: int | None = None
     automatic: bool = False
     """True for `onFailure: undo`, which never reverts a template."""
+    kept: tuple[str, ...] = ()
+    """The fields that an automatic undo with `to` leaves alone."""
 
 
 @dataclass(frozen=True)
@@ -298,9 +301,15 @@ def _choose_steps(tx: Tx, request: UndoRequest, named: Collection[Ref]) -> list[
     if request.to is not None:
         target = _generation_by_number(ref, history, request.to, current if live is not None else None)
         step = UndoStep(ref, live, deleted, target, restart=_restart_after(tx, live, target))
-        if request.automatic and live is not None and VersionHistory.read(tx, live).list_obstacles(target):
-            applied = tuple(map(str, changed_fields(target.document, live.document)))
-            return [_skipping_failure(tx, replace(step, fields=applied))]
+        if request.automatic and isinstance(live, Bundle | NodeService | Template):
+            applied = {str(field) for field in changed_fields(target.document, live.document)} - set(request.kept)
+            by_field = replace(step, fields=tuple(sorted(applied)))
+            if VersionHistory.read(tx, live).list_obstacles(target):
+                return [_skipping_failure(tx, by_field)]
+            if (finished := _find_before_unfinished(history, target)) is not None:
+                warning = f"skipping generation {target.number}, which was replaced before it became ready"
+                return [_skipping_failure(tx, _going_back(by_field, finished, warning))]
+            step = by_field if request.kept else step
         step = _warning_of_failure(tx, step)
         return [replace(step, warnings=(*step.warnings, *_describe_kept_images(step)))]
     if live is None:
@@ -327,14 +336,26 @@ def _skipping_failure(tx: Tx, step: UndoStep) -> UndoStep:
     target = versions.find_fallback(generations.of(tx, step.live.uid), skipped.number, obstacles)
     if target is None:
         return _warning_of_failure(tx, step)
-    fields = step.fields
+    warning = f"skipping generation {skipped.number}, which is marked as failed: {describe_failure(obstacles[0])}"
+    return _going_back(step, target, warning, failed={record.entry for record in obstacles})
+
+
+def _find_before_unfinished(history: Sequence[Generation], target: Generation) -> Generation | None:
+    """If `target` was still being guarded when it was replaced, return the generation that its guard would restore."""
+    earlier = (each for each in history if each.number <= target.number)
+    found = next((each for each in earlier if each.guard is None or each.ready_at is not None), target)
+    return None if found is target else found
+
+
+def _going_back(step: UndoStep, target: Generation, warning: str, failed: Collection[str] = ()) -> UndoStep:
+    """Give the step an earlier target. `failed` names the entries for which its own is skipped."""
+    fields, skipped = step.fields, step.target
     if fields is not None:
-        # Removing a working entry that came with the failed version would stop it, and could delete its data.
+        # Removing a working entry that came with the skipped version would stop it, and could delete its data.
         added = entries("", skipped.document).keys() - entries("", target.document).keys()
-        kept = added - {record.entry for record in obstacles}
+        kept = added.difference(failed)
         further = (field for field in changed_fields(target.document, skipped.document) if field.entry not in kept)
         fields = tuple(sorted({*fields, *(str(field) for field in further if not field.is_separable)}))
-    warning = f"skipping generation {skipped.number}, which is marked as failed: {describe_failure(obstacles[0])}"
     return replace(step, target=target, fields=fields, warnings=(warning,))
 
 

@@ -137,7 +137,7 @@ def _superseded(state: Observed) -> str | None:
         return None
     if live is None:
         return f"{display_ref(member.ref.kind, member.ref.name)} has been deleted"
-    if live.generation != member.generation:
+    if live.generation != member.expected_generation:
         return f"{_name(live)} has been changed again and is now at generation {live.generation}"
     return None
 

@@ -142,7 +142,13 @@ def _undo(tx: Tx, guard: Guard, undo: Undo, options: WriteOptions, criteria: Seq
     if is_apply:
         _check_is_cause(tx, guard, undo)
     requests = [
-        UndoRequest(member.ref, member.generation - 1 if is_apply else None, member.generation, automatic=True)
+        UndoRequest(
+            member.ref,
+            member.generation - 1 if is_apply else None,
+            member.expected_generation,
+            automatic=True,
+            kept=member.scaled,
+        )
         for member in guard.members
         if member.changed
     ]

@@ -1,0 +1,94 @@
+"""A bad release under `--undo-on-failure` is undone whatever else happens during its watch."""
+
+from __future__ import annotations
+
+import pytest
+
+from rmctl.api.http.undo_guarding import warn_of_unwatched_routes
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.records.proxies import CONFIG
+from tests.support.builders import a_job_entry
+from tests.support.routed_site import SHOP, Site
+from tests.support.traffic_fleet import traffic_fleet
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def site(tmp_path, clouds):
+    with traffic_fleet(tmp_path, clouds) as fleet:
+        site = Site(fleet)
+        site.listens = lambda _version: True
+        yield site
+
+
+def settle(site):
+    for _ in range(40):
+        site.run(4)
+        site.user.settle_guards()
+
+
+def test_a_failed_apply_does_not_return_to_the_unfinished_one_that_it_replaced(site):
+    site.start(3, {})
+    site.others = [a_job_entry(jobName="worker", requirements={"requiredCapacity": 0.01})]
+    site.release(1, undo_within=600)
+    site.release(1, undo_within=600)
+    settle(site)
+    assert site.versions == [1, 1, 1]
+    assert [entry.job_name for entry in site.fleet.get(SHOP).spec.jobs] == ["web", "worker"]
+
+
+def test_a_failed_apply_returns_to_a_guarded_one_that_has_finished(site):
+    site.start(2, {})
+    site.release(0, undo_within=600)
+    settle(site)
+    site.release(1, undo_within=600)
+    settle(site)
+    assert site.versions == [2, 2]
+
+
+def scale(site):
+    site.user.scale(SHOP, "web", 3)
+
+
+def restart(site):
+    site.bundle["restartedAt"] = rfc3339(site.fleet.clock.time)
+    site.apply()
+
+
+@pytest.mark.parametrize(("changes", "count"), [([scale], 3), ([restart], 2), ([restart, scale], 3)])
+def test_scaling_or_restarting_keeps_the_guard_and_its_undo_keeps_the_count(site, changes, count):
+    site.start(2, {})
+    site.release(1, undo_within=600)
+    for change in changes:
+        change(site)
+    settle(site)
+    assert (site.versions, site.rollout.is_active) == ([1] * count, False)
+
+
+def test_errors_that_a_slow_edge_has_counted_for_the_old_instance_do_not_excuse_the_new_one(site):
+    site.per_second = 3
+    site.start(1, {})
+    site.run(60)
+    files = site.fleet.files[site.fleet.get("job/rmctl-edge/primary/a").status.instance_id]
+    site.loaded_config = files[CONFIG]
+    site.release(0.4, undo_within=600)
+    site.run(50)
+    site.loaded_config = None
+    settle(site)
+    assert site.versions == [1]
+
+
+def test_a_guarded_change_of_a_route_alone_warns_that_it_is_not_judged(site):
+    def list_warnings():
+        with site.fleet.store.read() as tx:
+            return list(warn_of_unwatched_routes(tx, site.fleet.get(SHOP)))
+
+    site.start(1, {})
+    site.route["http2"] = True
+    site.apply(undo_within=600)
+    (warning,) = list_warnings()
+    assert warning.startswith("the change to the routes of web restarts no job, so it is not judged")
+    site.route["http2"] = False
+    site.release(0, undo_within=600)
+    assert list_warnings() == []
