@@ -233,8 +233,11 @@ def test_releases_that_answer_nothing_halt_at_the_first_of_three_jobs_and_are_un
                     connection.request("GET", "/")
                     connection.getresponse().read()
 
-        closed = ":8101; check that it listens on that port"
-        releases = [({"PORT": "8102"}, closed), ({"ADDRESS": "127.0.0.1"}, closed), ({"HANGING": "1"}, "unanswered")]
+        releases = [
+            ({"PORT": "8102"}, ":8102"),
+            ({"ADDRESS": "127.0.0.1"}, "it is listening only on 127.0.0.1:8101"),
+            ({"HANGING": "1"}, "unanswered"),
+        ]
         with in_background(visit):
             for env, message in releases:
                 result = site.try_release(env, count=3, readiness=None)
