@@ -33,11 +33,13 @@ class Interval:
     responses: defaultdict[InstanceKey, ResponseCounts] = field(default_factory=lambda: defaultdict(ResponseCounts))
     is_incomplete: bool = False
 
-    def count(self, request: LoggedRequest, listed_at: Mapping[str, float]) -> None:
+    def count(self, request: LoggedRequest, listed_at: dict[str, float]) -> None:
+        """A proxy cannot be inspected while it reloads, so a request may be the first sign of its instance."""
         self.counts[request.route_uid, request.job].count(request)
         if request.instance and not request.termination.startswith(CUT_BY_AGENT):
             key = request.route_uid, request.lineup, request.instance
-            self.responses[key].count(request, listed_at.get(request.instance, 0.0))
+            listed_at[request.instance] = min(listed_at.get(request.instance, request.at), request.at)
+            self.responses[key].count(request, listed_at[request.instance])
 
 
 class RequestCounter:
@@ -58,23 +60,25 @@ class RequestCounter:
         """Count the new lines in the proxy's log directory, including the last ones of an instance that has exited."""
         interval, self._sampled_at = Interval(self._sampled_at, now), now
         if open_requests is not None:
-            self._note_open_requests(open_requests, now)
+            self._note_open_requests(open_requests)
         files = logs.list_files(directory)
         self._positions = {
             instance: self._count([file for file in files if file.instance == instance], interval)
             for instance in {file.instance for file in files if file.changed >= self._started_at}
         }
+        if open_requests is not None:
+            self._counted_seconds = {tag: now - self._listed_at[tag] for tag in open_requests.instances}
         self._add_to_totals(interval)
         self._recent.append(interval)
         while len(self._recent) > 1 and not 0 <= now - self._recent[0].ended < RECENT_SECONDS:
             self._recent.popleft()
         return self._to_wire()
 
-    def _note_open_requests(self, open_requests: OpenRequests, now: float) -> None:
+    def _note_open_requests(self, open_requests: OpenRequests) -> None:
         self._waiting = open_requests.waiting
         listed_at = max(open_requests.listed_at, self._started_at)
-        self._listed_at = {tag: self._listed_at.get(tag, listed_at) for tag in open_requests.instances}
-        self._counted_seconds = {tag: now - at for tag, at in self._listed_at.items()}
+        recent = {tag for interval in self._recent for _, _, tag in interval.responses}
+        self._listed_at = {tag: self._listed_at.get(tag, listed_at) for tag in open_requests.instances | recent}
 
     def _count(self, files: list[LogFile], interval: Interval) -> str:
         """Add one instance's new lines to the interval, and return the position after them."""

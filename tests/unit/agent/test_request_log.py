@@ -202,6 +202,16 @@ def test_responses_are_counted_per_instance_and_lineup_unless_the_agent_is_old(t
     assert parse_edge_report(sample) == EdgeReport({"shop": [InstanceResponses("", "", 6, 1)]}, False, seconds=20)
 
 
+def test_an_instance_is_counted_from_its_first_request_if_reloads_have_hidden_it(tmp_path):
+    line = a_line(tag=":x:new")
+    a_log(tmp_path).write(line)
+    counter = RequestCounter(START)
+    counter.sample(tmp_path / "logs", START + 10)
+    reloaded = OpenRequests(instances=frozenset({"new"}), listed_at=START + 35)
+    sample = counter.sample(tmp_path / "logs", START + 40, reloaded)
+    assert sample.counted_seconds == {"new": START + 40 - next(parse_requests(line)).at}
+
+
 def count(tmp_path, lines):
     a_log(tmp_path, keep=80_000).write(b"".join(lines))
     listed = OpenRequests(instances=frozenset({"new"}), listed_at=START)
