@@ -78,6 +78,7 @@ CHANGED_VALUES: dict[str, Any] = {
     "startup": Startup(instance_id="u.1.1", since=1.0, state="overdue"),
     "ready_at": 7.0,
     "ports": ("7",),
+    "listeners": {"127.0.0.1:7": 7.0},
     "peers": {"db": "10.0.0.9:7"},
     "ready_lists": {"web": (Place(job="ch/primary/web", address="10.0.0.9", port=7),)},
     "proxied": {"app.example.com": "7"},
