@@ -41,9 +41,9 @@ def await_guards(session: Session, guards: Sequence[str], failure: CliError | No
             return
         for line in undone_lines(guard.get("items", ())):
             print_info(line)
-        if state == "refused" or (state == "superseded" and failure is not None):
+        if state == "refused" or (state == "superseded" and failure is not None and whole_apply):
             warn(safe(f"nothing was undone: {guard.get('refusal')}"))
-        elif state == "superseded" and whole_apply:
+        elif state == "superseded" and (whole_apply or failure is not None):
             warn(safe(f"this apply was not watched to its end: {guard.get('refusal')}"))
         if state == "undone" or (state == "refused" and not isinstance(failure, Stalled)):
             project = next((item["project"] for item in guard.get("items", ()) if item.get("project")), "")

@@ -341,10 +341,13 @@ def _skipping_failure(tx: Tx, step: UndoStep) -> UndoStep:
 
 
 def _find_before_unfinished(history: Sequence[Generation], target: Generation) -> Generation | None:
-    """If `target` was still being guarded when it was replaced, return the generation that its guard would restore."""
-    earlier = (each for each in history if each.number <= target.number)
-    found = next((each for each in earlier if each.guard is None or each.ready_at is not None), target)
-    return None if found is target else found
+    """If `target` was replaced during its rollout or its guard, return the generation that it was to replace."""
+    for generation in (each for each in history if each.number <= target.number):
+        if generation.ready_at is not None or generation.repeats is not None:
+            return None if generation is target else generation
+        if generation.guard is None and generation.reason != "RollingOut":
+            break
+    return None
 
 
 def _going_back(step: UndoStep, target: Generation, warning: str, failed: Collection[str] = ()) -> UndoStep:

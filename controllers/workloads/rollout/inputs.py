@@ -277,7 +277,8 @@ def describe_halt(
         if cause.changes and all(change.only_secrets for change in cause.changes):
             options = ["Only a secret has changed, and undo does not revert secret values: apply a working value"]
         elif cause.changes:
-            options.append(f"roll back with {undo}")
+            unless = " unless the server has already done so" if owner.spec.update.on_failure == "undo" else ""
+            options.append(f"roll back with {undo}{unless}")
         elif any(pin.digest for pin in cause.last_good.images):
             options.append(f"undo the restart and return to the previous image with {undo}")
         elif has_held_jobs:
