@@ -8,7 +8,15 @@ from typing import NamedTuple
 from rmctl.controllers.messages import counted
 from rmctl.controllers.planning.bundle_change import BundleChange
 from rmctl.controllers.workloads.dependencies import entries_of
-from rmctl.controllers.workloads.disruption.policy import Budget, Request, Wait, explain, is_serving, may_disrupt
+from rmctl.controllers.workloads.disruption.policy import (
+    Budget,
+    Request,
+    Subject,
+    Wait,
+    check_rules,
+    explain,
+    is_serving,
+)
 from rmctl.controllers.workloads.expansion.bundle_jobs import KeptJob
 from rmctl.resources import merge, reasons
 from rmctl.resources.canonical_json import without
@@ -168,7 +176,8 @@ def _update_warnings(change: BundleChange, job: Job, desired: JobSpec, *, is_cro
     request = Request("update", overlap=desired.migration_strategy != "stopThenStart")
     unready = {other.uid for other in change.removed if not is_serving(other)}
     siblings = [other for other in change.jobs.values() if other.uid != job.uid and other.uid not in unready]
-    match may_disrupt(job, siblings, request, Budget.of(change.bundle)):
+    is_condemned = any(job.status.run_fingerprint in each.failing_runs for each in change.bundle.status.versions or ())
+    match check_rules(Subject.of(job)._replace(is_condemned=is_condemned), siblings, request, Budget.of(change.bundle)):
         case Wait(reason="RunningToCompletion"):
             yield "is a run-to-completion job: it will finish with its old spec, and then run again with the new one"
         case Wait(reason="LastReady" | reasons.PROTECTED | "NodeSilent") as wait:

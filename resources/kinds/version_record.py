@@ -37,6 +37,8 @@ class VersionRecord(Frozen):
     """Whether a job is reporting that failure for the version's latest deploy."""
     request_failure: str = ""
     """How it has failed clearly more requests than its predecessor. It is cleared once the version serves well."""
+    failing_runs: tuple[str, ...] = ()
+    """The `runFingerprint` of the jobs that had the version then. They may be updated even if no peer is ready."""
     unjudged: str = ""
     """Why its latest rollout has completed without a verdict on its requests, although they were watched."""
 

@@ -68,6 +68,11 @@ class Tally(NamedTuple):
         return self.requests >= MIN_REQUESTS_FOR_MAJORITY and 2 * self.failures > self.requests
 
     @property
+    def is_mostly_broken(self) -> bool:
+        """Like `is_mostly_errors`, but only of the requests that were answered."""
+        return Tally(self.requests - self.unanswered, self.errors).is_mostly_errors
+
+    @property
     def is_healthy(self) -> bool:
         return self.requests >= MIN_REQUESTS_FOR_MAJORITY and 100 * self.failures <= RATE_MARGIN_PERCENT * self.requests
 
@@ -77,8 +82,7 @@ class Tally(NamedTuple):
 
     def is_outage(self, seconds: float, usual: Period) -> bool:
         """A route that has always answered slowly is working, but one that answers nothing is not."""
-        answered = Tally(self.requests - self.unanswered, self.errors)
-        if answered.is_mostly_errors or MIN_REQUESTS_FOR_MAJORITY <= self.requests == self.errors + self.unanswered:
+        if self.is_mostly_broken or MIN_REQUESTS_FOR_MAJORITY <= self.requests == self.errors + self.unanswered:
             return True
         return self.is_mostly_errors and self.over(seconds).has_collapsed_from(usual)
 

@@ -24,7 +24,7 @@ def describe_traffic(verdict: Mapping[str, Any]) -> str | None:
         case "TooFewRequests":
             return f"not judged, because of too little traffic: {both if requests else 'no request was counted'}"
         case "SharedErrors":
-            return f"not judged, because the old version began to fail too: {new}"
+            return f"not judged, because the old version was failing too: {new}"
         case "NotRestarted":
             return "not judged, because the same instances served both versions"
         case "OldAgent":

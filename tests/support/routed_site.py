@@ -61,12 +61,12 @@ class Site:
     def _send(self):
         fleet = self.fleet
         config = self.loaded_config or fleet.files[fleet.get("job/rmctl-edge/primary/a").status.instance_id][CONFIG]
-        shares = {start.job: float(start.spec.env.get("FAILING", 0)) for start in fleet.agents["a"].starts}
+        starts = [start for agent in fleet.agents.values() for start in agent.starts if "VERSION" in start.spec.env]
+        shares = {start.job: float(start.spec.env.get("FAILING", 0)) for start in starts}
 
         def fails(job, _endpoint):
             return self.random.random() < max(shares[job], self.outage())
 
-        starts = [start for start in fleet.agents["a"].starts if "VERSION" in start.spec.env]
         by_job = {start.job: int(start.spec.env["VERSION"]) for start in starts}
         by_port = {start.spec.requirements.host_ports[0]: by_job[start.job] for start in starts}
         if self.listens is not None:

@@ -205,6 +205,14 @@ def _judge_traffic(draft: _Draft) -> _Draft:
     return changed(draft, members=members, verdicts=verdicts, baselines=baselines)
 
 
+def _mark_condemned_jobs(draft: _Draft) -> _Draft:
+    if not (runs := {run for record in draft.bundle.status.versions or () for run in record.failing_runs}):
+        return draft
+    names = {name for name, job in draft.jobs.items() if job.status.run_fingerprint in runs}
+    members = [changed(member, is_condemned=True) if member.name in names else member for member in draft.members]
+    return changed(draft, members=members)
+
+
 def _excuse_ended_jobs(draft: _Draft) -> _Draft:
     """A job that is past its end time takes any spec, and cannot fail it."""
     ended = frozenset(name for name, spec in draft.desired.items() if spec.is_over(draft.now))
@@ -253,6 +261,7 @@ STEPS: tuple[Callable[[_Draft], _Draft], ...] = (
     # These two need to know which jobs really have the old spec. The steps below mark others as outdated too.
     _mark_split_gangs,
     _judge_traffic,
+    _mark_condemned_jobs,
     # Before the fallback, because it may lift the halt.
     _excuse_ended_jobs,
     _fall_back_if_halted,

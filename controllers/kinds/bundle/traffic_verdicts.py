@@ -274,7 +274,7 @@ def _judge(
         return overall.verdict("Unwatched"), baseline
     if gap := _find_gap(view.responses):
         return overall.verdict(*gap), baseline
-    if baseline.is_obsolete:
+    if baseline.is_obsolete or all(each.is_mostly_broken for each in overall):
         return overall.verdict("SharedErrors"), baseline
     if overall.new.failures and overall.old.requests and overall.new.has_higher_rate_than(overall.old):
         return overall.verdict("Inconclusive"), baseline
@@ -339,17 +339,22 @@ def with_request_failures(versions: Versions, before: Rollout, after: Rollout, v
     for index, record in enumerate(records):
         if record.current and record.entry in condemned.keys() - known:
             failure = describe_traffic(condemned[record.entry].model_dump(by_alias=True)) or ""
-            records[index] = updated(record, request_failure=failure)
+            runs = tuple(job.status.run_fingerprint for job in _list_jobs(record, view))
+            records[index] = updated(record, request_failure=failure, failing_runs=runs)
             events.append(Event("VersionFailed", describe_failure(records[index]), "Warning"))
         elif record.request_failure and _serves_well(record, view):
-            records[index] = updated(record, request_failure="")
+            records[index] = updated(record, request_failure="", failing_runs=())
         if record.current and before.is_active and not after.is_active and record.entry in after.traffic:
             gap = describe_missing_verdict(after.traffic[record.entry].model_dump(by_alias=True))
             records[index] = updated(records[index], unjudged=gap or "")
     return versions._replace(records=tuple(records), events=tuple(events))
 
 
-def _serves_well(record: VersionRecord, view: BundleView) -> bool:
+def _list_jobs(record: VersionRecord, view: BundleView) -> list[Job]:
     jobs = (job for job in view.jobs if job.spec.entry == record.entry and runs_its_spec(job))
-    tags = {instance_tag(job) for job in jobs if job_version(job.spec) in record.job_versions}
+    return [job for job in jobs if job_version(job.spec) in record.job_versions]
+
+
+def _serves_well(record: VersionRecord, view: BundleView) -> bool:
+    tags = set(map(instance_tag, _list_jobs(record, view)))
     return Tally.of(row for route in view.routes for row in view.responses.of(route) if row.instance in tags).is_healthy

@@ -39,7 +39,7 @@ Cause = Literal[
     "notRunning",
 ]
 Circumstance = Literal[
-    "nodeService", "overlap", "allAtOnce", "switchOnly", "keptSpec", "forced", "nearDeadline", "committed"
+    "nodeService", "condemned", "overlap", "allAtOnce", "switchOnly", "keptSpec", "forced", "nearDeadline", "committed"
 ]
 
 NO_RULES: frozenset[Rule] = frozenset()
@@ -128,6 +128,9 @@ CAUSES: Mapping[Cause, CauseTerms] = {
 
 CIRCUMSTANCES: Mapping[Circumstance, CircumstanceTerms] = {
     "nodeService": CircumstanceTerms(frozenset({"LastReady"}), "the job belongs to a node service"),
+    "condemned": CircumstanceTerms(
+        frozenset({"LastReady"}), "an update replaces a version that has failed clearly more requests"
+    ),
     "overlap": CircumstanceTerms(frozenset({"LastReady", "Active"}), "the strategy is `overlap` or `handover`"),
     "allAtOnce": CircumstanceTerms(PEER_RULES, "`allAtOnce`, for an update, restart, reload or change of addresses"),
     "switchOnly": CircumstanceTerms(

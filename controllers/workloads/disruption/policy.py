@@ -140,6 +140,8 @@ class Subject(NamedTuple):
     is_paused: bool = False
     rollout_hold: RolloutHold | None = None
     """Why the version that the job has received must not replace the one that it is running."""
+    is_condemned: bool = False
+    """True if the instance passes its probe, but its version has been found to fail requests."""
 
     @staticmethod
     def of(job: Job) -> Subject:
@@ -278,6 +280,7 @@ def first_wait(verdicts: Iterable[Proceed | Wait]) -> Wait | None:
 def waived_rules(subject: Subject, request: Request, budget: Budget) -> frozenset[Rule]:
     applies: dict[Circumstance, bool] = {
         "nodeService": subject.job.spec.node_service,
+        "condemned": subject.is_condemned and request.cause == "update",
         "overlap": request.overlap,
         "allAtOnce": budget.all_at_once and request.cause in ROLLED_OUT,
         "switchOnly": request.switch_only,

@@ -85,6 +85,8 @@ class RolloutMember:
     failure: JobCrash | None = None
     server_errors: str = ""
     """Why real traffic has condemned the version. The job stays ready, so its passing must not end the rollout."""
+    is_condemned: bool = False
+    """True if the job is running a version that real traffic has condemned."""
     stuck: str = ""
     """The reason why the job cannot become ready without operator intervention."""
     detail: str = ""
@@ -308,6 +310,9 @@ class _Rollout:
             serving = [member for member in waiting if member.serving and not _awaits_backup(member, lagging)]
             if any(_could_go_now(member) and _awaits_backup(member, lagging) for member in waiting):
                 serving = [member for member in serving if not member.protected]  # it would be postponed again
+            if any(m.must_wait for m in group_members) and (condemned := [m for m in serving if m.is_condemned]):
+                # Waiting for a silent peer would only prolong the failure.
+                serving, group_members = condemned, [member for member in group_members if not member.must_wait]
             serving.sort(key=lambda member: member.protected)
             yield from down
             yield from serving[

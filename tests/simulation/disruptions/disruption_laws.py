@@ -23,6 +23,7 @@ from tests.simulation.lab.lab_api import CALLERS
 from tests.simulation.model.machine import CONFIG_FILE, lacks_image_or_secret
 from tests.simulation.promises import RanTwice, WrongStop
 from tests.simulation.rollouts import surplus_laws
+from tests.simulation.traffic.verdict_features import FAILS_REQUESTS
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -203,11 +204,16 @@ class DisruptionLaws:
         return (
             job.spec.node_service
             or permit.cause == "addresses"
+            or (permit.cause == "update" and self._fails_requests(permit.instance))
             or self._world.data_laws.may_stop_last(job)
             or (move is not None and move.strategy != "stopThenStart")
             or (permit.cause == "move" and job.uid in self._forced_jobs)
             or self._world.watcher.drains.forced_share_elapsed(node) >= 0
         )
+
+    def _fails_requests(self, instance: str) -> bool:
+        starts = (process.command for process in self._world.processes() if process.command.instance == instance)
+        return any(FAILS_REQUESTS in start.spec.parameters for start in starts)
 
     def _node_of(self, instance: str) -> str | None:
         """Use the ledger, because `status.node` may name a move's target, or be unset while the job is pending."""

@@ -190,6 +190,7 @@ def subject_of(builder: DecisionBuilder) -> Subject:
         pending_change=disruption.pending_change_of(job, is_observed=True),
         keeps_spec=builder.stored is not None and not disruption.awaits_older_instance(job),
         rollout_hold=rollout_hold(builder),
+        is_condemned=any(job.status.run_fingerprint in record.failing_runs for record in builder.view.owner_versions),
     )
 
 

@@ -8,8 +8,8 @@ from rmctl.api.http.undo_guarding import warn_of_unwatched_routes
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.proxies import CONFIG
 from tests.support.builders import a_job_entry
-from tests.support.routed_site import SHOP, Site
-from tests.support.traffic_fleet import traffic_fleet
+from tests.support.routed_site import SHOP, WATCH, Site
+from tests.support.traffic_fleet import TRAFFIC_DRIVERS, traffic_fleet
 
 pytestmark = pytest.mark.slow
 
@@ -92,3 +92,29 @@ def test_a_guarded_change_of_a_route_alone_warns_that_it_is_not_judged(site):
     site.route["http2"] = False
     site.release(0, undo_within=600)
     assert list_warnings() == []
+
+
+def test_a_failed_apply_does_not_return_to_a_canary_that_was_never_promoted(site):
+    site.start(2, {"canary": 1})
+    site.release(1)
+    site.run(10)
+    site.bundle["update"] = {"canary": 1, "haltOnErrors": True}
+    site.release(1, undo_within=600)
+    settle(site)
+    assert (site.versions, site.rollout.is_active) == ([1, 1], False)
+
+
+def test_the_undo_replaces_a_condemned_job_although_its_only_peer_is_on_a_silent_node(site):
+    site.fleet.join("b", 4, TRAFFIC_DRIVERS)
+    site.listens = None
+    site.entry["onDisconnect"] = "hold"
+    site.start(2, WATCH)
+    assert [job.status.node for job in site.fleet.list("job") if job.spec.routed] == ["a", "b"]
+    site.release(1)
+    site.finish()
+    site.fleet.disconnect("b")
+    site.fleet.advance(30)
+    site.user.undo(SHOP)
+    site.fleet.advance(30)
+    starts = (start.spec.env.get("VERSION") for start in site.fleet.agents["a"].starts)
+    assert list(filter(None, starts)) == ["1", "2", "1"]

@@ -73,7 +73,7 @@ def test_a_lone_job_is_not_blamed_for_the_errors_of_its_predecessor(site):
     site.start(1, WATCH, failing=1)
     site.release(1)
     site.finish()
-    assert site.outcome == ("idle", "Passed")
+    assert site.outcome == ("idle", "SharedErrors")
 
 
 def test_a_halt_outlasts_the_watch_a_restart_and_other_changes_until_it_is_promoted(site):
