@@ -107,7 +107,7 @@ class TrafficBaseline(Frozen):
     others: Int = 0
     """How many got a 4xx, or were WebSockets."""
     usual: tuple[Number, ...] = ()
-    """The prompt, the failed and the other responses in the routes' recent past, and its length in seconds."""
+    """The routes' recent past: its prompt, failed and slow responses, its seconds, and its other responses."""
     is_final: bool = False
     """Whether the entry has changed again, so that `instances` may include a failed version, and adds no counts."""
     is_obsolete: bool = False

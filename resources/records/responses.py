@@ -78,7 +78,7 @@ class Tally(NamedTuple):
 
     def over(self, seconds: float) -> Period:
         prompt = self.requests - self.errors - self.unanswered - self.slow - self.others
-        return Period(prompt, self.failures, self.slow - self.late + self.others, seconds)
+        return Period(prompt, self.failures, self.slow - self.late, seconds, self.others)
 
     def is_outage(self, seconds: float, usual: Period) -> bool:
         """A route that has always answered slowly is working, but one that answers nothing is not."""
@@ -96,12 +96,13 @@ class Tally(NamedTuple):
 
 
 class Period(NamedTuple):
-    """The prompt answers, the failures and the responses that are neither, in a number of seconds."""
+    """The prompt answers, the failures, and the slow and other responses that are neither, in a number of seconds."""
 
     prompt: float = 0.0
     failures: float = 0.0
-    neither: float = 0.0
+    slow: float = 0.0
     seconds: float = 0.0
+    others: float = 0.0
 
     @classmethod
     def of(cls, periods: Iterable[Period]) -> Period:
@@ -109,12 +110,24 @@ class Period(NamedTuple):
 
     def scaled_to(self, seconds: float) -> Period:
         factor = seconds / self.seconds if self.seconds else 0.0
-        return Period(self.prompt * factor, self.failures * factor, self.neither * factor, seconds)
+        return Period(self.prompt * factor, self.failures * factor, self.slow * factor, seconds, self.others * factor)
+
+    @property
+    def tally_of_a_minute(self) -> Tally:
+        minute = self.scaled_to(min(self.seconds, 60))
+        failures = math.ceil(minute.failures)
+        return Tally(int(minute.prompt + minute.slow + minute.others) + failures, failures)
+
+    def at_most(self, minute: Tally) -> Period:
+        """Lower the prompt answers to the rate of the latest minute, since visitors may have been leaving."""
+        latest = minute.over(min(self.seconds, 60)).scaled_to(self.seconds)
+        return self._replace(prompt=min(self.prompt, latest.prompt))
 
     def has_lost_answers_since(self, before: Period) -> bool:
         """Return True if failures have taken the place of prompt answers, instead of coming on top of them."""
         usual = before.scaled_to(self.seconds)
-        expected = usual.prompt - max(self.neither - usual.neither, 0)  # as with a cold cache, or a new 413
+        # A cold cache has only delayed some answers, and a new 413 has only changed some.
+        expected = usual.prompt - max(self.slow - usual.slow, 0) - max(self.others - usual.others, 0)
         missing, added = expected - self.prompt, self.failures - usual.failures
         if missing <= 1 or added < missing / 4:  # there are merely fewer visitors
             return False

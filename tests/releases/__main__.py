@@ -128,7 +128,7 @@ def report(results: Sequence[Result], options: Options, seconds: float) -> int:
     undone = sum(each.outcome == "undone" for each in optional)
     print(
         f"{len(results) - len(failed)} of {len(results)} cases ok in {seconds:.0f} s; "
-        f"{undone} of {len(optional)} partial failures on quiet sites undone"
+        f"{undone} of {len(optional)} other partial failures undone"
     )
     return 1 if failed else 0
 

@@ -73,6 +73,8 @@ class Case(NamedTuple):
 
     @property
     def must_be_undone(self) -> bool:
+        if self.release.name == "two-paths-hang" and self.members == 1:
+            return False  # its counts can equal those of a healthy version that adds long polls
         return self.release.harm is Harm.TOTAL or (self.release.harm is Harm.PARTIAL and self.rate == BUSY)
 
     def matches(self, selector: str) -> bool:

@@ -39,10 +39,13 @@ def with_checks(bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleVie
         if route.protocol != "tcp" or route.redirect or (view.check_results is None and not earlier):
             continue
         checks[route.claim] = {}
+        takes_over = before is not None and before.is_ready and bool(list_former_jobs(before, entry, view))
         for job in (job for job in view.jobs if job.spec.entry == entry):
             name = job_display_name(job.name)
             place = find_place(job, route, index, view)
-            check = _with_result(_check_of(job, place, before, now), view.check_results, bundle, now)
+            check = _with_result(
+                _check_of(job, place, before, now, takes_over=takes_over), view.check_results, bundle, now
+            )
             checks[route.claim][name] = _with_listeners(check, job, place, index)
     return changed(view, checks=checks) if checks else view
 
@@ -56,6 +59,12 @@ def list_routes(spec: BundleSpec, expected: Sequence[ExpectedJob]) -> Iterator[t
             yield entry.job_name, route, port_index(route, ports) or 0
 
 
+def list_former_jobs(route: RouteSpec, entry: str, view: BundleView) -> list[Job]:
+    """Return the jobs of another entry that serve the route until this one is ready, as after a rename."""
+    backends = {place.job for place in route.backends}
+    return [job for job in view.jobs if job.spec.entry != entry and job_display_name(job.name) in backends]
+
+
 def find_place(job: Job, route: RouteEntry, index: int, view: BundleView) -> Place | None:
     port = backend_port(job.spec, job.status.ports or job.spec.requirements.host_ports, index, route.protocol)
     node = job.status.node or ""
@@ -65,9 +74,9 @@ def find_place(job: Job, route: RouteEntry, index: int, view: BundleView) -> Pla
     return Place(job=job_display_name(job.name), node=node, address=address, port=port)
 
 
-def _check_of(job: Job, place: Place | None, route: RouteSpec | None, now: float) -> BackendCheck:
+def _check_of(job: Job, place: Place | None, route: RouteSpec | None, now: float, *, takes_over: bool) -> BackendCheck:
     earlier = None if route is None else route.checks.get(job_display_name(job.name))
-    is_required = earlier is not None and earlier.is_required
+    is_required = takes_over if earlier is None else earlier.is_required
     if place is None or not is_listed_as_ready(job):
         return BackendCheck(state="NotReady", is_required=is_required)
     check_id = digest_of(f"{instance_tag(job)} {place}")[:12]

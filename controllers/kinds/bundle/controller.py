@@ -225,7 +225,12 @@ def _roll_out(
 def _with_cause(bundle: Bundle, view: BundleView, plan: RolloutPlan) -> RolloutPlan:
     cause = cause_of(bundle, view.change.trail, view.jobs, plan.rollout)
     stalled = plan.failed and describe_halt(
-        plan.failed, bundle, cause, has_held_jobs=bool(plan.held), is_condemned=plan.rollout.is_condemned
+        plan.failed,
+        bundle,
+        cause,
+        has_held_jobs=bool(plan.held),
+        is_condemned=plan.rollout.is_condemned,
+        is_guarded=view.change.guarded,
     )
     rollout = plan.rollout if cause is None else updated(plan.rollout, cause=cause)
     return changed(plan, rollout=rollout, stalled=stalled) if cause or stalled else plan

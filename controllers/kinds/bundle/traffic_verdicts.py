@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.edge_responses import EdgeResponses, instance_tag
-from rmctl.controllers.kinds.bundle.backend_checks import LATE_EVIDENCE_SECONDS
+from rmctl.controllers.kinds.bundle.backend_checks import LATE_EVIDENCE_SECONDS, list_former_jobs
 from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.controllers.workloads.rollout.batches import Policy, RolloutMember, Version
@@ -27,7 +27,7 @@ from rmctl.resources.kinds.rollout import TrafficBaseline, TrafficOutcome, Traff
 from rmctl.resources.kinds.version_record import VersionRecord
 from rmctl.resources.model import updated
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.responses import InstanceResponses, Period, Tally
+from rmctl.resources.records.responses import MIN_REQUESTS_FOR_MAJORITY, InstanceResponses, Period, Tally
 from rmctl.resources.status.traffic_verdict import describe_missing_verdict, describe_traffic
 from rmctl.resources.values import changed
 
@@ -80,6 +80,8 @@ class _RoutedEntry:
     desired: Mapping[str, JobSpec]
     responses: Sequence[InstanceResponses]
     usual: Period
+    former: Collection[str]
+    """The instances of another entry, whose routes this one is taking over."""
 
     def is_updated(self, member: RolloutMember) -> bool:
         runs_version = self.jobs[member.name].status.run_fingerprint == run_fingerprint(self.desired[member.name])
@@ -127,7 +129,8 @@ def judge_traffic(
     for name, entry in _routed_entries(before, members, desired, view).items():
         baseline, verdict = before.baselines.get(name), before.traffic.get(name, TrafficVerdict())
         uncounted: set[str] = set()
-        if name not in before.groups or before.groups[name].version != version.groups.get(name):
+        is_new = name not in before.groups or before.groups[name].version != version.groups.get(name)
+        if is_new or (baseline is None and entry.former):
             baseline = None if view.change.undo else _begin(entry, baseline, verdict, now)
             verdict = TrafficVerdict()
         elif baseline is not None and verdict.outcome not in ("Worse", "Overruled") and before.counts_requests(now):
@@ -180,7 +183,8 @@ def _routed_entries(
         own = [member for member in members if member.group == name and member.state != "missing"]
         own_routes = [route for route in routes if route.spec.job == name]
         responses = [row for route in own_routes for row in view.responses.of(route)]
-        entries[name] = _RoutedEntry(own, jobs, desired, responses, view.responses.usual(own_routes))
+        former = {instance_tag(job) for route in own_routes for job in list_former_jobs(route.spec, name, view)}
+        entries[name] = _RoutedEntry(own, jobs, desired, responses, view.responses.usual(own_routes), former)
     return entries
 
 
@@ -188,7 +192,7 @@ def _begin(
     entry: _RoutedEntry, earlier: TrafficBaseline | None, verdict: TrafficVerdict, now: float
 ) -> TrafficBaseline | None:
     """Return None if the entry is unchanged, or only restarts. A change during a rollout keeps its baseline."""
-    instances = tuple(sorted(entry.old_instances()))
+    instances = tuple(sorted({*entry.old_instances(), *entry.former}))
     if earlier is not None:
         condemned = verdict if verdict.outcome == "Worse" else earlier.condemned
         return updated(
@@ -200,7 +204,7 @@ def _begin(
             condemned=condemned if entry.version == earlier.version else None,
         )
     outdated = (member.name for member in entry.members if member.state == "outdated")
-    if all(is_restart(entry.jobs[name].spec, entry.desired[name]) for name in outdated):
+    if not entry.former and all(is_restart(entry.jobs[name].spec, entry.desired[name]) for name in outdated):
         return None
     baseline = TrafficBaseline(instances=instances, version=entry.version, usual=tuple(entry.usual))
     return _with_late_counts(baseline, entry, now)
@@ -252,9 +256,12 @@ def _judge(
     old = entry.old_instances() | set(baseline.instances)
     new = entry.instances(entry.is_updated) - old
     earlier = Tally(*(getattr(baseline, name) for name in Tally._fields))
+    usual = Period(*baseline.usual)
+    if earlier.requests < MIN_REQUESTS_FOR_MAJORITY and not earlier.failures:  # as just after an undo
+        earlier = max(earlier, usual.tally_of_a_minute)
     lineups = sorted({row.lineup for row in entry.responses if row.instance in new})
     comparisons = [_Comparison(entry.tally(new, each), entry.tally(old, each)) for each in lineups]
-    has_lost_answers = _has_lost_answers(entry, new, lineups, baseline, view)
+    has_lost_answers = _has_lost_answers(entry, new, lineups, usual.at_most(earlier), view)
 
     def weighed(comparison: _Comparison) -> _Comparison:
         return comparison if has_lost_answers else comparison.certain
@@ -288,12 +295,12 @@ def _judge(
 
 
 def _has_lost_answers(
-    entry: _RoutedEntry, new: set[str], lineups: Sequence[str], baseline: TrafficBaseline, view: BundleView
+    entry: _RoutedEntry, new: set[str], lineups: Sequence[str], usual: Period, view: BundleView
 ) -> bool:
     """Beside old instances, the new ones owe only their share of the usual answers."""
     tally, total = entry.tally(new), sum(row.requests for row in entry.responses if row.lineup in lineups)
     seconds = view.responses.covered_seconds(new) * tally.requests / max(total, 1)
-    return tally.over(seconds).has_lost_answers_since(Period(*baseline.usual))
+    return tally.over(seconds).has_lost_answers_since(usual)
 
 
 def _find_gap(responses: EdgeResponses) -> tuple[TrafficOutcome, str] | None:

@@ -269,6 +269,7 @@ def describe_halt(
     *,
     has_held_jobs: bool,
     is_condemned: bool = False,
+    is_guarded: bool = False,
 ) -> str:
     """Return the message for the `Stalled` condition. It suggests an undo only if that reverses the cause."""
     options = ["Apply a fix"]
@@ -277,7 +278,8 @@ def describe_halt(
         if cause.changes and all(change.only_secrets for change in cause.changes):
             options = ["Only a secret has changed, and undo does not revert secret values: apply a working value"]
         elif cause.changes:
-            unless = " unless the server has already done so" if owner.spec.update.on_failure == "undo" else ""
+            is_automatic = is_guarded or owner.spec.update.on_failure == "undo"
+            unless = " unless the server has already done so" if is_automatic else ""
             options.append(f"roll back with {undo}{unless}")
         elif any(pin.digest for pin in cause.last_good.images):
             options.append(f"undo the restart and return to the previous image with {undo}")

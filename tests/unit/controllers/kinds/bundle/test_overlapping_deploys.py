@@ -118,3 +118,25 @@ def test_the_undo_replaces_a_condemned_job_although_its_only_peer_is_on_a_silent
     site.fleet.advance(30)
     starts = (start.spec.env.get("VERSION") for start in site.fleet.agents["a"].starts)
     assert list(filter(None, starts)) == ["1", "2", "1"]
+
+
+def test_a_release_that_follows_an_undo_immediately_is_judged_by_the_routes_past(site):
+    site.start(1, WATCH)
+    site.run(60)
+    site.release(1)
+    site.finish()
+    site.user.undo(SHOP)
+    site.release(1)
+    site.finish()
+    assert site.outcome == ("stopped", "Worse")
+
+
+@pytest.mark.parametrize(("failing", "listens", "halt"), [(0, True, None), (1, True, "Failed"), (0, False, "TimedOut")])
+def test_a_renamed_entry_is_judged_against_the_one_whose_route_it_takes(site, failing, listens, halt):
+    site.start(1, {**WATCH, "readyTimeoutSeconds": 40})
+    site.listens = lambda version: listens or version == 1
+    site.entry["jobName"], site.port = "app", "8201+/tcp"
+    site.release(failing)
+    site.finish()
+    entries = {job.spec.entry for job in site.fleet.list("job") if job.spec.bundle == "shop" and not job.deleting}
+    assert (site.rollout.halt and site.rollout.halt.reason, entries) == (halt, {"web", "app"} if halt else {"app"})
