@@ -27,6 +27,7 @@ ALLOWED = {
     # Other vocabularies that share some words: volume states, verdicts, waits and the causes of a switch.
     "api/http/pages/volume_actions.py": {"InUse Unused"},
     "cli/slurm/jobs.py": {"Cancelled cancelled DependencyFailed stopped"},
+    "controllers/kinds/bundle/backend_checks.py": {"NotReady Unreachable"},
     "controllers/kinds/bundle/failover.py": {"Exited NotReady Overdue"},
     "controllers/kinds/job/core/causes.py": {"WaitingForJob DependencyFailed"},
     "controllers/workloads/one_offs.py": {"DependencyFailed InvalidSpec"},
