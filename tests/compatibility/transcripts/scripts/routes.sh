@@ -41,7 +41,8 @@ restarts
 ## Inspect
 rmctl get edges,routes -o name
 # A route's generation counts the states in which its bundle happened to see the job. An instance's digest is random.
-rmctl get route/app.example.com -o json | jq 'del(.metadata.generation, (.. | .observedGeneration?)) | (.spec.instances[]? |= length)'
+# The checks appear only with the edge's next report.
+rmctl get route/app.example.com -o json | jq 'del(.metadata.generation, .spec.checks, (.. | .observedGeneration?)) | (.spec.instances[]? |= length)'
 curl -sS -o /dev/null -w '%{http_code} %{redirect_url}\n' -H 'Host: app.example.com' http://192.0.2.1/cart
 
 ## Claim a host name that is taken
