@@ -10,12 +10,12 @@ from rmctl.cli.errors import BadManifest, RejectedField
 from rmctl.cli.manifests.files import GIT, STDIN, read_file
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.text import join_path
-from rmctl.resources.quantities import KIB
 from rmctl.resources.records.blobs import ROOT
 
 if TYPE_CHECKING:
     from rmctl.cli.manifests.archives import Archive
 
+KIB = 1024
 MAX_BUNDLE_FILE_BYTES = 64 * KIB
 MAX_TEMPLATE_FILE_BYTES = 256 * KIB
 """Larger files become blobs. The server enforces the same limits on the total of all texts."""

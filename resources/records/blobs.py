@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import re
 
-from rmctl.resources.quantities import MIB
-
+MIB = 1024 * 1024
 MAX_UNPACKED_BYTES = 1024 * MIB
 MAX_ENTRIES = 50_000
 DEFAULT_MAX_MIB = 100

@@ -32,7 +32,7 @@ def count(fleet: TrafficFleet, work: Callable[[], object]) -> Counter[str]:
     counted = {
         "route reconciles": (controller, "observe"),
         "table entries": (traffic, "table_entry"),
-        "tallies": (edge_responses.EdgeResponses, "of_backends"),
+        "tallies": (edge_responses.EdgeResponses, "find_outage"),
         "rows": (RESOURCES, "load"),
     }
 
