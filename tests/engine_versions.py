@@ -1,4 +1,4 @@
-"""Runs the tests of image digests on Docker's two image stores and on a current Podman: `./dev night engines`.
+"""Runs the tests of images and builds on Docker's two image stores and on a current Podman: `./dev night engines`.
 
 The engines come from Debian's unstable packages. They are unpacked into `.engines`, and nothing is installed on the
 machine. Delete that directory to get newer ones. Needs root.
@@ -10,15 +10,16 @@ import os
 import shutil
 import subprocess
 import sys
+from itertools import chain
 from pathlib import Path
 
 from tests.proxy_versions import ROOT, download, output_of
 
 CACHE = ROOT / ".engines"
-TESTS = "tests/e2e/agent/containers/test_image_stores.py"
+TESTS = ("tests/e2e/agent/containers/test_image_stores.py", "tests/e2e/cli/test_apply_build.py")
 # The patchelf in unstable breaks Go programs. The later release's libraries overwrite the earlier one's.
-PACKAGES = {"bookworm": ["patchelf"], "sid": ["docker.io", "podman"]}
-PROGRAMS = ("dockerd", "docker-proxy", "containerd", "containerd-shim-runc-v2", "podman")
+PACKAGES = {"bookworm": ["patchelf"], "sid": ["docker.io", "docker-cli", "docker-buildx", "podman"]}
+PROGRAMS = ("dockerd", "docker", "docker-proxy", "containerd", "containerd-shim-runc-v2", "podman", "docker-buildx")
 DOCKER_STORES = {"Docker, containerd store": "containerd", "Docker, classic store": "classic", "Podman": ""}
 
 
@@ -28,7 +29,7 @@ def main() -> int:
     variables = {"PATH": f"{programs}:{os.environ['PATH']}", "RMCTL_WHOLE": "1", "RMCTL_PODMAN_NETWORK": "netavark"}
     outcomes = {}
     for name, store in DOCKER_STORES.items():
-        command = [sys.executable, "-m", "pytest", "-q", "-n", "0", "--all", TESTS]
+        command = [sys.executable, "-m", "pytest", "-q", "-n", "0", "--all", *TESTS]
         environment = os.environ | variables | {"RMCTL_DOCKER_STORE": store}
         outcomes[name] = (
             "FAILED" if subprocess.run(command, cwd=ROOT, env=environment, check=False).returncode else "ok"
@@ -51,7 +52,7 @@ def ensure_programs() -> Path:
     programs.mkdir(exist_ok=True)
     shutil.copy(root / "usr/bin/tini-static", programs / "docker-init")
     for name in PROGRAMS:
-        path = next(root.glob(f"usr/*bin/{name}"))
+        path = next(chain(root.glob(f"usr/*bin/{name}"), root.glob(f"usr/libexec/docker/cli-plugins/{name}")))
         if subprocess.run(["ldd", path], capture_output=True, check=False).stdout.count(b"not found"):
             output_of(*patchelf, "--set-interpreter", loader, "--force-rpath", "--set-rpath", loader.parent, path)
         path.rename(programs / name)

@@ -284,6 +284,14 @@ class Engine:
         except (AttributeError, KeyError, TypeError) as error:
             raise EngineUnreachable(f"{self._path} returned an invalid image list") from error
 
+    def list_image_names(self, image: str) -> tuple[str, ...]:
+        """Return an image's tags, and then its digests in each repository. Raises EngineError."""
+        details = self._request_json("GET", f"/images/{image}/json")
+        try:
+            return _without_unnamed(details["RepoTags"]) + _without_unnamed(details["RepoDigests"])
+        except (KeyError, TypeError) as error:
+            raise EngineUnreachable(f"{self._path} returned an invalid image") from error
+
     def remove_image(self, image: str) -> None:
         """Remove an image if it exists. Raises EngineError, for example if the image is in use."""
         with suppress(EngineNotFound):

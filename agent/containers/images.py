@@ -20,7 +20,7 @@ from rmctl.agent.containers.digests import ImageDigests
 from rmctl.agent.containers.engine import Engine, EngineError, EngineUnreachable, Image
 from rmctl.agent.containers.logins import find_login
 from rmctl.agent.containers.pulls import PullProgress, explain, is_permanent, is_unreachable, lacks_space
-from rmctl.agent.containers.removal import PulledImages, is_disk_nearly_full, references_of
+from rmctl.agent.containers.removal import PulledImages, is_disk_nearly_full, references_of, remove_with_names
 from rmctl.agent.errors import InvalidSettings
 from rmctl.agent.start_request import Applied, CommandDeferred
 from rmctl.agent.tasks import supervised
@@ -247,7 +247,7 @@ class ImageManager:
                 if references <= {*unneeded} and await self._is_full():
                     log.info("removing an image because the disk is nearly full", image=min(references))
                     try:
-                        await self.call(partial(Engine.remove_image, image=image.id))
+                        await self.call(partial(remove_with_names, image_id=image.id))
                     except EngineError as error:
                         log.warning("cannot remove an image", reason=str(error))
             self._full_until = -math.inf

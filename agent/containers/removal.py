@@ -59,6 +59,15 @@ def references_of(image: Image, digests: Sequence[str]) -> frozenset[str]:
     return frozenset((*image.tags, *image.repo_digests)) or frozenset(digests or [f"sha256:{image.id}"])
 
 
+def remove_with_names(engine: Engine, image_id: str) -> None:
+    """Raises EngineError, for example if the image is in use.
+
+    An image that has several names can be deleted by its ID only with force, which would also override its containers.
+    """
+    for name in (*engine.list_image_names(image_id), image_id):
+        engine.remove_image(name)
+
+
 def is_disk_nearly_full(engine: Engine) -> bool:
     """Return True if a disk that may hold images is nearly full. Raises EngineError."""
     return any(map(_is_nearly_full, engine.list_image_directories()))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Collection, Iterator, Sequence
 from functools import cache, partial
@@ -17,14 +18,14 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.undoing import Item, item_name
 from rmctl.cli.client.waiting import BUNDLE_LABEL
-from rmctl.cli.compose.deployment import MountPoint
+from rmctl.cli.compose.deployment import BUILT_FROM_ANNOTATION, DeployedImages, MountPoint
 from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.manifests.compose_options import ComposeOptions
 from rmctl.cli.manifests.documents import load
 from rmctl.cli.manifests.manifest import API_VERSION, Manifest
 from rmctl.cli.output.terminal import warn
 from rmctl.cli.views.changes import volume_name
-from rmctl.cli.views.wire import name, spec
+from rmctl.cli.views.wire import metadata, name, spec
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.labels import COMPOSE_LABEL
 from rmctl.resources.names import ROLES
@@ -34,7 +35,7 @@ DEFAULT_POOL = "default"
 
 
 class ServerDeployment:
-    """Asks the server only if the project mounts a local directory that has content."""
+    """Asks the server only if the project has `build`, or mounts a local directory that has content."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -54,6 +55,15 @@ class ServerDeployment:
 
     def import_command(self, volume: str) -> str:
         return self._session.command("volume import", volume)
+
+    def read_images(self, bundle: str) -> DeployedImages:
+        live = self._find(Target(BUNDLE, bundle)) or {}
+        images = {job["jobName"]: job.get("image") or "" for job in spec(live).get("jobs", ())}
+        try:
+            built_from = dict(json.loads(metadata(live)["annotations"][BUILT_FROM_ANNOTATION]))
+        except (KeyError, TypeError, ValueError):
+            built_from = {}
+        return DeployedImages(images, built_from)
 
 
 def load_manifests(

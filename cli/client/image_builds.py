@@ -1,50 +1,98 @@
-"""`apply --build`: builds a compose project's images with the local Docker or Podman, and pushes them."""
+"""`apply --build`: builds a compose project's images with the local Docker or Podman, and pushes them.
+
+Other commands may be building the same names on this computer, and pushing them to the same registry. So each build
+gets a tag that is never reused. It is the handle between the build and the push, and it keeps a registry from deleting
+the deployed image as untagged. The image's ID would not do: buildx reports a wrong one on the containerd image store.
+"""
 
 from __future__ import annotations
 
-import os
-import re
-import shutil
-import subprocess
-from pathlib import Path
-from tempfile import TemporaryDirectory
+import secrets
+import sys
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from typing import NamedTuple
 
+from rmctl.cli.client import volumes
 from rmctl.cli.client.compose_bundles import DEFAULT_POOL
 from rmctl.cli.client.fetching import fetch_all
 from rmctl.cli.client.kinds import NODE
+from rmctl.cli.client.local_engine import EngineFailed, LocalEngine
 from rmctl.cli.client.session import Session
 from rmctl.cli.compose.image_build import ImageBuild
 from rmctl.cli.errors import CliError, UsageError
 from rmctl.cli.manifests.manifest import Manifest
 from rmctl.cli.output.terminal import print_info, safe, warn
 from rmctl.cli.views.wire import metadata, spec
-from rmctl.resources.records.images import ARCHITECTURE_DRIVER, SHORT_DIGEST, registry_of
+from rmctl.resources.records.images import ARCHITECTURE_DRIVER, SHORT_DIGEST, name_of, registry_of
 
-PUSHED_DIGEST = re.compile(r" digest: (sha256:[0-9a-f]{64}) size: ")
-REPRODUCIBLE = {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1"}
-"""An attestation has a timestamp, so every build would change the digest, and restart the service."""
+OWN_TAG_PREFIX = "rmctl-%Y%m%d-%H%M%S-"
+"""Registries' cleanup rules, such as the example's `prune.sh`, rely on this format."""
 
 
-def build_and_push(session: Session, bundle: Manifest) -> None:
-    """Add the pushed digests to the bundle's images. Nothing is pushed unless every build has succeeded."""
+class PushedImage(NamedTuple):
+    repository: str
+    own_tag: str
+    digest: str
+
+    @property
+    def by_tag(self) -> str:
+        return f"{self.repository}:{self.own_tag}"
+
+    @property
+    def by_digest(self) -> str:
+        return f"{self.repository}@{self.digest}"
+
+
+def build_and_push(session: Session, bundle: Manifest, registry: str) -> None:
+    """Add the pushed digests to the bundle's images. No existing tag moves unless every build has succeeded."""
     if not bundle.builds:
         warn("--build has no effect, because no service has `build`")
         return
-    engine = shutil.which("docker") or shutil.which("podman")
-    if engine is None:
-        raise CliError("--build needs Docker or Podman on this computer, but neither is in PATH")
+    _confirm_destinations(bundle.builds, registry)
+    engine = LocalEngine.find()
     default_platform = "" if all(build.platform for build in bundle.builds) else _read_platform(session, bundle)
-    for build in bundle.builds:
-        platform = build.platform or default_platform
-        print_info(safe(f"Building {bundle.name}/{build.job} for {platform}…"))
-        _build(engine, build, platform)
-    for build in bundle.builds:
-        print_info(safe(f"Pushing {build.image}…"))
-        digest = _push(engine, build.image)
-        print_info(safe(f"{bundle.name}/{build.job}: {build.image} is {digest[:SHORT_DIGEST]}"))
-        for entry in spec(bundle.document)["jobs"]:
-            if entry.get("image") == build.image:
-                entry["image"] = f"{build.image}@{digest}"
+    by_service: dict[str, PushedImage] = {}
+    by_image: dict[str, PushedImage] = {}
+    with ExitStack() as cleanup:
+        for build in bundle.builds:
+            pushed = by_image.get(build.image) if build.is_deployed else None
+            if pushed is None:
+                complete = replace(build, platform=build.platform or default_platform)
+                bases = {name: by_service[service] for name, service in build.bases.items()}
+                pushed = _build_and_push(engine, bundle.name, complete, bases, cleanup)
+            by_service[build.service] = pushed
+            if build.is_deployed:
+                by_image[build.image] = pushed
+        for image, pushed in by_image.items():
+            _move_tag(engine, image, pushed)
+    for entry in spec(bundle.document)["jobs"]:
+        if entry.get("image") in by_image:
+            entry["image"] += f"@{by_image[entry['image']].digest}"
+
+
+def _confirm_destinations(builds: Sequence[ImageBuild], registry: str) -> None:
+    """`image` may be a project's public name. Raises CliError if the user declines."""
+    if not registry:
+        return
+    prefix = name_of(f"{registry}/name").removesuffix("name")
+    elsewhere = [
+        build.image
+        for build in builds
+        if registry_of(build.image) != registry_of(f"{registry}/name") or not name_of(build.image).startswith(prefix)
+    ]
+    if not elsewhere:
+        return
+    message = (
+        f"--build pushes to {', '.join(dict.fromkeys(elsewhere))}, which `image` names; "
+        f"to push to {registry} instead, remove `image`"
+    )
+    if sys.stdin is not None and sys.stdin.isatty():
+        volumes.confirm(f"{message}.", yes=False)
+    else:
+        warn(message)
 
 
 def _read_platform(session: Session, bundle: Manifest) -> str:
@@ -65,39 +113,69 @@ def _read_platform(session: Session, bundle: Manifest) -> str:
     return f"linux/{architectures[0]}"
 
 
-def _build(engine: str, build: ImageBuild, platform: str) -> None:
-    options = [f"--platform={platform}", f"--tag={build.image}", f"--file={build.dockerfile}"]
-    options += (f"--build-arg={name}={value}" for name, value in build.arguments.items())
+def _build_and_push(
+    engine: LocalEngine, bundle: str, build: ImageBuild, bases: Mapping[str, PushedImage], cleanup: ExitStack
+) -> PushedImage:
+    """A base has been pushed already, so that a builder that cannot see this computer's images finds it too."""
+    repository = _without_tag(build.image)
+    own_tag = time.strftime(OWN_TAG_PREFIX, time.gmtime()) + secrets.token_hex(4)
+    name = f"{repository}:{own_tag}"
+    options = [f"--platform={build.platform}", f"--tag={name}", f"--file={build.dockerfile}"]
+    options += (f"--build-arg={argument}={value}" for argument, value in build.arguments.items())
+    if build.is_deployed:
+        options.append(f"--tag={build.image}")
     if build.target:
         options.append(f"--target={build.target}")
-    _run([engine, "build", *options, build.context], f"cannot build {build.job}")
+    if build.no_cache:
+        options.append("--no-cache")
+    if build.pull:
+        options.append("--pull")
+    print_info(safe(f"Building {bundle}/{build.service} for {build.platform}…"))
+    cleanup.callback(engine.untag, name)  # a local tag would exempt the image from `docker image prune`
+    with _failing_as(f"cannot build {build.service}"), _offering(engine, bases) as contexts:
+        engine.build([*options, *contexts], build.context)
+    print_info(safe(f"Pushing {name}…"))
+    hint = f"if the registry needs a password, run `{engine.name} login {registry_of(name)}`"
+    with _failing_as(f"cannot push {repository}", hint):
+        digest = engine.push(name)
+    print_info(safe(f"{bundle}/{build.service}: {name} is {digest[:SHORT_DIGEST]}"))
+    return PushedImage(repository, own_tag, digest)
 
 
-def _push(engine: str, image: str) -> str:
-    """Return the digest that the registry has, which can differ from the local image's."""
-    failure = f"cannot push {image}"
-    hint = f"if the registry needs a password, run `{Path(engine).name} login {registry_of(image)}`"
-    usage = subprocess.run([engine, "push", "--help"], capture_output=True, check=False).stdout
-    if b"--digestfile" in usage:  # Podman, which may be installed as `docker`
-        with TemporaryDirectory() as directory:
-            file = Path(directory, "digest")
-            _run([engine, "push", f"--digestfile={file}", image], failure, hint)
-            return file.read_text(encoding="ascii").strip()
-    if pushed := PUSHED_DIGEST.search(_run([engine, "push", image], failure, hint)):
-        return pushed[1]
-    raise CliError(f"{engine} has not printed the digest of {image}, so nothing was applied")
+def _without_tag(image: str) -> str:
+    path, _, last = image.rpartition("/")
+    return f"{path}/{last.partition(':')[0]}"
 
 
-def _run(command: list[str], failure: str, hint: str = "") -> str:
-    """Return the command's standard output, and show it on stderr, because scripts read that of `apply`."""
-    lines = []
-    with subprocess.Popen(
-        command, env=REPRODUCIBLE | os.environ, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, errors="replace"
-    ) as process:
-        for line in process.stdout or ():
-            print_info(safe(line.rstrip()))
-            lines.append(line)
-    if process.returncode:
-        outcome = f"{Path(command[0]).name} exited with {process.returncode}, so nothing was applied"
-        raise CliError(f"{failure}: {outcome}", hint=hint)
-    return "".join(lines)
+@contextmanager
+def _offering(engine: LocalEngine, bases: Mapping[str, PushedImage]) -> Iterator[list[str]]:
+    """Yield the options with which a build finds its bases by their names in its Dockerfile."""
+    if engine.has_build_option("--build-context"):
+        yield [f"--build-context={name}=docker-image://{base.by_digest}" for name, base in bases.items()]
+        return
+    # Docker's legacy builder knows only tags, which another command can move.
+    for name, base in bases.items():
+        engine.tag(base.by_tag, name)
+    yield []
+    for name, base in bases.items():
+        if engine.read_id(name) != engine.read_id(base.by_tag):
+            problem = f'another build has replaced "{name}" in the meantime, so nothing was applied'
+            raise CliError(problem, hint="repeat the command, or install buildx, which keeps builds apart")
+
+
+def _move_tag(engine: LocalEngine, image: str, pushed: PushedImage) -> None:
+    """A registry may have immutable tags."""
+    print_info(safe(f"Pushing {image}…"))
+    try:
+        engine.tag(pushed.by_tag, image)
+        engine.push(image)
+    except EngineFailed as failure:
+        warn(f"{image} may still name an older image, because {failure}; the deploy uses {pushed.by_tag}")
+
+
+@contextmanager
+def _failing_as(problem: str, hint: str = "") -> Iterator[None]:
+    try:
+        yield
+    except EngineFailed as failure:
+        raise CliError(f"{problem}: {failure}, so nothing was applied", hint=hint) from None

@@ -66,6 +66,7 @@ from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import colorize, out, out_lines, print_info, safe, warn
 from rmctl.cli.reporting import restore_keys
+from rmctl.cli.views.builds import build_arguments, kept_image_lines, would_build_lines
 from rmctl.cli.views.changes import (
     change_lines,
     conflict_lines,
@@ -161,7 +162,7 @@ def apply(
     pruning = PruneOptions(prune, selector)
     client_flag = "--dry-run=client" if dry_run == "client" else ""
     pruning.check_flags(conflicting="--undo-on-failure" if undo_on_failure else client_flag)
-    options = ComposeOptions(env_files, profiles, pool, name, build=build, registry=registry)
+    options = ComposeOptions(env_files, profiles, pool, name).for_apply(build=build, pull=pull, registry=registry)
     manifests = load_manifests(session, files, recursive, options, offline=dry_run == "client")
     pruning.check_input(files, manifests)
     compose = next((manifest for manifest in manifests if manifest.is_compose), None)
@@ -170,9 +171,9 @@ def apply(
         limit_record = complete_manifests(session, manifests)
         if compose is not None:
             check_guessed_name(session, compose, may_ask=not dry_run)
-            _prepare_compose(
-                session, manifests, compose, force=force_conflicts, build=build, delete_volumes=delete_volumes
-            )
+            if not delete_volumes:
+                _refuse_removed_volumes(session, manifests, force=force_conflicts)
+            _prepare_images(session, compose, build=build, registry=registry)
     if pull:
         _pull_images(session, manifests, force=force_conflicts)
     body = {"fieldManager": MANAGER, "dryRun": bool(dry_run), "force": force_conflicts}
@@ -220,22 +221,18 @@ def _check_build(registry: str, dry_run: str, *, build: bool) -> None:
         raise UsageError(f'--registry: expected HOST[/PATH], such as registry.example.com/team, got "{safe(registry)}"')
 
 
-def _prepare_compose(
-    session: Session,
-    manifests: Sequence[Manifest],
-    compose: Manifest,
-    *,
-    force: bool,
-    build: bool,
-    delete_volumes: bool,
-) -> None:
-    if not delete_volumes:
-        planned = send(session, manifests, dry_run=True, force=force)
-        refuse_data_loss(planned, alternative="keep a service that mounts each volume")
+def _refuse_removed_volumes(session: Session, manifests: Sequence[Manifest], *, force: bool) -> None:
+    planned = send(session, manifests, dry_run=True, force=force)
+    refuse_data_loss(planned, alternative="keep a service that mounts each volume")
+
+
+def _prepare_images(session: Session, compose: Manifest, *, build: bool, registry: str) -> None:
     if build:
         from rmctl.cli.client.image_builds import build_and_push
 
-        build_and_push(session, compose)
+        build_and_push(session, compose, registry)
+    for line in kept_image_lines(compose):
+        print_info(line)
 
 
 def _pull_images(session: Session, manifests: Sequence[Manifest], *, force: bool) -> None:
@@ -451,8 +448,9 @@ def diff(
     output_format = session.output("json", "yaml")
     pruning = PruneOptions(prune, selector)
     pruning.check_flags()
-    manifests = load_manifests(session, files, recursive, ComposeOptions(env_files, profiles, pool, name))
+    manifests = load_manifests(session, files, recursive, ComposeOptions(env_files, profiles, pool, name).for_preview())
     pruning.check_input(files, manifests)
+    _print_skipped_builds(manifests)
     complete_manifests(session, manifests)
     body = {"fieldManager": MANAGER, "dryRun": True, "force": force_conflicts}
     response = _post(session, paths.BATCH, body | pruning.request_fields(delete_volumes=True), manifests)
@@ -466,6 +464,12 @@ def diff(
             print_info(line)
     differs = pruned_items(response) or any(item.get("secret") or _diff_lines(live, item) for live, item in pairs)
     return FOUND_DIFFERENCES if differs else 0
+
+
+def _print_skipped_builds(manifests: Sequence[Manifest]) -> None:
+    for manifest in manifests:
+        for line in would_build_lines(manifest):
+            print_info(line)
 
 
 def _fetch_live(session: Session, item: Item) -> Document | None:
@@ -627,8 +631,9 @@ def _plan(
     lose: Sequence[str] = (),
 ) -> int:
     """Print the plan. `only` restricts the output to the named jobs, but the other jobs still consume capacity."""
-    manifests = load_manifests(session, files, recursive, compose, offline=offline) if files else []
+    manifests = load_manifests(session, files, recursive, compose.for_preview(), offline=offline) if files else []
     pruning.check_input(files, manifests)
+    _print_skipped_builds(manifests)
     output_format = session.output("json", "yaml")
     response: Document
     if offline:
@@ -675,7 +680,7 @@ def _plan(
     if files and not output_format and not offline:
         arguments = [word for name in files for word in ("-f", name)]
         arguments += [word for pair in compose.arguments() for word in pair]
-        arguments += (["-R"] if recursive else []) + pruning.arguments()
+        arguments += (["-R"] if recursive else []) + pruning.arguments() + build_arguments(manifests)
         guarded = items if any(manifest.is_compose for manifest in manifests) else pruned
         if any(item.get("deletesVolumes") for item in guarded):
             arguments.append("--delete-volumes")

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from dataclasses import replace
 
-from rmctl.cli.compose.deployment import OFFLINE, Deployment
+from rmctl.cli.compose.deployment import BUILT_FROM_ANNOTATION, OFFLINE, Deployment
 from rmctl.cli.compose.findings import Cause, ComposeFinding, KeyPath, Location, warning
 from rmctl.cli.compose.former_values import FormerValue
+from rmctl.cli.compose.image_build import BuildMode
 from rmctl.cli.compose.local_files import DiskFiles, LocalFiles
 from rmctl.cli.compose.nodes import entries_of
 from rmctl.cli.compose.project import Loaded, Project
@@ -15,6 +17,7 @@ from rmctl.cli.compose.result import Conversion
 from rmctl.cli.compose.translation import (
     builds,
     devices,
+    kept_builds,
     lifecycle,
     mounts,
     names,
@@ -57,6 +60,7 @@ JOB_STEPS = (
 )
 BUNDLE_STEPS = (
     builds.translate_builds,
+    kept_builds.keep_built_images,
     networking.translate_ports,
     networking.choose_host_ports,
     routes.translate_routes,
@@ -80,12 +84,12 @@ def convert(
     pool: str | None = None,
     files: LocalFiles = DISK,
     deployment: Deployment = OFFLINE,
-    build: bool = False,
+    build_mode: BuildMode = BuildMode.KEEP,
     registry: str = "",
 ) -> Conversion:
     """Convert a project, and validate the bundle. Every problem is a finding; they are sorted by file and line."""
     name = bundle_name(project.name)
-    bundle = BundleDraft(project, files, names.label(f"{name}-compose"), deployment, build, registry)
+    bundle = BundleDraft(project, files, names.label(f"{name}-compose"), deployment, build_mode, registry)
     bundle.findings += [*routes.key_findings(bundle.document), *_skipped_services(project)]
     password_names = list(_passwords_in_names(project))
     bundle.findings += password_names
@@ -95,7 +99,10 @@ def convert(
             step(bundle)
         if not bundle.jobs:
             break
-    document = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": name}, "spec": _spec(bundle, pool)}
+    metadata: Document = {"name": name}
+    if bundle.built_from:
+        metadata["annotations"] = {BUILT_FROM_ANNOTATION: json.dumps(bundle.built_from, sort_keys=True)}
+    document = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": metadata, "spec": _spec(bundle, pool)}
     conversion = Conversion(
         name, document, project.directory, bundle.secret_name, bundle.secret_values, (), dict(_origins(bundle))
     )
@@ -110,7 +117,8 @@ def convert(
         named_volumes=named_volumes,
         compose_limits=limits,
         former_values=tuple(_former_values(bundle)),
-        builds=tuple(bundle.builds.values()),
+        builds=tuple(bundle.builds),
+        skipped_builds=tuple(bundle.skipped_builds),
         is_name_guessed=project.is_name_guessed,
         outside_files=frozenset(bundle.outside_files),
     )

@@ -1,14 +1,27 @@
-"""What `apply --build` needs to know about a service's `build`."""
+"""What the commands need to know about a service's `build`."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import Enum, auto
+
+
+class BuildMode(Enum):
+    """What a command does about the services that have `build`."""
+
+    BUILD = auto()
+    KEEP = auto()
+    """Keep the images that `--build` has deployed. Other services need an `image`."""
+    PULL = auto()
+    """As KEEP, but only for the services without an `image`."""
+    PREVIEW = auto()
+    """As KEEP, but accept a service that has yet to be built."""
 
 
 @dataclass(frozen=True)
 class ImageBuild:
-    job: str
+    service: str
     image: str
     """The name to push, which begins with a registry's host."""
     context: str
@@ -18,3 +31,21 @@ class ImageBuild:
     platform: str
     """Empty for that of the nodes."""
     arguments: Mapping[str, str] = field(repr=False)
+    no_cache: bool = False
+    pull: bool = False
+    bases: Mapping[str, str] = field(default_factory=dict)
+    """The services whose builds this one uses, by the name that its Dockerfile has for each."""
+    is_deployed: bool = True
+    """False for a base that no job runs. It borrows the repository of an image that uses it, but not that tag."""
+
+
+@dataclass(frozen=True)
+class SkippedBuild:
+    """A service's `build`, in a command that does not build."""
+
+    job: str
+    context: str
+    """As it is written."""
+    kept_digest: str = ""
+    lacks_image: bool = False
+    """True if the job has only a placeholder, so that it cannot be applied without `--build`."""

@@ -354,6 +354,7 @@ HOOKS = _list_of(_record(command=_command, environment=_variables, privileged=bo
 BUILD = _record(
     context=_build_context,
     args=_variables,
+    additional_contexts=_variables,
     labels=_labels,
     extra_hosts=_extra_hosts,
     secrets=_list_of(FILE_REFERENCE),

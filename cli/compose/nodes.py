@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any
 
@@ -55,6 +55,8 @@ class Scalar:
     value: str | int | float | bool | None
     location: Location
     parts: tuple[Part, ...] = ()
+    written_number: str = field(default="", compare=False)
+    """The text of an unquoted number, such as `3.10`."""
 
     @property
     def is_external(self) -> bool:

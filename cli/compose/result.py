@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from rmctl.cli.compose.findings import ComposeFinding, KeyPath, Location, error
 from rmctl.cli.compose.former_values import FormerValue
-from rmctl.cli.compose.image_build import ImageBuild
+from rmctl.cli.compose.image_build import ImageBuild, SkippedBuild
 from rmctl.resources.canonical_json import Document
 
 
@@ -40,6 +40,7 @@ class Conversion:
     """The job name and container field of each CPU or process limit that a compose key sets, and `x-rmctl` does not."""
     former_values: tuple[FormerValue, ...] = ()
     builds: tuple[ImageBuild, ...] = ()
+    skipped_builds: tuple[SkippedBuild, ...] = ()
     is_name_guessed: bool = False
     outside_files: frozenset[str] = frozenset()
     """The `from` paths that may lead out of `directory`."""

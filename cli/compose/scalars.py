@@ -61,13 +61,13 @@ def string(node: Node, _scope: ValueScope) -> Scalar:
 
 def stringified(node: Node, scope: ValueScope) -> Scalar:
     """A string, or a number or boolean as Go prints it."""
-    match value_of(node):
-        case bool(flag):
+    match node:
+        case Scalar(value=bool(flag)):
             return literal(str(flag).lower(), node.location)
-        case int(whole):
-            return literal(str(whole), node.location)
-        case float(real):
-            return literal(_format_float(real), node.location)
+        case Scalar(value=int(whole)):
+            return replace(literal(str(whole), node.location), written_number=node.written_number)
+        case Scalar(value=float(real)):
+            return replace(literal(_format_float(real), node.location), written_number=node.written_number)
         case _:
             return string(node, scope)
 

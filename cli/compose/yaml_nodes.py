@@ -177,7 +177,7 @@ def _scalar(event: Any, tag: str, location: Location) -> Scalar:
     if BOOL.fullmatch(text):
         return Scalar(text[0] in "tT", location)
     number = _number(text)
-    return literal(text, location) if number is None else Scalar(number, location)
+    return literal(text, location) if number is None else Scalar(number, location, written_number=text)
 
 
 def _number(text: str) -> int | float | None:

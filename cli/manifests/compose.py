@@ -92,6 +92,7 @@ def compose_manifest(files: Sequence[ManifestSource], options: ComposeOptions) -
         compose_limits=conversion.compose_limits,
         former_values=conversion.former_values,
         builds=conversion.builds,
+        skipped_builds=conversion.skipped_builds,
         is_name_guessed=conversion.is_name_guessed,
     )
 
@@ -116,7 +117,7 @@ def _convert(files: Sequence[ManifestSource], options: ComposeOptions) -> Conver
         loaded.project,
         pool=options.pool or None,
         deployment=options.deployment,
-        build=options.build,
+        build_mode=options.build_mode,
         registry=options.registry,
     )
     _report(conversion.findings)

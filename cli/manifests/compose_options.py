@@ -8,6 +8,7 @@ from typing import Annotated, NamedTuple
 import typer
 
 from rmctl.cli.compose.deployment import OFFLINE, Deployment
+from rmctl.cli.compose.image_build import BuildMode
 from rmctl.cli.errors import UsageError
 
 EnvFiles = Annotated[
@@ -40,7 +41,7 @@ class ComposeOptions(NamedTuple):
     pool: str = ""
     name: str = ""
     deployment: Deployment = OFFLINE
-    build: bool = False
+    build_mode: BuildMode = BuildMode.KEEP
     registry: str = ""
 
     def arguments(self) -> list[tuple[str, str]]:
@@ -51,9 +52,17 @@ class ComposeOptions(NamedTuple):
             *((flag, value) for flag, value in (("--pool", self.pool), ("--name", self.name)) if value),
         ]
 
+    def for_apply(self, *, build: bool, pull: bool, registry: str) -> ComposeOptions:
+        if build:
+            return self._replace(build_mode=BuildMode.BUILD, registry=registry)
+        return self._replace(build_mode=BuildMode.PULL if pull else BuildMode.KEEP)
+
+    def for_preview(self) -> ComposeOptions:
+        return self._replace(build_mode=BuildMode.PREVIEW)
+
     def reject(self) -> None:
         """Raise UsageError if any flag was passed. Call this if there is no compose file."""
-        if self.build:
+        if self.build_mode is BuildMode.BUILD:
             raise UsageError("--build applies only to compose files")
         if arguments := self.arguments():
             raise UsageError(f"{arguments[0][0]} applies only to compose files")

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from rmctl.cli.compose.former_values import FormerValue
-from rmctl.cli.compose.image_build import ImageBuild
+from rmctl.cli.compose.image_build import ImageBuild, SkippedBuild
 from rmctl.cli.errors import ManifestProblem, RejectedField
 from rmctl.cli.manifests.file_inlining import LocalBlob
 from rmctl.resources.canonical_json import Document
@@ -50,6 +50,7 @@ class Manifest:
     """The job name and container field of each CPU or process limit that a compose key sets, and `x-rmctl` does not."""
     former_values: Sequence[FormerValue] = ()
     builds: Sequence[ImageBuild] = ()
+    skipped_builds: Sequence[SkippedBuild] = ()
     is_name_guessed: bool = False
     """True for a compose project that is named after its directory."""
 

@@ -1,8 +1,9 @@
 #!/bin/sh
 # Removes the registry's old images. Run it with a token for all projects, and not during a push.
 #
-# It keeps every image that has a tag, or that a job or a retained generation names. It skips a repository of which
-# none is named, because its bundle may have been deleted, and `rmctl undo` can bring that back.
+# It keeps every image that a job or a retained generation names, or that has a tag. The tag that `apply --build` gives
+# to a single build counts only for a day. It skips a repository of which no image is named, because its bundle may have
+# been deleted, and `rmctl undo` can bring that back.
 set -eu
 
 specs=$(rmctl get jobs -A -o json)
@@ -23,6 +24,11 @@ named=$(cat)
 cd /var/lib/registry/docker/registry/v2
 for manifests in $(find repositories -name _manifests); do
     kept=$(ls $manifests/revisions/sha256 | grep -F "$named") || continue
+    for link in $(find $manifests -path "*/current/link" -mmin +1440); do
+        tag=${link%/current/link}
+        echo "${tag##*/}" | grep -qE "^rmctl-[0-9]{8}-[0-9]{6}-[0-9a-f]{8}$" || continue
+        grep -qF "$named" $link || rm -rf $tag
+    done
     kept="$kept $(find $manifests -path "*/current/link" -exec cut -d: -f2 {} ";")"
     for digest in $kept; do    # an index names the manifests of its platforms
         kept="$kept $(cat blobs/sha256/*/$digest/data)"

@@ -47,6 +47,10 @@ COPY index.html /site/
 CMD ["/bin/busybox", "sh", "-c", "/bin/busybox sleep 4; exec /bin/busybox httpd -f -h /site"]
 """
 BUILD = "rmctl apply -f compose.yaml --build --registry registry.example.com"
+OLD_BUILD, NEW_BUILD = "rmctl-20270101-000000-0000000a", "rmctl-20270101-000000-0000000b"
+TAGS = "/var/lib/registry/docker/registry/v2/repositories/blog/web/_manifests/tags"
+AGE_TAGS = f"find {TAGS} -name link -exec touch -d 2020-01-01 '{{}}' +"
+LIST_TAGS = f"rmctl exec registry/registry -- ls {TAGS}"
 
 
 def test_web_app() -> None:
@@ -65,11 +69,16 @@ def test_web_app() -> None:
         journey.follow("compose.md", "Build from source", typed)
         assert visit(journey) == "one\n"
 
-        unused = "registry.example.com/blog/web"
-        journey.run(f"echo never deployed >index.html; docker build -t {unused} . && docker push {unused}")
+        for tag in ("latest", "v1", OLD_BUILD):
+            push_undeployed(journey, tag)
         journey.run(f"echo two >index.html; {BUILD} --wait --undo-on-failure")
         assert visit(journey) == "two\n"
-        assert journey.run("sh examples/17-registry/prune.sh").out.count("removed ") == 1
+        assert "keeping sha256:" in journey.run("rmctl apply -f compose.yaml --wait 2>&1").out
+        journey.run(f"rmctl exec registry/registry -- {AGE_TAGS}")
+        push_undeployed(journey, NEW_BUILD)
+        tags = set(journey.run(LIST_TAGS).out.split())
+        assert journey.run("sh examples/17-registry/prune.sh").out.count("removed ") == 2  # with the former `latest`
+        assert set(journey.run(LIST_TAGS).out.split()) == tags - {OLD_BUILD}
 
         journey.run("rmctl setup root@a root@c && rmctl drain b")
         journey.site.power_off("b")
@@ -92,6 +101,11 @@ def prepare(journey: Journey) -> dict[str, object]:
     site["a"].ok("root", IMPORT_REGISTRY)
     journey.run("cp -r /bin/busybox /srv/checkout/examples .; echo one >index.html; cat >Dockerfile", DOCKERFILE)
     return {"agreeToTerms": True, "directory": "https://localhost:14000/dir", "caCertificate": certificate}
+
+
+def push_undeployed(journey: Journey, tag: str) -> None:
+    image = f"registry.example.com/blog/web:{tag}"
+    journey.run(f"echo {tag} >index.html; docker build -t {image} . && docker push {image}")
 
 
 def visit(journey: Journey) -> str:

@@ -74,5 +74,5 @@ class Shop:
 
 
 def write(path: str, text: str) -> None:
-    Path(path).parent.mkdir(exist_ok=True)
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
     Path(path).write_text(text, encoding="utf-8")

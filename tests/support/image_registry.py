@@ -42,6 +42,24 @@ class Repository:
         for digest in {image.digest, *image.manifests.values()}:
             _request("DELETE", f"{self._url}/manifests/{digest}")
 
+    def list_tags(self):
+        """Return each tag's digest."""
+        tags = _request("GET", f"{self._url}/tags/list").json()["tags"]
+        return {tag: self._read_manifest(tag).headers["Docker-Content-Digest"] for tag in tags}
+
+    def read_files(self, digest):
+        """Return the text of each file in an image."""
+        files = {}
+        for layer in self._read_manifest(digest).json()["layers"]:
+            blob = _request("GET", f"{self._url}/blobs/{layer['digest']}").content
+            with tarfile.open(fileobj=io.BytesIO(blob)) as tar:
+                files |= {entry.name: tar.extractfile(entry).read().decode() for entry in tar if entry.isfile()}
+        return files
+
+    def _read_manifest(self, reference):
+        accept = f"{MEDIA_TYPE}manifest.v1+json, application/vnd.docker.distribution.manifest.v2+json"
+        return _request("GET", f"{self._url}/manifests/{reference}", headers={"Accept": accept})
+
     def _push_image(self, version, architecture):
         files = {"version": version.encode()}
         if architecture == NATIVE:

@@ -11,11 +11,12 @@ from typing import Any
 from rmctl.cli.compose.deployment import Deployment
 from rmctl.cli.compose.findings import Cause, ComposeFinding, warning
 from rmctl.cli.compose.former_values import Correction, FormerValue
-from rmctl.cli.compose.image_build import ImageBuild
+from rmctl.cli.compose.image_build import BuildMode, ImageBuild, SkippedBuild
 from rmctl.cli.compose.local_files import LocalFiles
 from rmctl.cli.compose.project import Project
 from rmctl.cli.compose.result import NamedVolume
 from rmctl.cli.compose.translation import names
+from rmctl.cli.compose.translation.passwords import is_password_name
 from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import with_hash
@@ -72,10 +73,13 @@ class BundleDraft:
     files: LocalFiles
     secret_name: str
     deployment: Deployment
-    is_building: bool = False
+    build_mode: BuildMode = BuildMode.KEEP
     registry: str = ""
-    builds: dict[str, ImageBuild] = field(default_factory=dict)
-    """By image."""
+    builds: list[ImageBuild] = field(default_factory=list)
+    """Each follows its bases."""
+    skipped_builds: list[SkippedBuild] = field(default_factory=list)
+    built_from: dict[str, str] = field(default_factory=dict)
+    """As in `DeployedImages`."""
     jobs: dict[str, JobDraft] = field(default_factory=dict)
     """By service name."""
     volumes: dict[str, tuple[str, Setting]] = field(default_factory=dict)
@@ -106,6 +110,16 @@ class BundleDraft:
 
     def warn_ignored(self, setting: Setting, value: str, reason: str) -> None:
         self.warn(setting, f"{value} is ignored: {reason}", Cause(f"{{}} are ignored: {reason}", value))
+
+    def warn_of_changed_number(self, variable: Setting) -> None:
+        """YAML reads an unquoted `3.10` as 3.1, and `022` as 18."""
+        written, value = variable.scalar.written_number, variable.scalar.value
+        if not written or written == value:
+            return
+        if is_password_name(variable.key):
+            self.warn(variable, "YAML changes this number; to pass it as written, quote it")
+        else:
+            self.warn(variable, f'YAML reads {written} as {value}; to pass it as written, quote it: "{written}"')
 
     @contextmanager
     def reporting(self) -> Iterator[None]:

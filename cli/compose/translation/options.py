@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 import re
 
-from rmctl.cli.compose.findings import Cause
 from rmctl.cli.compose.former_values import Correction
+from rmctl.cli.compose.image_build import BuildMode
 from rmctl.cli.compose.nodes import Mapping
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.setting import Setting, SettingRejected
@@ -14,7 +14,6 @@ from rmctl.resources.quantities import MIB
 
 FORMER_DEFAULT_VCPUS = 0.1
 MIN_VCPUS = 0.001
-NOT_BUILT = "ignored without `apply --build`, so the node must be able to pull {}"
 NO_NEW_PRIVILEGES = re.compile(r"no-new-privileges(?:[:=](true|false))?")
 UNCONFINED = re.compile(r"(seccomp|apparmor)[:=]unconfined|label[:=]disable")
 """Options that only lift a restriction, so that ignoring them exposes nothing."""
@@ -27,17 +26,11 @@ LIST_OPTIONS = {"cap_add": "capAdd", "dns": "dns", "group_add": "groupAdd"}
 
 def translate_image(bundle: BundleDraft, job: JobDraft) -> None:
     image, build, policy = (job.service[key] for key in ("image", "build", "pull_policy"))
-    if build.is_set and bundle.is_building:
+    if build.is_set and (bundle.build_mode is BuildMode.BUILD or not image.text):
         return
     if not image.text:
-        if build.is_set:
-            raise SettingRejected(
-                build, "needs `rmctl apply --build`; or push the image to a registry, and name it with image"
-            )
         raise SettingRejected(job.service, "has no image")
     job.set("image", image.text, image)
-    if build.is_set:
-        bundle.warn(build, NOT_BUILT.format(image.quoted), Cause(NOT_BUILT, image.quoted))
     if policy.text == "always":
         job.set("container.pull", "always", policy)
     elif policy.text not in ("", "missing", "if_not_present"):

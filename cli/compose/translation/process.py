@@ -36,6 +36,7 @@ def translate_environment(bundle: BundleDraft, job: JobDraft) -> None:
     for variable in job.service["environment"].children:
         with bundle.reporting():
             name, value = variable.key, _string(variable)
+            bundle.warn_of_changed_number(variable)
             is_password = is_password_name(name) or bool(find_passwords(variable.scalar, bundle.passwords))
             if not variable.is_set:
                 bundle.warn(variable, "not set, because neither the shell nor an env file has a value for it")

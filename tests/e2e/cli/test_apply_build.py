@@ -1,50 +1,274 @@
-"""`apply --build`, with a real engine and a registry on loopback."""
+"""`apply --build`, with a real engine and a registry on loopback. `./dev night engines` runs it on Docker too."""
 
 from __future__ import annotations
 
+import io
+import json
+import os
+import re
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
-import httpx
 import pytest
 
 from rmctl.agent.hardware.inventory import architecture
 from tests.fixtures.compose_server import served_compose_project  # noqa: F401
+from tests.support import container_engine
 from tests.support.compose_project import write
-from tests.support.container_engine import CONTAINER_PROGRAMS, site  # noqa: F401
+from tests.support.container_engine import CONTAINER_PROGRAMS, running_docker, running_process
+from tests.support.image_registry import Repository
+from tests.support.waiting import until
 
+site = container_engine.site
+STORE = os.environ.get("RMCTL_DOCKER_STORE")
+ENGINE = "docker" if STORE else "podman"
+ON_ENGINE = pytest.mark.needs(*CONTAINER_PROGRAMS)
+ON_DOCKER = pytest.mark.skipif(not STORE, reason="`./dev night engines` provides Docker")
+PLATFORM = f"platform: linux/{architecture()}"
 PROJECT = f"""services:
-  web: {{image: app, platform: linux/{architecture()}, build: {{context: web, target: one, args: [FILE]}}}}
+  web: {{image: app, {PLATFORM}, build: {{context: web, target: one, args: [FILE]}}}}
   worker: {{image: app}}
 """
 DOCKERFILE = "FROM scratch AS one\nARG FILE\nCOPY $FILE /\nFROM scratch\nCOPY missing /\n"
+COPY_PAGE = "FROM scratch\nCOPY page /\n"
+OWN_TAG = re.compile(r"rmctl-\d{8}-\d{6}-[0-9a-f]{8}")
+# Forwards each connection to a Docker engine's BuildKit, which makes that a builder with the `remote` driver.
+SERVE_BUILDER = """
+import socket, subprocess, sys
+with socket.create_server(sys.argv[1], family=socket.AF_UNIX) as server:
+    while True:
+        with server.accept()[0] as peer:
+            subprocess.Popen(["docker-buildx", "dial-stdio"], stdin=peer, stdout=peer)
+"""
 
 
-@pytest.mark.needs(*CONTAINER_PROGRAMS)
-def test_the_pushed_digest_is_deployed_and_a_failure_changes_nothing(shop, site, monkeypatch, tmp_path):  # noqa: F811
-    for program in ("podman", "conmon", "runc"):
-        (tmp_path / program).symlink_to(shutil.which(program))
+class Laptop:
+    """The computer that builds. `before` is shell code that runs ahead of each of the engine's commands."""
+
+    def __init__(self, shop, site, directory):
+        self.shop = shop
+        self.registry = site.registry
+        self.apply = f"apply -f compose.yaml --build --registry {site.registry}"
+        self.engine = shutil.which(ENGINE)
+        self._wrapper = directory / ENGINE
+        self.intercept("")
+
+    def intercept(self, before):
+        self._wrapper.write_text(f'#!/bin/sh\n{before}\nexec {self.engine} "$@"\n')
+        self._wrapper.chmod(0o755)
+
+    def run(self, *arguments):
+        return subprocess.run([self.engine, *arguments], capture_output=True, text=True, check=True).stdout
+
+    def deploy(self):
+        result = self.shop.rmctl(self.apply)
+        assert result.code == 0, result.err
+        return result
+
+    def deployed_files(self, job, bundle="shop", project="default"):
+        entries = self.shop.server.get(f"namespaces/{project}/bundles/{bundle}")["spec"]["jobs"]
+        name, digest = next(entry["image"] for entry in entries if entry["jobName"] == job).split("@")
+        return Repository(*name.split("/", 1)).read_files(digest)
+
+
+@pytest.fixture(scope="module")
+def docker_socket(tmp_path_factory):
+    with running_docker(tmp_path_factory.mktemp("docker"), containerd_store=STORE == "containerd") as socket:
+        yield socket
+
+
+@pytest.fixture
+def laptop(shop, site, monkeypatch, tmp_path, request):
     for name, value in site.environment.items():
         if name.startswith(("CONTAINERS_", "REGISTRY_")):
             monkeypatch.setenv(name, value)
-    monkeypatch.setenv("PATH", str(tmp_path))  # so that the machine's own Docker is not used
-    files = {"compose.yaml": PROJECT, ".env": "FILE=page", "web/Dockerfile": DOCKERFILE, "web/page": "1"}
+    programs = tmp_path / "programs"
+    programs.mkdir()
+    laptop = Laptop(shop, site, programs)
+    for program in ("conmon", "runc", "docker-buildx") if STORE else ("conmon", "runc"):
+        (programs / program).symlink_to(shutil.which(program))
+    if STORE:
+        (tmp_path / "config.json").write_text(json.dumps({"cliPluginsExtraDirs": [str(programs)]}))
+        monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+        monkeypatch.setenv("DOCKER_HOST", f"unix://{request.getfixturevalue('docker_socket')}")
+    monkeypatch.setenv("PATH", str(programs))  # so that the machine's own Docker is not used
+    return laptop
+
+
+def write_all(files):
     for path, text in files.items():
         write(path, text)
-    apply = f"apply -f compose.yaml --build --registry {site.registry}"
-    created = shop.rmctl(apply)
-    assert created[:2] == (0, "bundle/shop created\n"), created.err
-    accept = {"Accept": "application/vnd.oci.image.manifest.v1+json"}
-    pushed = httpx.head(f"http://{site.registry}/v2/shop/web/manifests/latest", headers=accept, trust_env=False)
-    before = shop.spec()
-    image = f"{site.registry}/shop/web@{pushed.headers['Docker-Content-Digest']}"
-    assert [job["image"] for job in before["jobs"]] == [image, image]
-    assert shop.rmctl(apply).out == "bundle/shop unchanged\n"
 
-    assert f"podman login {site.private}" in shop.rmctl(apply.replace(site.registry, site.private)).err
+
+def write_site(page):
+    write_all({"compose.yaml": f"services: {{web: {{build: ., {PLATFORM}}}}}", "Dockerfile": COPY_PAGE, "page": page})
+
+
+@ON_ENGINE
+def test_the_pushed_digest_is_deployed_and_a_failure_changes_nothing(shop, site, laptop):
+    write_all({"compose.yaml": PROJECT, ".env": "FILE=page", "web/Dockerfile": DOCKERFILE, "web/page": "1"})
+    assert laptop.deploy().out == "bundle/shop created\n"
+    before = shop.spec()
+    image = f"{site.registry}/shop/web@{Repository(site.registry, 'shop/web').list_tags()['latest']}"
+    assert [job["image"] for job in before["jobs"]] == [image, image]
+    assert laptop.deploy().out == "bundle/shop unchanged\n"
+    assert shop.rmctl("apply -f compose.yaml").out == "bundle/shop unchanged\n"
+
+    assert f"{ENGINE} login {site.private}" in shop.rmctl(laptop.apply.replace(site.registry, site.private)).err
     Path("web/page").unlink()
-    assert "cannot build web: podman exited with" in shop.rmctl(apply).err
+    assert f"cannot build web: {ENGINE} exited with" in shop.rmctl(laptop.apply).err
     assert shop.spec() == before
+    assert not OWN_TAG.search(laptop.run("images"))
+
+
+@ON_ENGINE
+def test_every_deployed_image_keeps_a_tag_and_latest_need_not_move(shop, site, laptop):
+    web, digests = Repository(site.registry, "shop/web"), []
+    for page in ("one", "two", "three"):
+        write_site(page)
+        if page == "three":
+            laptop.intercept('case "$*" in push*/shop/web) exit 1;; esac')
+        result = laptop.deploy()
+        digests.append(shop.spec()["jobs"][0]["image"].partition("@")[2])
+    tags = web.list_tags()
+    assert tags.pop("latest") == digests[1]
+    assert sorted(tags.values()) == sorted(digests)
+    assert all(map(OWN_TAG.fullmatch, tags))
+    assert f"warning: {web.name} may still name an older image" in result.err
+    assert laptop.deployed_files("web") == {"page": "three"}
+
+
+def write_base_and_web(*, base="", web="", uses="FROM shop-base"):
+    services = f"web: {{build: {{context: web, {web}}}, {PLATFORM}}}, base: {{build: base, {PLATFORM}, {base}}}"
+    write_all({"compose.yaml": f"services: {{{services}}}", "base/Dockerfile": COPY_PAGE, "base/page": "ours"})
+    write_all({"web/Dockerfile": f"{uses}\nCOPY app /\n", "web/app": "app"})
+
+
+def compete(laptop, verb):
+    """Have another checkout's build take the reusable names before each command with this verb."""
+    write_all({"other/Dockerfile": COPY_PAGE, "other/page": "theirs"})
+    laptop.run("build", "--tag=other", "other")
+    names = ("shop-base", f"{laptop.registry}/shop/base", f"{laptop.registry}/shop/web")
+    moves = "; ".join(f"{laptop.engine} tag other {name}" for name in names)
+    laptop.intercept(f'case "$*" in *--help) ;; {verb}*) {moves};; esac')
+
+
+@ON_ENGINE
+@pytest.mark.parametrize("verb", ["build", "push"])
+def test_a_concurrent_build_reaches_neither_an_image_nor_its_base(laptop, verb):
+    write_base_and_web(base="image: shop-base")
+    compete(laptop, verb)
+    laptop.deploy()
+    assert laptop.deployed_files("base") == {"page": "ours"}
+    assert laptop.deployed_files("web") == {"page": "ours", "app": "app"}
+
+
+@ON_ENGINE
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"base": "scale: 0", "web": "pull: true, additional_contexts: [x=service:base]", "uses": "FROM x"},
+        pytest.param({"uses": "ARG V=latest\nFROM shop-base:${V}"}, marks=pytest.mark.night),
+        pytest.param({"uses": "FROM scratch\nCOPY --from=shop-base /page /"}, marks=pytest.mark.night),
+    ],
+)
+def test_a_changed_base_is_deployed_and_an_unchanged_one_restarts_nothing(laptop, keys):
+    write_base_and_web(**keys)
+    laptop.deploy()
+    write("base/page", "changed")
+    laptop.deploy()
+    assert laptop.deployed_files("web") == {"page": "changed", "app": "app"}
+    assert laptop.deploy().out == "bundle/shop unchanged\n"
+
+
+@ON_ENGINE
+@pytest.mark.night
+def test_no_cache_builds_anew(laptop):
+    write_site("one")
+    laptop.deploy()
+    write("compose.yaml", f"services: {{web: {{build: {{no_cache: true}}, {PLATFORM}}}}}")
+    assert laptop.deploy().out.startswith("bundle/shop configured")
+
+
+@ON_ENGINE
+@ON_DOCKER
+def test_the_legacy_builder_uses_the_new_base_or_fails(shop, laptop, monkeypatch):
+    monkeypatch.setenv("DOCKER_BUILDKIT", "0")
+    write_base_and_web()
+    laptop.deploy()
+    assert laptop.deployed_files("web") == {"page": "ours", "app": "app"}
+    compete(laptop, "build")
+    assert 'another build has replaced "shop-base"' in shop.rmctl(laptop.apply).err
+    assert laptop.deployed_files("web") == {"page": "ours", "app": "app"}
+
+
+@ON_ENGINE
+@ON_DOCKER
+def test_another_builder_deploys_its_own_result(other_builder, laptop, monkeypatch):
+    write_base_and_web()
+    laptop.deploy()
+    write("base/page", "changed")
+    socket = other_builder.with_name("builder.sock")
+    environment = os.environ | {"DOCKER_HOST": f"unix://{other_builder}"}
+    with running_process([sys.executable, "-c", SERVE_BUILDER, str(socket)], environment, socket.with_name("proxy")):
+        until(socket.exists)
+        laptop.run("buildx", "create", "--name=other", "--driver=remote", f"unix://{socket}")
+        monkeypatch.setenv("BUILDX_BUILDER", "other")
+        assert "using remote driver" in laptop.deploy().err
+    assert laptop.deployed_files("web") == {"page": "changed", "app": "app"}
+
+
+@pytest.fixture
+def other_builder(tmp_path_factory):
+    with running_docker(tmp_path_factory.mktemp("builder"), containerd_store=True) as socket:
+        yield socket
+
+
+@ON_ENGINE
+@pytest.mark.night
+@pytest.mark.timeout(600)
+def test_ten_concurrent_applies_from_two_checkouts_each_deploy_their_own_content(shop, laptop):
+    for checkout in ("a", "b"):
+        services = f"web: {{build: {{context: web, args: [N]}}, {PLATFORM}}}, base: {{build: base, {PLATFORM}}}"
+        write(f"{checkout}/compose.yaml", f"name: shop\nservices: {{{services}}}")
+        write_all({f"{checkout}/base/Dockerfile": COPY_PAGE, f"{checkout}/base/page": checkout})
+        write(f"{checkout}/web/Dockerfile", "FROM shop-base\nARG N\nCOPY Dockerfile /$N\n")
+    rmctl = [sys.executable, "-m", "rmctl", "--server", f"http://127.0.0.1:{shop.server.port}", *laptop.apply.split()]
+    runs = {
+        (checkout, project): subprocess.Popen(
+            [*rmctl, "-n", project], cwd=checkout, env=os.environ | {"N": project}, stderr=subprocess.PIPE, text=True
+        )
+        for checkout in ("a", "b")
+        for project in (f"{checkout}{number}" for number in range(5))
+    }
+    errors = {key: run.communicate()[1] for key, run in runs.items()}
+    for (checkout, project), run in runs.items():
+        assert run.returncode == 0, errors[checkout, project]
+        files = laptop.deployed_files("web", project=project)
+        assert (files.keys(), files["page"]) == ({"page", project}, checkout)
+
+
+@pytest.mark.parametrize(
+    ("image", "registry", "asks"),
+    [
+        ("a.invalid/app", "b.invalid", True),
+        ("a.invalid/upstream/app", "a.invalid/me", True),
+        ("docker.io/me/app", "b.invalid", True),
+        ("a.invalid/app", "docker.io", True),
+        ("a.invalid/me/app:1", "a.invalid/me", False),
+        ("docker.io/me/app", "index.docker.io/me", False),
+    ],
+)
+def test_an_image_outside_the_registry_flag_is_confirmed_first(shop, monkeypatch, tmp_path, image, registry, asks):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    write("compose.yaml", f"services: {{web: {{build: ., image: '{image}'}}}}")
+    apply = f"apply -f compose.yaml --build --registry {registry}"
+    assert (f"warning: --build pushes to {image}, which `image` names" in shop.rmctl(apply).err) == asks
+    monkeypatch.setattr("sys.stdin", io.StringIO("n\n"))
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    assert ("nothing was changed" if asks else "needs Docker or Podman") in shop.rmctl(apply).err
 
 
 def test_nothing_is_built_without_an_explicit_registry_or_with_unknown_keys(shop, monkeypatch, tmp_path):
@@ -55,6 +279,9 @@ def test_nothing_is_built_without_an_explicit_registry_or_with_unknown_keys(shop
         ("build: .", "--build --registry team", "--registry: expected HOST[/PATH]"),
         ("build: .", "--build --registry https://a.invalid", "--registry: expected HOST[/PATH]"),
         ("build: {ssh: [default]}", "--build --registry a.invalid", "build.ssh: --build supports only"),
+        ("build: {additional_contexts: {a: ../a}}", "--build --registry a.invalid", "supports only service:NAME"),
+        ("build: {additional_contexts: [a=service:a]}", "--build --registry a.invalid", "a service that has `build`"),
+        ("build: {additional_contexts: [a=service:web]}", "--build --registry a.invalid", "own image: web -> web"),
         ("build: .", "--build --dry-run=server", "cannot be combined with --dry-run"),
     ]:
         write("compose.yaml", f"services: {{web: {{{service}}}}}")

@@ -9,6 +9,7 @@ from contextlib import nullcontext
 import anyio
 import pytest
 
+from rmctl.agent.containers import removal
 from rmctl.agent.containers.engine import Engine
 from rmctl.agent.containers.images import ImageManager, ImageRequest
 from rmctl.agent.start_request import Applied
@@ -77,6 +78,26 @@ def test_an_image_is_found_by_each_of_its_digests_after_its_tag_has_moved(app, p
     pull(app.name)
     app.delete(old)
     assert {pull(f"{app.name}@{digest}")[0] for digest in digests} == {old.digest}
+
+
+@pytest.mark.parametrize("name", ["{}:latest", "{}@{}"])
+def test_an_unused_image_is_removed_although_it_has_several_names(site, socket, pull, tmp_path, monkeypatch, name):
+    monkeypatch.setattr(removal, "DISK_USAGE_THRESHOLD", 0.0)
+    repositories = [Repository(site.registry, service) for service in ("web", "worker")]
+    names = [name.format(each.name, each.publish("one", as_list=False).digest) for each in repositories]
+    pull(names[0])
+
+    async def clean_up():
+        images = ImageManager(f"unix:{socket}", tmp_path / "images.json")
+        await images.refresh()
+        await images._offer_removable()
+        await images._remove(images.removable)
+
+    with Engine(socket) as engine:
+        list(engine.pull(names[1]))
+        before = {image.id for image in engine.list_images()}
+        anyio.run(clean_up)
+        assert len(before - {image.id for image in engine.list_images()}) == 1
 
 
 def has_cached_manifest(socket, image):

@@ -1,0 +1,100 @@
+"""Runs this computer's `docker` or `podman` command."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Sequence
+from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from rmctl.cli.errors import CliError
+from rmctl.cli.output.terminal import print_info, safe
+
+PUSHED_DIGEST = re.compile(r" digest: (sha256:[0-9a-f]{64}) size: ")
+REPRODUCIBLE = {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1"}
+"""An attestation has a timestamp, so every build would change the digest, and restart the service."""
+
+
+class EngineFailed(Exception):
+    """The engine has printed the reason."""
+
+
+class LocalEngine:
+    """The methods raise EngineFailed."""
+
+    def __init__(self, program: str) -> None:
+        self._program = program
+        self._read_help = cache(lambda verb: self._read(verb, "--help"))
+        self.name = Path(program).name
+
+    @classmethod
+    def find(cls) -> LocalEngine:
+        program = shutil.which("docker") or shutil.which("podman")
+        if program is None:
+            raise CliError("--build needs Docker or Podman on this computer, but neither is in PATH")
+        return cls(program)
+
+    @property
+    def _is_podman(self) -> bool:
+        """It may be installed as `docker`."""
+        return "--digestfile" in self._read_help("push")
+
+    def has_build_option(self, option: str) -> bool:
+        return option in self._read_help("build").split()
+
+    def build(self, options: Sequence[str], context: str) -> None:
+        """Without `--load`, a builder other than Docker's default keeps its result to itself."""
+        load = ["--load"] if self.has_build_option("--load") else []
+        self._run("build", *load, *options, context)
+
+    def push(self, image: str) -> str:
+        """Return the digest that the registry has, which can differ from the local image's."""
+        if self._is_podman:
+            with TemporaryDirectory() as directory:
+                file = Path(directory, "digest")
+                self._run("push", f"--digestfile={file}", image)
+                return file.read_text(encoding="ascii").strip()
+        if pushed := PUSHED_DIGEST.search(self._run("push", image)):
+            return pushed[1]
+        raise EngineFailed(f"{self.name} has not printed a digest")
+
+    def tag(self, image: str, name: str) -> None:
+        self._run("tag", image, name)
+
+    def untag(self, name: str) -> None:
+        """Remove a tag if it exists, but no layer that the next build could reuse. Does not raise."""
+        if self._is_podman:
+            self._read("untag", name, name)
+        else:
+            self._read("rmi", "--no-prune", name)
+
+    def read_id(self, image: str) -> str:
+        """Return an empty string if there is no such image."""
+        return self._read("image", "inspect", "--format={{.Id}}", image).strip()
+
+    def _read(self, *arguments: str) -> str:
+        command = [self._program, *arguments]
+        return subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", check=False
+        ).stdout
+
+    def _run(self, *arguments: str) -> str:
+        """Return the command's standard output, and show it on stderr, because scripts read that of `apply`."""
+        lines = []
+        with subprocess.Popen(
+            [self._program, *arguments],
+            env=REPRODUCIBLE | os.environ,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            errors="replace",
+        ) as process:
+            for line in process.stdout or ():
+                print_info(safe(line.rstrip()))
+                lines.append(line)
+        if process.returncode:
+            raise EngineFailed(f"{self.name} exited with {process.returncode}")
+        return "".join(lines)

@@ -1,0 +1,30 @@
+"""What the commands that do not build say about a compose file's `build`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from rmctl.cli.manifests.manifest import Manifest
+from rmctl.cli.output.terminal import safe
+from rmctl.resources.records.images import SHORT_DIGEST
+
+
+def kept_image_lines(bundle: Manifest) -> Iterator[str]:
+    for build in bundle.skipped_builds:
+        if build.kept_digest:
+            kept = f"keeping {build.kept_digest[:SHORT_DIGEST]}, which --build deployed"
+            yield safe(f"{bundle.name}/{build.job}: {kept}; pass --build to deploy new code")
+
+
+def would_build_lines(bundle: Manifest) -> Iterator[str]:
+    for build in bundle.skipped_builds:
+        line = f'{bundle.name}/{build.job}: `apply --build` would build "{build.context}"'
+        if build.kept_digest:
+            line += f"; without --build, it keeps {build.kept_digest[:SHORT_DIGEST]}, as shown here"
+        yield safe(line)
+
+
+def build_arguments(manifests: Sequence[Manifest]) -> list[str]:
+    """Return the flags without which the manifests cannot be applied."""
+    builds = (build for manifest in manifests for build in manifest.skipped_builds)
+    return ["--build", "--registry", "HOST"] if any(build.lacks_image for build in builds) else []
