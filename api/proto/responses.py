@@ -40,7 +40,7 @@ def parse_edge_report(requests: wire.Requests) -> EdgeReport:
 def _parse_responses(counts: wire.InstanceResponses, *, is_alone: bool) -> InstanceResponses:
     """Give a lone instance that serves most requests the benefit of whatever its edge cannot tell."""
     row = InstanceResponses(*(getattr(counts, name) for name in InstanceResponses._fields))
-    if not is_alone or Tally.of([row]).is_mostly_errors:
+    if not is_alone or Tally.of([row]).is_mostly_bad:
         return row
     if not counts.HasField("repeats"):
         row = row._replace(repeats=row.errors)

@@ -24,6 +24,7 @@ from rmctl.resources.commands import Name, quoted
 from rmctl.resources.instants import is_new
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_fields.dependencies import EntryKey
+from rmctl.resources.kinds.version_record import condemned_runs
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.status.endings import ending_of
@@ -176,7 +177,7 @@ def _update_warnings(change: BundleChange, job: Job, desired: JobSpec, *, is_cro
     request = Request("update", overlap=desired.migration_strategy != "stopThenStart")
     unready = {other.uid for other in change.removed if not is_serving(other)}
     siblings = [other for other in change.jobs.values() if other.uid != job.uid and other.uid not in unready]
-    is_condemned = any(job.status.run_fingerprint in each.failing_runs for each in change.bundle.status.versions or ())
+    is_condemned = job.status.run_fingerprint in condemned_runs(change.bundle.status.versions)
     match check_rules(Subject.of(job)._replace(is_condemned=is_condemned), siblings, request, Budget.of(change.bundle)):
         case Wait(reason="RunningToCompletion"):
             yield "is a run-to-completion job: it will finish with its old spec, and then run again with the new one"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Literal
 
 from pydantic import Field
@@ -45,3 +46,8 @@ class VersionRecord(Frozen):
     @property
     def is_marked(self) -> bool:
         return self.state == "failed" or bool(self.probe_failure or self.request_failure)
+
+
+def condemned_runs(records: Iterable[VersionRecord] | None) -> set[str]:
+    """Return the run fingerprints whose versions have failed clearly more requests than their predecessors."""
+    return {run for record in records or () for run in record.failing_runs}

@@ -64,13 +64,13 @@ class Tally(NamedTuple):
         return Tally(self.requests - self.unanswered - self.late - self.repeats, self.errors - self.repeats)
 
     @property
-    def is_mostly_errors(self) -> bool:
+    def is_mostly_bad(self) -> bool:
         return self.requests >= MIN_REQUESTS_FOR_MAJORITY and 2 * self.failures > self.requests
 
     @property
     def is_mostly_broken(self) -> bool:
-        """Like `is_mostly_errors`, but only of the requests that were answered."""
-        return Tally(self.requests - self.unanswered, self.errors).is_mostly_errors
+        """Like `is_mostly_bad`, but only of the requests that were answered."""
+        return Tally(self.requests - self.unanswered, self.errors).is_mostly_bad
 
     @property
     def is_healthy(self) -> bool:
@@ -84,7 +84,7 @@ class Tally(NamedTuple):
         """A route that has always answered slowly is working, but one that answers nothing is not."""
         if self.is_mostly_broken or MIN_REQUESTS_FOR_MAJORITY <= self.requests == self.errors + self.unanswered:
             return True
-        return self.is_mostly_errors and self.over(seconds).has_collapsed_from(usual)
+        return self.is_mostly_bad and self.over(seconds).has_collapsed_from(usual)
 
     def has_higher_rate_than(self, old: Tally) -> bool:
         # The rates are cross-multiplied, so that the boundary is exact.

@@ -37,6 +37,7 @@ from rmctl.resources.kinds.bundle import Bundle, Rollout
 from rmctl.resources.kinds.failover import Role, other_role
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.rollout import TrafficBaseline, TrafficVerdict
+from rmctl.resources.kinds.version_record import condemned_runs
 from rmctl.resources.model import updated
 from rmctl.resources.values import changed
 
@@ -206,7 +207,7 @@ def _judge_traffic(draft: _Draft) -> _Draft:
 
 
 def _mark_condemned_jobs(draft: _Draft) -> _Draft:
-    if not (runs := {run for record in draft.bundle.status.versions or () for run in record.failing_runs}):
+    if not (runs := condemned_runs(draft.bundle.status.versions)):
         return draft
     names = {name for name, job in draft.jobs.items() if job.status.run_fingerprint in runs}
     members = [changed(member, is_condemned=True) if member.name in names else member for member in draft.members]

@@ -46,4 +46,4 @@ def test_each_condition_has_its_boundary(worse, not_worse):
 
 
 def test_a_majority_needs_twenty_responses():
-    assert [each.is_mostly_errors for each in (Tally(20, 11), Tally(20, 10), Tally(19, 19))] == [True, False, False]
+    assert [each.is_mostly_bad for each in (Tally(20, 11), Tally(20, 10), Tally(19, 19))] == [True, False, False]

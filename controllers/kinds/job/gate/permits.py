@@ -19,6 +19,7 @@ from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import DisruptionCause, Job, Permit, Phase
 from rmctl.resources.kinds.job_fields.protection import protection_of
+from rmctl.resources.kinds.version_record import condemned_runs
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.records.task_rows import Slot
@@ -190,7 +191,7 @@ def subject_of(builder: DecisionBuilder) -> Subject:
         pending_change=disruption.pending_change_of(job, is_observed=True),
         keeps_spec=builder.stored is not None and not disruption.awaits_older_instance(job),
         rollout_hold=rollout_hold(builder),
-        is_condemned=any(job.status.run_fingerprint in record.failing_runs for record in builder.view.owner_versions),
+        is_condemned=job.status.run_fingerprint in condemned_runs(builder.view.owner_versions),
     )
 
 
