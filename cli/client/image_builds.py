@@ -132,7 +132,7 @@ def _build_and_push(
         options.append("--pull")
     print_info(safe(f"Building {bundle}/{build.service} for {build.platform}…"))
     cleanup.callback(engine.untag, name)  # a local tag would exempt the image from `docker image prune`
-    with _failing_as(f"cannot build {build.service}"), _offering(engine, bases) as contexts:
+    with _failing_as(f"cannot build {build.service}"), _offering(engine, build, bases) as contexts:
         engine.build([*options, *contexts], build.context)
     print_info(safe(f"Pushing {name}…"))
     hint = f"if the registry needs a password, run `{engine.name} login {registry_of(name)}`"
@@ -148,10 +148,13 @@ def _without_tag(image: str) -> str:
 
 
 @contextmanager
-def _offering(engine: LocalEngine, bases: Mapping[str, PushedImage]) -> Iterator[list[str]]:
+def _offering(engine: LocalEngine, build: ImageBuild, bases: Mapping[str, PushedImage]) -> Iterator[list[str]]:
     """Yield the options with which a build finds its bases by their names in its Dockerfile."""
     if engine.has_build_option("--build-context"):
-        yield [f"--build-context={name}=docker-image://{base.by_digest}" for name, base in bases.items()]
+        contexts = dict(bases)
+        if engine.is_podman:  # it looks a context up before it expands the variables
+            contexts |= {text: bases[name] for text, name in build.base_spellings.items()}
+        yield [f"--build-context={name}=docker-image://{base.by_digest}" for name, base in contexts.items()]
         return
     # Docker's legacy builder knows only tags, which another command can move.
     for name, base in bases.items():

@@ -39,7 +39,7 @@ class LocalEngine:
         return cls(program)
 
     @property
-    def _is_podman(self) -> bool:
+    def is_podman(self) -> bool:
         """It may be installed as `docker`."""
         return "--digestfile" in self._read_help("push")
 
@@ -53,7 +53,7 @@ class LocalEngine:
 
     def push(self, image: str) -> str:
         """Return the digest that the registry has, which can differ from the local image's."""
-        if self._is_podman:
+        if self.is_podman:
             with TemporaryDirectory() as directory:
                 file = Path(directory, "digest")
                 self._run("push", f"--digestfile={file}", image)
@@ -67,7 +67,7 @@ class LocalEngine:
 
     def untag(self, name: str) -> None:
         """Remove a tag if it exists, but no layer that the next build could reuse. Does not raise."""
-        if self._is_podman:
+        if self.is_podman:
             self._read("untag", name, name)
         else:
             self._read("rmi", "--no-prune", name)

@@ -13,21 +13,21 @@ FROM = re.compile(r"(?:--\S+ )*(?P<image>\S+)(?: AS (?P<stage>\S+))?", re.IGNORE
 SOURCE_FLAG = re.compile(r"(?:--|--mount=(?:\S*,)?)from=([^,\s]+)")
 
 
-def list_used_images(dockerfile: str, arguments: Mapping[str, str]) -> list[str]:
-    """Return the images in `FROM`, `COPY --from` and `RUN --mount`, without the file's own stages."""
+def find_used_images(dockerfile: str, arguments: Mapping[str, str]) -> dict[str, str]:
+    """Return the images in `FROM`, `COPY --from` and `RUN --mount` that are not stages, by their text in the file."""
     variables: dict[str, str] = {}
     stages: set[str] = set()
-    used: list[str] = []
+    used: dict[str, str] = {}
     for instruction, words in _instructions(dockerfile):
         if instruction == "ARG" and not used:  # a stage's own arguments cannot name an image
             for name, default in ARGUMENT.findall(" ".join(words)):
                 variables[name] = arguments.get(name, _expand(default, variables))
         elif instruction == "FROM" and (source := FROM.fullmatch(" ".join(words))):
-            used.append(_expand(source["image"], variables))
+            used[source["image"]] = _expand(source["image"], variables)
             stages.add((source["stage"] or "").lower())
         elif instruction in ("COPY", "RUN"):
-            used += (flag[1] for word in words if (flag := SOURCE_FLAG.match(word)))
-    return [image for image in dict.fromkeys(used) if image.lower() not in stages]
+            used |= {flag[1]: flag[1] for word in words if (flag := SOURCE_FLAG.match(word))}
+    return {text: image for text, image in used.items() if image.lower() not in stages}
 
 
 def _instructions(dockerfile: str) -> Iterator[tuple[str, list[str]]]:

@@ -35,6 +35,8 @@ class ImageBuild:
     pull: bool = False
     bases: Mapping[str, str] = field(default_factory=dict)
     """The services whose builds this one uses, by the name that its Dockerfile has for each."""
+    base_spellings: Mapping[str, str] = field(default_factory=dict)
+    """Those names by their text in the Dockerfile, which may have variables."""
     is_deployed: bool = True
     """False for a base that no job runs. It borrows the repository of an image that uses it, but not that tag."""
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
-from rmctl.cli.compose.dockerfiles import list_used_images
+from rmctl.cli.compose.dockerfiles import find_used_images
 from rmctl.cli.compose.image_build import BuildMode, ImageBuild
 from rmctl.cli.compose.long_syntax import REMOTE_CONTEXT
 from rmctl.cli.compose.translation import names
@@ -95,14 +95,16 @@ def _read_build(bundle: BundleDraft, service: Setting, image: str) -> ImageBuild
     arguments = {each.key: str(each.scalar.value) for each in build["args"].children if each.is_set}
     for argument in build["args"].children:
         bundle.warn_of_changed_number(argument)
-    bases: dict[str, str] = {}
+    used: dict[str, str] = {}
     if not REMOTE_CONTEXT.match(context):
         if context.partition("/")[0] == "~":
             context = bundle.project.home + context[1:]
         directory = bundle.project.directory / context
         context = str(directory)
         dockerfile = str(directory / dockerfile)
-        bases = dict(_find_bases(bundle, service, list_used_images(_read_dockerfile(dockerfile), arguments)))
+        used = find_used_images(_read_dockerfile(dockerfile), arguments)
+    bases = dict(_find_bases(bundle, service, used.values()))
+    bases |= {each.key: _named_service(bundle, each) for each in build["additional_contexts"].children}
     return ImageBuild(
         service=service.key,
         image=image,
@@ -113,7 +115,8 @@ def _read_build(bundle: BundleDraft, service: Setting, image: str) -> ImageBuild
         arguments=arguments,
         no_cache=build["no_cache"].flag,
         pull=build["pull"].flag,
-        bases=bases | {each.key: _named_service(bundle, each) for each in build["additional_contexts"].children},
+        bases=bases,
+        base_spellings={text: name for text, name in used.items() if name in bases},
     )
 
 
@@ -125,7 +128,7 @@ def _read_dockerfile(path: str) -> str:
         return ""
 
 
-def _find_bases(bundle: BundleDraft, service: Setting, used: list[str]) -> Iterator[tuple[str, str]]:
+def _find_bases(bundle: BundleDraft, service: Setting, used: Iterable[str]) -> Iterator[tuple[str, str]]:
     """Yield each used image that another service builds, and that service. An image may extend its own namesake."""
     own = _local_names(bundle, service)
     builders = [other for other in bundle.document["services"].children if other["build"].is_set]

@@ -170,7 +170,7 @@ def test_a_concurrent_build_reaches_neither_an_image_nor_its_base(laptop, verb):
     "keys",
     [
         {"base": "scale: 0", "web": "pull: true, additional_contexts: [x=service:base]", "uses": "FROM x"},
-        pytest.param({"uses": "ARG V=latest\nFROM shop-base:${V}"}, marks=pytest.mark.night),
+        {"uses": "ARG V=latest\nFROM shop-base:${V}"},
         pytest.param({"uses": "FROM scratch\nCOPY --from=shop-base /page /"}, marks=pytest.mark.night),
     ],
 )
@@ -216,7 +216,8 @@ def test_another_builder_deploys_its_own_result(other_builder, laptop, monkeypat
         until(socket.exists)
         laptop.run("buildx", "create", "--name=other", "--driver=remote", f"unix://{socket}")
         monkeypatch.setenv("BUILDX_BUILDER", "other")
-        assert "using remote driver" in laptop.deploy().err
+        assert re.search("Driver: +remote", laptop.run("buildx", "inspect"))
+        laptop.deploy()
     assert laptop.deployed_files("web") == {"page": "changed", "app": "app"}
 
 

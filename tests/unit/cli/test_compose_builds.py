@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.cli.compose.dockerfiles import list_used_images
+from rmctl.cli.compose.dockerfiles import find_used_images
 from rmctl.cli.compose.image_build import BuildMode
 from rmctl.cli.manifests.compose import read_compose
 from rmctl.cli.manifests.compose_options import ComposeOptions
@@ -25,7 +25,7 @@ from tests.support.compose_project import write
     ],
 )
 def test_the_images_of_a_dockerfile(dockerfile, images):
-    assert list_used_images(dockerfile, {"GIVEN": "given"}) == images
+    assert list(find_used_images(dockerfile, {"GIVEN": "given"}).values()) == images
 
 
 @pytest.fixture
