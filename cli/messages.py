@@ -58,6 +58,12 @@ KINDS_HINT = "run rmctl api-resources to list the available kinds"
 AUTHORITY_HINT = (
     "set RMCTL_AUTHORITY to the server's CA certificate; run `rmctl config authority` on the server to print it"
 )
+CONTEXT_AUTHORITY_HINT = (
+    'context "{name}" lacks this server\'s CA certificate; repeat {add} with --authority FILE, '
+    "where FILE is the output of `rmctl config authority` on the server"
+)
+CONTEXT_HINT = 'context "{name}" points to this address; {advice}'
+CONTEXT_ADVICE = "check that its server and any tunnel to it are running, or see `rmctl config contexts` for the others"
 STARTING_HINT = "a server (pid {pid}) is starting or stopping at this address; try again in a few seconds"
 EXITED_HINT = (
     "the server at this address has exited without shutting down, and its jobs keep running; "

@@ -127,7 +127,8 @@ class Session:
 
         context = self.context if self._may_use_context_credentials() else Context()
         credentials = {key: os.environ.get(name) or getattr(context, key) for key, name in CREDENTIAL_ENV_VARS.items()}
-        client = ApiClient(self.addresses, ClientCredentials(**credentials))
+        name = self.context.name if self._is_context_in_use() else None
+        client = ApiClient(self.addresses, ClientCredentials(**credentials, context=name))
         client.restart_wait_seconds = self.restart_wait_seconds
         return client
 
@@ -144,10 +145,11 @@ class Session:
 
         They are sent only if --context was given, or if the context lists every server in use.
         """
+        return self.flags.context is not None or self._is_context_in_use()
+
+    def _is_context_in_use(self) -> bool:
         server = self.context.server
-        return self.flags.context is not None or (
-            bool(server) and set(self.addresses) <= set(parse_addresses(str(server)))
-        )
+        return bool(server) and set(self.addresses) <= set(parse_addresses(str(server)))
 
     def kind(self, word: str) -> KindName:
         """Resolve a kind's name. `KIND/JOB`, with a job's wire name, resolves to `job` if that job exists."""

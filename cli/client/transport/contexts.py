@@ -28,6 +28,7 @@ class Context(NamedTuple):
     token: str | None = None
     authority: str | None = None
     certificate: str | None = None
+    name: str = ""
 
 
 def contexts_file() -> Path:
@@ -71,7 +72,7 @@ def find_context(name: str | None) -> Context:
     entry = contexts.get(selected) if isinstance(contexts, dict) else None
     if not isinstance(entry, dict):
         raise UsageError(messages.NO_CONTEXT.format(path=path, name=selected))
-    fields = {key: entry.get(key) for key in Context._fields}
+    fields = {key: entry.get(key) for key in Context._fields if key != "name"}
     invalid_key = next((key for key, value in fields.items() if value is not None and not isinstance(value, str)), None)
     if invalid_key is not None:
         problem = f"contexts.{selected}.{invalid_key}: expected a string"
@@ -80,7 +81,7 @@ def find_context(name: str | None) -> Context:
         from shlex import quote
 
         warn(messages.INSECURE_CONTEXTS_FILE.format(path=path, quoted=quote(str(path))))
-    return Context(**fields)
+    return Context(**fields, name=selected)
 
 
 def _parse(path: Path, data: bytes) -> dict[str, Any]:

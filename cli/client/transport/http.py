@@ -53,6 +53,8 @@ class ClientCredentials(NamedTuple):
     token: str | None = None
     authority: str | None = None
     certificate: str | None = None
+    context: str | None = None
+    """The name of the context that the addresses come from, for hints."""
 
 
 class Upload(NamedTuple):
@@ -368,7 +370,14 @@ class ApiClient:
         path = self.credentials.certificate
         if self.address.scheme == "https" and path and (problem := tls.find_date_problem(path, self._now())):
             return Unreachable(problem, hint="ask an admin for a new one, or issue it on the server's host")
-        return _ServerLost(messages.LOST.format(address=self.address, why=describe_connection_error(error)))
+        text = messages.LOST.format(address=self.address, why=describe_connection_error(error))
+        return _ServerLost(text, hint=self._silence_hint())
+
+    def _silence_hint(self) -> str:
+        """A tunnel accepts connections even if no server is behind it."""
+        if self.server.has_responded or not self.credentials.context:
+            return ""
+        return _context_hint(self.credentials.context)
 
     def _connect(self) -> HTTPConnection:
         """Retrying is safe for any request, because nothing has been sent yet."""
@@ -404,7 +413,7 @@ class ApiClient:
             unready.append(address)
         if not unready:
             kind = _ServerDown if any(isinstance(error, _ServerDown) for error in errors) else Unreachable
-            raise kind("; ".join(error.message for error in errors), hint=errors[0].hint)
+            raise kind("; ".join(error.message for error in errors), hint=errors[0].hint or self._silence_hint())
         self._prefer(unready[0])
         return self._connect_to(unready[0])
 
@@ -425,18 +434,16 @@ class ApiClient:
             connection.connect()
         except ssl.SSLCertVerificationError as error:
             text = messages.NOT_TRUSTED.format(address=address, why=error.verify_message)
-            raise Unreachable(text, hint=tls.verification_hint(error, address)) from None
+            raise Unreachable(text, hint=tls.verification_hint(error, address, self.credentials.context)) from None
         except ssl.SSLError as error:
-            text = (
-                messages.NOT_TLS.format(address=address)
-                if "WRONG_VERSION" in str(error)
-                else describe_connection_error(error)
-            )
-            raise Unreachable(text) from None
+            if "WRONG_VERSION" in str(error):
+                raise Unreachable(messages.NOT_TLS.format(address=address)) from None
+            text = messages.UNREACHABLE.format(address=address, why=_describe_failed_handshake(error))
+            raise Unreachable(text, hint=self._silence_hint()) from None
         except OSError as error:
             reason = messages.UNREACHABLE.format(address=address, why=describe_connection_error(error))
             kind = _ServerDown if _may_be_restarting(address, error) else Unreachable
-            failure = kind(reason, hint=_connection_hint(address, error))
+            failure = kind(reason, hint=_connection_hint(address, error, self.credentials.context))
             failure.errno = error.errno
             raise failure from None
         if connection.sock is not None:
@@ -483,7 +490,8 @@ class ApiClient:
             raise _ConnectionClosed(describe_connection_error(error)) from None
         except TimeoutError:
             why = f"no response within {timeout_seconds or RESPONSE_TIMEOUT_SECONDS:g} s"
-            raise Unreachable(messages.UNREACHABLE.format(address=self.address, why=why)) from None
+            text = messages.UNREACHABLE.format(address=self.address, why=why)
+            raise Unreachable(text, hint=self._silence_hint()) from None
         except HTTPException as error:
             raise self._not_http(error) from None
         except OSError as error:
@@ -602,21 +610,34 @@ def _may_be_restarting(address: ServerAddress, error: OSError) -> bool:
     return address.scheme != "unix" or os.access(Path(address.host).parent / "lock", os.F_OK)
 
 
-def _connection_hint(address: ServerAddress, error: OSError) -> str:
-    if address.scheme == "unix":
-        if pid := _starting_server_pid(address.host):
-            return messages.STARTING_HINT.format(pid=pid)
-        if isinstance(error, ConnectionRefusedError) and Path(address.host).is_socket():  # a shutdown removes it
-            return messages.EXITED_HINT
-        installed = find_installed_server()
-        if address == installed:
-            return messages.UNIT_HINT
-        if Path(address.host).parent == data_directory().absolute():
-            if _has_login_socket():
-                return messages.LOGIN_HINT
-            if installed is not None:
-                return messages.INSTALLED_HINT.format(address=installed)
-    return messages.START_HINT if address.is_local else ""
+def _connection_hint(address: ServerAddress, error: OSError, context: str | None) -> str:
+    """A context's local address may be a tunnel's, so only a server's lock file shows that one belongs here."""
+    advice = _find_socket_advice(address, error) if address.scheme == "unix" else None
+    if not context:
+        return advice or (messages.START_HINT if address.is_local else "")
+    if advice and (address == find_installed_server() or os.access(Path(address.host).parent / "lock", os.F_OK)):
+        return _context_hint(context, advice)
+    return _context_hint(context)
+
+
+def _context_hint(context: str, advice: str = messages.CONTEXT_ADVICE) -> str:
+    return messages.CONTEXT_HINT.format(name=context, advice=advice)
+
+
+def _find_socket_advice(address: ServerAddress, error: OSError) -> str | None:
+    if pid := _starting_server_pid(address.host):
+        return messages.STARTING_HINT.format(pid=pid)
+    if isinstance(error, ConnectionRefusedError) and Path(address.host).is_socket():  # a shutdown removes it
+        return messages.EXITED_HINT
+    installed = find_installed_server()
+    if address == installed:
+        return messages.UNIT_HINT
+    if Path(address.host).parent == data_directory().absolute():
+        if _has_login_socket():
+            return messages.LOGIN_HINT
+        if installed is not None:
+            return messages.INSTALLED_HINT.format(address=installed)
+    return None
 
 
 def _has_login_socket() -> bool:
@@ -635,6 +656,13 @@ def _starting_server_pid(path: str) -> int | None:
         return int(json.loads(lock.read_text(encoding="utf-8"))["pid"]) if locked else None
     except (OSError, ValueError, KeyError, TypeError):
         return None
+
+
+def _describe_failed_handshake(error: ssl.SSLError) -> str:
+    """The `errno` of such an error is OpenSSL's, not the system's."""
+    if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError):
+        return "the connection was closed during the TLS handshake"
+    return f"the TLS handshake failed: {safe(str(error))}"
 
 
 def describe_connection_error(error: Exception) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import ssl
 from contextlib import suppress
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 from rmctl.api.pinned_authority import fetch_extension
 from rmctl.cli import messages
 from rmctl.cli.client.transport.address import ServerAddress
+from rmctl.cli.client.transport.contexts import CREDENTIAL_ENV_VARS
 
 NAME_MISMATCH = (62, 64)
 """OpenSSL verification codes for a host name mismatch and an IP address mismatch."""
@@ -27,10 +29,17 @@ def trusting(authority: str | None, address: ServerAddress) -> ssl.SSLContext:
     return context
 
 
-def verification_hint(error: ssl.SSLCertVerificationError, address: ServerAddress) -> str:
+def verification_hint(error: ssl.SSLCertVerificationError, address: ServerAddress, context: str | None) -> str:
+    """`context` names the context that the address comes from, if any."""
     if error.verify_code in NAME_MISMATCH:
         return NAME_HINT.format(host=address.host.strip("[]"))
-    return DATE_HINT if error.verify_code in OUT_OF_DATE else messages.AUTHORITY_HINT
+    if error.verify_code in OUT_OF_DATE:
+        return DATE_HINT
+    if not context or os.environ.get(CREDENTIAL_ENV_VARS["authority"]):  # the variable overrides the context
+        return messages.AUTHORITY_HINT
+    from rmctl.resources.commands import quoted
+
+    return messages.CONTEXT_AUTHORITY_HINT.format(name=context, add=quoted("config add", context))
 
 
 def find_date_problem(path: str, now: float) -> str | None:

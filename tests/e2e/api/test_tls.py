@@ -182,6 +182,17 @@ def test_a_token_authenticates_on_the_tls_listener(listeners):
     assert "hint: set RMCTL_AUTHORITY" in unknown.err
 
 
+def test_a_context_without_the_ca_is_told_the_flag_that_adds_it(listeners, tmp_path):
+    address, config = f"https://127.0.0.1:{listeners.secure}", {"RMCTL_CONFIG": str(tmp_path / "config.toml")}
+    assert listeners.rmctl(address, "config", "add", "prod", "--address", address, **config).code == 0
+    refused = listeners.rmctl(address, "get", "pools", RMCTL_AUTHORITY="", **config)
+    assert refused.code == 4
+    assert refused.err.splitlines()[1] == (
+        'hint: context "prod" lacks this server\'s CA certificate; repeat `rmctl config add prod` with '
+        "--authority FILE, where FILE is the output of `rmctl config authority` on the server"
+    )
+
+
 @pytest.mark.req("B103")
 def test_a_tls_mismatch_between_client_and_listener_is_explained(listeners):
     def get_pools(server: str) -> tuple[int, str]:

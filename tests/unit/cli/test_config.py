@@ -150,10 +150,10 @@ def test_contexts_can_be_added_selected_listed_and_removed(rmctl: Rmctl, tmp_pat
     path = Path(os.environ["RMCTL_CONFIG"])
     assert path.stat().st_mode & 0o777 == 0o600
     assert find_context(None) == Context(
-        "https://manager.example:7443", None, "s3cret", str(Path("ca.pem").absolute()), None
+        "https://manager.example:7443", None, "s3cret", str(Path("ca.pem").absolute()), None, "office"
     )
     assert rmctl("config", "use", "here").code == 0
-    assert find_context(None) == Context("unix:/run/x.sock", "blue")
+    assert find_context(None) == Context("unix:/run/x.sock", "blue", name="here")
     rows = [line.split() for line in rmctl("config", "contexts").out.splitlines()[1:]]
     assert rows == [["*", "here", "unix:/run/x.sock", "blue"], ["office", "https://manager.example:7443", "-"]]
     listed = rmctl("config", "contexts", "-o", "json")
