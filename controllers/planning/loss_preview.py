@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
@@ -11,6 +11,7 @@ from rmctl.controllers.cloud.failed_launches import launch_problems
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.job.core.restart_policy import restart_limit
 from rmctl.controllers.planning.explanation import advice_of, explain
+from rmctl.controllers.planning.image_sources import ImageSources, describe_lost_image, is_local_build
 from rmctl.controllers.planning.sandbox import Sandbox
 from rmctl.controllers.planning.survival import describe_brake
 from rmctl.controllers.planning.traffic_preview import TrafficPreview
@@ -128,8 +129,19 @@ class _Report:
         self._limited_instances = [name for name in nodes if self._is_limited(sandbox.fleet.nodes.by_name[name])]
         self._advised = 0
         self._traffic = TrafficPreview(sandbox, nodes, reader)
+        self._image_paths = dict(self._list_images_at_risk(reader))
+        """What each job whose image no other node has needs for a pull. Empty for a local build."""
+        self._stranded: dict[Ref, Job] = {}
+        """The jobs that would lack their image. They start in the sandbox, where every pull succeeds."""
         sandbox.jobs.clear()
         sandbox.assumptions.boot_seconds.clear()
+
+    def _list_images_at_risk(self, reader: FleetReader) -> Iterator[tuple[Ref, frozenset[Ref]]]:
+        sources = ImageSources(reader, self._sandbox.fleet)
+        for job in (found for found in map(reader.find, self._homes) if isinstance(found, Job)):
+            needed = sources.list_needed(job)
+            if (needed or is_local_build(job)) and not sources.has_copy(job, self._nodes):
+                yield job.ref, needed
 
     def _is_limited(self, node: Node) -> bool:
         """Return True for a cloud instance that counts towards a limit for as long as it exists."""
@@ -146,6 +158,7 @@ class _Report:
         refs = sorted({*self._homes, *restarted, *users}, key=lambda ref: (ref.project, ref.name))
         found = (job for ref in refs if isinstance(job := reader.find(ref), Job))
         jobs = [job for job in found if not job.spec.node_service and job.spec.active and not job.deleting]
+        traffic = self._strand_jobs_without_image(reader, jobs)
         rows = [self._row(reader, job) for job in jobs]
         down = (job for job, row in zip(jobs, rows, strict=True) if row["outcome"] == "down")
         pools = self._pools.values()
@@ -169,9 +182,28 @@ class _Report:
                     "keptInstances": self._limited_instances if any("wouldFit" in row for row in rows) else [],
                 },
             }
-            | ({"traffic": traffic} if (traffic := list(self._traffic.rows(reader))) else {})
+            | ({"traffic": traffic} if traffic else {})
             | ({"incomplete": sandbox.problem} if sandbox.problem else {})
         )
+
+    def _strand_jobs_without_image(self, reader: FleetReader, jobs: Sequence[Job]) -> list[Document]:
+        """Return the rows for the traffic. A stranded job takes its routes down, and one may lead to a registry."""
+        at_risk = [job for job in jobs if job.ref in self._image_paths and job.status.phase == "running"]
+        while True:
+            traffic = list(self._traffic.rows(reader, self._stranded.values()))
+            down = {(row["name"], row["project"]) for row in traffic if row["outcome"] == "down"}
+            more = {job.ref: job for job in at_risk if job.ref not in self._stranded and self._lacks_image(job, down)}
+            if not more:
+                return traffic
+            self._stranded |= more
+
+    def _lacks_image(self, job: Job, down: Collection[tuple[str, str]]) -> bool:
+        if job.status.node in self._nodes:  # it is being held there
+            return False
+        if is_local_build(job):
+            return job.status.node not in self._sandbox.launches  # a machine image may include it
+        needed = self._image_paths[job.ref]
+        return any(ref.name in self._nodes if ref.kind == "node" else (str(ref), ref.project) in down for ref in needed)
 
     def _row(self, reader: FleetReader, job: Job) -> Document:
         """`outcome` is back, down, idle (it would not be running anyway) or unknown."""
@@ -183,6 +215,8 @@ class _Report:
         ]
         row: Document = {"job": job_display_name(job.name), "project": job.project, "node": self._homes.get(job.ref)}
         row |= {"volumes": [to_display_name("volume", volume.name) for volume in volumes]}
+        if job.ref in self._stranded:
+            return row | {"outcome": "down", "reason": describe_lost_image(job)}
         alive = [each.node for each in reader.allocations(uid=job.uid) if each.node not in sandbox.assumptions.dead]
         home = sandbox.fleet.nodes.by_name.get(self._homes.get(job.ref, ""))
         if alive and job.spec.tasks is not None and home is not None and home.status.lost_at is not None:
@@ -236,7 +270,8 @@ class _Report:
 
     def _has_ready_peer(self, reader: FleetReader, job: Job) -> bool:
         peers = peers_of(job, reader.bundle_jobs(job.spec.bundle, job.project), with_stopped=True)
-        return job.spec.runs_to_completion or any(peer.uid != job.uid and is_serving(peer) for peer in peers)
+        others = (peer for peer in peers if peer.uid != job.uid and peer.ref not in self._stranded)
+        return job.spec.runs_to_completion or any(map(is_serving, others))
 
     def _volume(self, volume: Volume) -> Document:
         document = {"name": to_display_name("volume", volume.name), "project": volume.project, "node": volume.node}

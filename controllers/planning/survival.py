@@ -21,6 +21,7 @@ from rmctl.controllers.kinds.job.core.kept_spec import as_restarted
 from rmctl.controllers.kinds.job.core.restart_policy import recent_restarts, restart_limit
 from rmctl.controllers.kinds.job.place.scheduling import seed_of
 from rmctl.controllers.planning.explanation import request_of
+from rmctl.controllers.planning.image_sources import ImageSources
 from rmctl.controllers.scheduling.preemption import schedule_preempting
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import Ask, Granted, Trial, recovery_order
@@ -94,6 +95,7 @@ class SurvivalCheck:
         self._provisioner = replace(reader.provisioner(pool), closed=closed)
         self._bundles: dict[tuple[str, str], Sequence[Job]] = {}
         """The jobs of the bundles in the current case."""
+        self._images = ImageSources(self._reader, fleet)
         self._now, self._launch_problems = reader.now, launch_problems(pool)
         names = (node.name for node in fleet.nodes.list_all(pool.name) if node.status.phase == "running")
         self.nodes = [node for name in names if (node := self._view.node(name)) is not None]
@@ -136,7 +138,8 @@ class SurvivalCheck:
         is_plain = (
             not obstacles and self._is_plain_loss(case, trial) and all(self._is_plain(job, placed) for job in jobs)
         )
-        needs_preview = bool(covered) and not is_plain
+        may_lose_image = any(self._images.may_lose(job, case.nodes, has_edge=has_edge) for job in recoverable)
+        needs_preview = bool(covered) and (may_lose_image or not is_plain)
         return SurvivalOutcome(
             case, targets, stranded, others.difference(placed), _failure_of(stranded), has_edge, doubt, needs_preview
         )

@@ -13,8 +13,10 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.address import Address, AddressStatus
 from rmctl.resources.kinds.drain import DrainStatus, StayingAddress
 from rmctl.resources.kinds.edge import service_name
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node_service import PROJECT
 from rmctl.resources.kinds.route import HTTP, Route
+from rmctl.resources.names import Ref, job_ref
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.proxies import REQUEST_DRAIN_SECONDS
 
@@ -40,24 +42,27 @@ class TrafficPreview:
         if nodes - self._lost:
             self._back_at.setdefault(resource.ref, reconcile.reader.now)
 
-    def rows(self, reader: FleetReader) -> Iterator[Document]:
+    def rows(self, reader: FleetReader, stranded: Collection[Job]) -> Iterator[Document]:
+        """`stranded` are the jobs that are running in the sandbox, but could not really start."""
         for address in self._addresses:
             after = reader.by_name(Address, address.name) or address
-            yield {"name": str(address.ref), "project": address.project} | self._address_outcome(after)
+            yield {"name": str(address.ref), "project": address.project} | self._address_outcome(after, stranded)
         front = find_edge_address(reader)
         for route in self._routes:
-            outcome = self._route_outcome(reader.by_name(Route, route.name, route.project) or route, front)
+            outcome = self._route_outcome(reader.by_name(Route, route.name, route.project) or route, front, stranded)
             yield {"name": str(route.ref), "project": route.project} | outcome
 
-    def _address_outcome(self, address: Address) -> Document:
-        if (holders := set(address.status.holders) - self._lost) and address.ref in self._back_at:
+    def _address_outcome(self, address: Address, stranded: Collection[Job]) -> Document:
+        unserved = {job.status.node for job in stranded if job.spec.address == address.name}
+        if (holders := set(address.status.holders) - self._lost - unserved) and address.ref in self._back_at:
             return self._back(self._back_at[address.ref], holders)
         if others := {node: each for node, each in address.status.obstacles.items() if node not in self._lost}:
             return self._down(f"no edge node can take it: {describe_obstacles(address.spec, others)}")
         return self._down(NO_JOB)
 
-    def _route_outcome(self, route: Route, front: Address | None) -> Document:
-        edges, backends = self._edges[route.spec.proxy], _backends(route) - self._lost
+    def _route_outcome(self, route: Route, front: Address | None, stranded: Collection[Job]) -> Document:
+        edges = self._edges[route.spec.proxy]
+        backends = _backends(route, without={job.ref for job in stranded}) - self._lost
         if not edges or (self._front is not None and edges.isdisjoint(self._front.status.holders)):
             return {"outcome": "idle", "reason": "is already unreachable"}
         if edges <= self._lost:
@@ -138,5 +143,6 @@ def _edge_nodes(proxy: str, reader: FleetReader) -> set[str]:
     return {job.spec.job_name for job in jobs if job.spec.proxy and is_serving(job)}
 
 
-def _backends(route: Route) -> set[str]:
-    return {place.node for place in route.spec.backends if route.spec.is_ready}
+def _backends(route: Route, without: Collection[Ref] = ()) -> set[str]:
+    places = route.spec.backends if route.spec.is_ready else ()
+    return {place.node for place in places if not without or job_ref(place.job, route.project) not in without}
