@@ -153,7 +153,7 @@ def accept_hello(
         for instance in hello.instances:
             survivors.record(tx, instance, hello.stamps.get(instance.id, ""))
     superseded = _store_instances(tx, hello, allocations, missing)
-    retry_refused_jobs(tx, hello, before)
+    retry_refused_jobs(tx, hello, before, is_joining=identity.joined)
     enqueue_new_volumes(tx, hello, allocations)
     unchanged = before is not None and not restarted and before.inventory == hello.inventory
     is_current = unchanged and node.status.phase == "running" and not node.status.is_unheard

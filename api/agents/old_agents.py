@@ -57,9 +57,10 @@ def _missing_variables(start: StartJob) -> dict[str, str]:
     return {name: value for name, value in variables.items() if value}
 
 
-def retry_refused_jobs(tx: Tx, hello: Hello, before: NodeFacts | None) -> None:
-    """If the agent's version has changed, let the jobs that it rejected retry its node immediately."""
-    if before is None or before.inventory.agent_version == hello.inventory.agent_version:
+def retry_refused_jobs(tx: Tx, hello: Hello, before: NodeFacts | None, *, is_joining: bool) -> None:
+    """If the agent was upgraded or has joined anew, let the jobs that its node rejected retry it immediately."""
+    is_upgraded = before is not None and before.inventory.agent_version != hello.inventory.agent_version
+    if not (is_upgraded or is_joining):
         return
     for uid in effects.owners_of_lacking_starts(tx, hello.node, tx.now - REFUSAL_SECONDS):
         job = resources.by_uid(tx, uid)

@@ -252,6 +252,10 @@ class FleetReader(Reader):
         """
         return self._fleet.unconnected_nodes(pool)
 
+    def lost_nodes(self, pool: str) -> dict[str, Node]:
+        """Return the pool's lost nodes by name. This scans the pool."""
+        return {node.name: node for node in self._fleet.nodes.list_all(pool) if node.status.phase == "lost"}
+
     def pending_reservations(self, pool: str, own: Ref) -> Sequence[Reservation]:
         """Return the pool's pending reservations, oldest first.
 

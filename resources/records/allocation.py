@@ -22,7 +22,8 @@ POOL_CORDONS = (BEING_REPLACED, ROLLOUT_HALTED)
 UNREACHABLE = "unreachable"
 STOPPING = "stopping old instances"
 """The NoSchedule reason that takes over from `UNREACHABLE` until the instances that were given up have exited."""
-UNUSABLE = (UNREACHABLE, STOPPING, "no inventory", "terminating", "not ready")
+TERMINATING = "terminating"
+UNUSABLE = (UNREACHABLE, STOPPING, "no inventory", TERMINATING, "not ready")
 """NoSchedule reasons that rule out all work. Node services run on any other node, even a drained one."""
 Tenure = Literal["borrowed", "adopted"]
 """`borrowed`: a reservation needs the capacity from `ends_at`, and the job gives way before then. `adopted`: the job is

@@ -30,7 +30,7 @@ from rmctl.controllers.workloads.rollout.cause import helpful_undo
 from rmctl.resources import conditions
 from rmctl.resources.commands import Name, command, quoted
 from rmctl.resources.durations import format_duration
-from rmctl.resources.instants import rfc3339, utc_time
+from rmctl.resources.instants import next_after, rfc3339, utc_time
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import RETRY_INTERVAL_SECONDS, Clock, Job, LastExit, Run
 from rmctl.resources.kinds.job_entry import LOOPBACK
@@ -46,6 +46,8 @@ from rmctl.resources.reasons import PROTECTED, QUEUED, meaning_of
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.attempts import describe_attempt, generation_of, owner_generations
 from rmctl.resources.records.blobs import short_digest
+from rmctl.resources.records.effect import PULL_REFUSED
+from rmctl.resources.records.effect_kinds import PULL_IMAGE
 from rmctl.resources.records.exits import exit_status
 from rmctl.resources.records.images import SHORT_DIGEST
 from rmctl.resources.records.local_times import format_local_time
@@ -170,7 +172,7 @@ class JobPresenter(Presenter[Job]):
         if _is_unschedulable(job) and (steps := node_data.next_steps(tx, job)):
             return Findings(sections, steps)
         if plan is not None and plan.command and _is_unschedulable(job) and not machines.backoffs_for(tx, job).rows:
-            return Findings(sections, (plan.command,))
+            return Findings(sections, (*_retry_steps(tx, job), plan.command))
         if self.ready.status != "True" and (rollout := machines.halted_rollout(tx, job)).rows:
             return Findings([rollout, *sections], (command("why", Ref("pool", job.spec.pool)),))
         default_steps = next_steps(tx, job) if migration is None else moves.next_steps(tx, migration, job)
@@ -406,6 +408,7 @@ def _evidence(tx: Tx, job: Job, migration: Migration | None) -> Iterator[Section
     yield from [moves.must_leave(tx, job)] if migration is None else moves.sections(tx, migration)
     if (deferred := job.status.deferred) is not None:
         yield Section("deferred", "Deferred", ((deferred.cause, deferred.reason, deferred.message),))
+        yield _next_pull(tx, job)
     yield _pending_change(tx, job)
     yield final_limit(tx, job)
     yield deadlines.deadline_section(tx, job)
@@ -424,6 +427,13 @@ def _evidence(tx: Tx, job: Job, migration: Migration | None) -> Iterator[Section
     if job.status.node and (ready := conditions.find(job.status.conditions, "Ready")) and ready.status == "True":
         yield Section("history", "Startup timeline", history.steps(tx, job))
         yield Section("choice", "Why this node", history.placement_rows(tx, job))
+
+
+def _next_pull(tx: Tx, job: Job) -> Section:
+    """The nodes repeat an update's refused pulls at their own pace, so the job's status does not have the time."""
+    refused = (each for each in effects.list_of(tx, job.uid) if each.code == PULL_REFUSED and each.kind == PULL_IMAGE)
+    at = next_after(tx.now, (each.available_at for each in refused if not (each.final or each.cancelled)))
+    return Section("next-pull", "Next try", () if at is None else (f"the pull is repeated at {utc_time(at)}",))
 
 
 def final_limit(tx: Tx, job: Job) -> Section:
@@ -516,7 +526,7 @@ def _steps_for_reason(tx: Tx, job: Job) -> tuple[str, ...]:
         case "Provisioning" if job.status.node:
             return (command("get", f"node/{job.status.node}", "-w"),)
         case "NoFit" | "Provisioning":
-            return (command("edit", job.belongs_to), _add_capacity_command(tx, job))
+            return (*_retry_steps(tx, job), command("edit", job.belongs_to), _add_capacity_command(tx, job))
         case _ if health.meaning.is_refusal:
             return (remedies.restart_job(tx, job),)
         case "RunFailed":
@@ -531,6 +541,13 @@ def _steps_for_reason(tx: Tx, job: Job) -> tuple[str, ...]:
             return (command("start", Name(job.ref)),)
         case _:
             return (command("logs", Name(job.ref), "-f"),) if job.status.node else (command("describe", job.ref),)
+
+
+def _retry_steps(tx: Tx, job: Job) -> tuple[str, ...]:
+    """A job that is waiting for another node may need only a second try on those that have rejected it."""
+    if job.status.node or not job.status.recent_refusals(tx.now):
+        return ()
+    return (remedies.restart_job(tx, job, "retries the nodes that rejected it"),)
 
 
 def _steps_for_halt(tx: Tx, job: Job) -> tuple[str, ...]:

@@ -95,13 +95,20 @@ def _second_chances(
     if status.plans or not fallbacks:
         fallbacks |= view.unconnected - refused
     if now is not None and status.plans:
-        # More retries would keep a cloud instance from ever becoming idle.
-        retriable = (refusal for refusal in refusals if not (refusal.machine_image and refusal.repeated))
-        fallbacks |= {refusal.node for refusal in retriable if now - refusal.at >= REFUSED_RETRY_SECONDS}
+        fallbacks |= {node for node, at in retry_times(refusals).items() if now >= at}
     if status.excluded_cause == "refused":
         fallbacks |= (avoided & {launch.node for launch in status.launches}) - refused
     is_gang = job.spec.gang_size is not None  # it cannot afford to avoid a node for a transient reason
     return fallbacks | (avoided - {refusal.node for refusal in status.refusals} if is_gang else frozenset())
+
+
+def retry_times(refusals: Sequence[Refusal]) -> dict[str, float]:
+    """Return when each node that has refused the job may be tried again.
+
+    A cloud instance gets one retry, since more would keep it from ever becoming idle.
+    """
+    retriable = (refusal for refusal in refusals if not (refusal.machine_image and refusal.repeated))
+    return {refusal.node: refusal.at + REFUSED_RETRY_SECONDS for refusal in retriable}
 
 
 def _data_of_group(job: Job, view: JobView) -> str | None:

@@ -92,12 +92,13 @@ def describe_refusals(refusals: Sequence[Refusal]) -> str:
     return "; ".join((*grouped, *(refusal.reason for refusal in refusals if refusal.account)))
 
 
-def missing_program(job: Job, refusals: Sequence[Refusal]) -> str:
+def missing_program(job: Job, refusals: Sequence[Refusal], retry_at: float | None = None) -> str:
     """Describe the rejected starts and suggest a fix."""
     remedy = NEW_INSTANCE_REMEDY if any(refusal.machine_image for refusal in refusals) else REMEDIES[cause_of(refusals)]
     if job.spec.exact_image and cause_of(refusals) == "NoImage":
         remedy = "The undo needs this image; `apply --pull` would use the tag instead. Make it available again"
-    return f"{describe_refusals(refusals)}. {remedy}, then run `{retry_command(job)}` to retry immediately"
+    next_try = "" if retry_at is None else f" The next try is at {utc_time(retry_at)}."
+    return f"{describe_refusals(refusals)}.{next_try} {remedy}, then run `{retry_command(job)}` to retry immediately"
 
 
 def cause_of(refusals: Sequence[Refusal]) -> JobReason:

@@ -215,6 +215,8 @@ class JobView:
     evicting: Mapping[str, float] = field(default_factory=dict)
     """Nodes whose forced drain has timed out or whose machine is being terminated, mapped to the Unix time at which
     that began. Jobs that remain on them are evicted."""
+    lost_nodes: Mapping[str, Node] = field(default_factory=dict)
+    """The lost nodes of the job's pool. Read only while the job may have to be placed after a refused start."""
     waiting_jobs: int = 0
     """The number of jobs in the pool that are waiting for a node."""
     outranked: bool = False
@@ -333,6 +335,7 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
         migrations=migrations,
         slots=reader.move_slots(job) if moves else (),
         abandoned=frozenset(_abandoned(migrations, job.status.node, reader)),
+        lost_nodes=reader.lost_nodes(job.spec.pool) if _is_refused(job, siblings) else {},
         waiting_jobs=reader.waiting_jobs(job.spec.pool),
         outranked=reader.is_outranked(job),
         turn=None if job.spec.node_service else reader.turn(job),
@@ -601,6 +604,12 @@ def _abandoned(migrations: Iterable[Migration], node: str | None, reader: FleetR
             drain = reader.by_name(Drain, node)
             if drain is None or drain.uid != uid or not drain.is_active:
                 yield migration.name
+
+
+def _is_refused(job: Job, siblings: Sequence[Job]) -> bool:
+    """A gang's leader also acts on the refusals of the other members."""
+    members = siblings if job.spec.gang_size else ()
+    return job.status.phase != "running" and any(each.status.refusals for each in (job, *members))
 
 
 def _interruptions(names: Iterable[str], reader: FleetReader) -> dict[str, Interruption]:

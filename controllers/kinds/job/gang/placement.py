@@ -204,5 +204,6 @@ def _diagnose(
     is_stuck = never_fits and bool(builder.status.refusals) and fits_when_empty(anywhere, fleet, policy)
     if is_stuck:  # a cordoned node may have what the others lack
         rejections = plan(requests[0], fleet, policy).rejections
-        is_stuck = all(rejection.filter != "schedulable" for rejection in rejections)
+        closed = (fleet.node(rejection.node) for rejection in rejections if rejection.filter == "schedulable")
+        is_stuck = not any(placement.may_fit_later(builder, requests[0], node) for node in closed)
     return placement.Failure(NO_CAPACITY, "NoFit", no_fit.describe(fleet, policy, reason), is_stuck)

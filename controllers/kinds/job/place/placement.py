@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -13,6 +14,7 @@ from rmctl.controllers.kinds.job.core.conversions import (
     allocation_for,
     placement_event,
     reservation_of,
+    retry_times,
     with_placement,
 )
 from rmctl.controllers.kinds.job.core.decision import LARGE_BACKLOG, DecisionBuilder
@@ -38,19 +40,21 @@ from rmctl.controllers.messages import missing_pool, starting_over
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import Granted, NoFit
 from rmctl.controllers.scheduling.turn import TooLarge
-from rmctl.placement import FleetView, Placed, PoolPolicy, Provision, Request, Unschedulable, place, plan
+from rmctl.placement import FleetView, NodeView, Placed, PoolPolicy, Provision, Request, Unschedulable, place, plan
 from rmctl.placement.explain.explanation import edge_port_clause
+from rmctl.placement.filters import DEDICATED, may_host_with_devices
 from rmctl.placement.nomination import may_fit_unschedulable_node
 from rmctl.placement.result import NO_CAPACITY, NOT_ADMITTED, after_lost_races
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import earliest, next_after, rfc3339
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import Job, Refusal
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.kinds.reservation import ref_within
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.reasons import Reason
+from rmctl.resources.records.allocation import TERMINATING, is_available
 from rmctl.resources.records.effect_kinds import CHECK_PROGRAM
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import SKIPPED
@@ -453,7 +457,24 @@ def _needs_program(builder: DecisionBuilder, request: Request, fleet: FleetView,
     excluded = {node: why for node, why in request.excluded.items() if node not in refused}
     result = plan(changed(request, excluded=excluded), fleet, policy)
     fits = not isinstance(result.outcome, Unschedulable)
-    return fits and not any(rejection.filter in TRANSIENT_FILTERS for rejection in result.rejections)
+    rejected = (rejection.node for rejection in result.rejections if rejection.filter in TRANSIENT_FILTERS)
+    return fits and not any(may_fit_later(builder, request, fleet.node(name)) for name in rejected)
+
+
+def may_fit_later(builder: DecisionBuilder, request: Request, node: NodeView | None) -> bool:
+    """Return True if the node is expected to stay or return, and might host the job once it is empty and uncordoned.
+
+    A stall ends if a node fits after all. A missing path fails the job for good, so for that, a timeout is not enough.
+    """
+    if node is None:
+        return False
+    lost = builder.view.lost_nodes.get(node.name)
+    if any(refusal.path for refusal in builder.status.refusals):
+        return lost is None or not lost.status.given_up
+    if lost is not None or TERMINATING in node.no_schedule:
+        return False
+    dedications = tuple(reason for reason in node.no_schedule if reason.startswith(DEDICATED))
+    return may_host_with_devices(request, replace(node, no_schedule=dedications, drain_at=None, claims={}))
 
 
 def _placed(builder: DecisionBuilder, granted: Granted, payload: Mapping[str, object]) -> DecisionBuilder:
@@ -498,7 +519,8 @@ def report_failure(builder: DecisionBuilder, payload: Mapping[str, object], fail
         event = Event("PlacementFailed", PLACEMENT_FAILURES[code], "Warning", {**payload, "code": code})
         waiting = waiting.adding(events=(event,), enqueue=_jobs_to_enqueue(builder, only_untried=True))
     refusals = known_refusals(builder.status, builder.now)
-    start_problem = messages.missing_program(builder.job, refusals) if stuck else ""
+    retry_at = _next_try_at(builder, refusals) if stuck else None
+    start_problem = messages.missing_program(builder.job, refusals, retry_at) if stuck else ""
     cause = messages.cause_of(refusals)
     if stuck:
         waiting = waiting.blocked_by(cause, messages.describe_refusals(refusals))
@@ -510,9 +532,17 @@ def report_failure(builder: DecisionBuilder, payload: Mapping[str, object], fail
         condition("Ready", False, cause, f"cannot start: {start_problem}") if stuck else _no_fit(problem),
         unschedulable=(reason, problem),
         stalled=(cause, start_problem) if stuck else None,
+        next_reconcile=retry_at,
         needs_capacity=True,
         cite=event,
     )
+
+
+def _next_try_at(builder: DecisionBuilder, refusals: Sequence[Refusal]) -> float | None:
+    """Return when the first of the refusing nodes will be tried again. An idle new instance may be gone by then."""
+    times = retry_times([refusal for refusal in refusals if not refusal.machine_image])
+    nodes = filter(None, map(builder.view.fleet.node, times))
+    return next_after(builder.now, (times[node.name] for node in nodes if is_available(node.no_schedule)))
 
 
 def _lacks_paths_everywhere(builder: DecisionBuilder) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -122,7 +123,7 @@ def test_a_job_that_every_node_rejects_for_its_account_says_so(fleet, entry):
     fleet.advance(18, step=3)
     reason, message = ready(lab.job(BEN))
     assert (reason, message.count("n1"), lab.holders()) == ("NoAccount", 1, [])
-    assert "in group lab. Ask an admin to add the account" in message
+    assert re.search(r"in group lab\. The next try is at \S+Z\. Ask an admin to add the account", message)
 
 
 def test_other_projects_still_restart_in_place(fleet):

@@ -331,7 +331,8 @@ def test_executable_missing_on_every_node_stalls_the_job_and_is_retried_after_fi
     env = stage()
     env.run()
     assert {lacks_program(env), lacks_program(env)} == {"node-a", "node-b"}
-    problem = f"{MISSING} on node-a, node-b. Install the program, or fix the error, on one of these nodes, then run "
+    problem = f"{MISSING} on node-a, node-b. The next try is at 13:51:40Z. "
+    problem += "Install the program, or fix the error, on one of these nodes, then run "
     problem += "`rmctl restart ch/primary/web` to retry immediately"
     assert env.condition_tuple("Stalled") == ("True", "NoProgram", problem)
     assert env.condition_tuple() == ("False", "NoProgram", f"cannot start: {problem}")

@@ -163,9 +163,8 @@ def test_nodes_that_cannot_pull_the_image_are_reported() -> None:
     env.run()
     env.respond("start/1/1", "rejected", code=NO_IMAGE, error=IMAGE_NOT_FOUND).run()
     env.after(5).run()
-    problem = (
-        f"{IMAGE_NOT_FOUND} on node-a. Fix the error, then run `rmctl restart ch/primary/web` to retry immediately"
-    )
+    problem = f"{IMAGE_NOT_FOUND} on node-a. The next try is at 13:51:40Z. "
+    problem += "Fix the error, then run `rmctl restart ch/primary/web` to retry immediately"
     assert (env.condition_tuple(), env.condition_tuple("Stalled")) == (
         ("False", "NoImage", f"cannot start: {problem}"),
         ("True", "NoImage", problem),
@@ -192,7 +191,7 @@ def test_unshared_host_directory_stalls_the_job_and_suggests_a_fix(other: str, c
     second = env.job.status.node
     env.respond("start/1/2", "rejected", code=other, error=UNSHARED).run()
     env.after(5).run()
-    rejection = f"{first}, {second} rejected the start: {UNSHARED}"
+    rejection = f"{first}, {second} rejected the start: {UNSHARED}. The next try is at 13:51:40Z"
     problem = f"{rejection}. {remedy}, then run `rmctl restart ch/primary/web` to retry immediately"
     assert (env.condition_tuple(), env.condition_tuple("Stalled")) == (
         ("False", cause, f"cannot start: {problem}"),
