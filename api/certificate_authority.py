@@ -78,7 +78,7 @@ class Authority:
         self._key = key
         self._certificate = x509.load_pem_x509_certificate(shared_pem)
         self.pem = self._certificate.public_bytes(serialization.Encoding.PEM)
-        self.digest = hashlib.sha256(self._certificate.public_bytes(serialization.Encoding.DER)).hexdigest()
+        self.digest = _digest_of(self._certificate)
         _write_private(directory / "ca.pem", self.pem)
         self._contexts: list[ssl.SSLContext] = []
         self._loaded_pem = b""
@@ -100,6 +100,12 @@ class Authority:
         if self._shared:
             self._shared.replace_shared(SHARED_NAME, extended.decode())
         _write_private(self._directory / "authority.pem", extended)
+
+    def read_stored_digest(self) -> str:
+        """Return the `digest` that a server would have if it started now, which differs after an extension."""
+        pem = (self._directory / "authority.pem").read_text()
+        stored = self._shared.share(SHARED_NAME, pem) if self._shared else pem
+        return _digest_of(x509.load_pem_x509_certificate(stored.encode()))
 
     def renew(self) -> bool:
         """Reissue the server certificate unless it is current. Return True if it was reissued."""
@@ -177,6 +183,10 @@ class Authority:
             certificate.public_bytes(serialization.Encoding.PEM),
             certificate.public_bytes(serialization.Encoding.DER),
         )
+
+
+def _digest_of(certificate: x509.Certificate) -> str:
+    return hashlib.sha256(certificate.public_bytes(serialization.Encoding.DER)).hexdigest()
 
 
 def _grpc_configuration(pem: bytes) -> grpc.ServerCertificateConfiguration:

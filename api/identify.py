@@ -21,11 +21,16 @@ def handler(server_id: str) -> grpc.GenericRpcHandler[bytes, bytes]:
 
 
 async def identify(channel: aio.Channel) -> str | None:
-    """Return the ID of the server that responds, and close the channel."""
+    """Return the ID of the server that responds, if any, and close the channel."""
+    try:
+        return await fetch_identity(channel)
+    except aio.AioRpcError:
+        return None
+
+
+async def fetch_identity(channel: aio.Channel) -> str:
+    """Like `identify`, but raises AioRpcError."""
     async with channel:
         call: Any = channel.unary_unary(f"/{SERVICE}/Identify", None, None)
-        try:
-            reply: bytes = await call(b"", timeout=TIMEOUT_SECONDS)
-        except aio.AioRpcError:
-            return None
+        reply: bytes = await call(b"", timeout=TIMEOUT_SECONDS)
     return reply.decode(errors="replace")

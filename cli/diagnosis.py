@@ -16,7 +16,7 @@ from rmctl.cli.client.transport.contexts import contexts_file
 from rmctl.cli.messages import LOOPBACK_ONLY
 from rmctl.cli.views.wire import parse_timestamp
 from rmctl.resources.commands import quoted
-from rmctl.resources.durations import format_duration
+from rmctl.resources.durations import DAY, format_duration
 from rmctl.resources.quantities import MIB, format_bytes
 from rmctl.resources.records.image_volumes import MOVE_TO_NAMED_VOLUME
 from rmctl.resources.records.messages import abridged
@@ -28,6 +28,9 @@ MIN_DISK_BYTES = 32 * MIB
 MAX_BACKUP_AGE_HOURS = 26
 MAX_QUEUE_DELAY_SECONDS = 30.0
 MAX_CLOCK_SKEW_SECONDS = 2.0
+MAX_TLS_SKEW_SECONDS = DAY
+"""A smaller skew cannot make a server's certificate seem out of date."""
+SYNCHRONIZE_CLOCKS = "synchronize the clocks with NTP"
 MAX_PINNED_FRAMES = 2000
 MAX_NAMED_AGENTS = 10
 MAX_NAMED_VOLUMES = 20
@@ -61,7 +64,14 @@ def database(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
         yield DoctorFinding("warn", "clock", gap)
     if failing := facts.get("failingTasks"):
         yield DoctorFinding("warn", "tasks", failing)
+    if skews := facts.get("serverClockSkews"):
+        names = ", ".join(_describe_skew(server, seconds) for server, seconds in sorted(skews.items()))
+        yield DoctorFinding("warn", "clock", f"servers differ from the database: {names}; {SYNCHRONIZE_CLOCKS}")
     yield from _expiries(facts.get("expiries", []))
+    if outdated := facts.get("serversWithOldAuthority"):
+        problem = f"the CA was extended, but the old one is still in use on {', '.join(outdated)}"
+        remedy = "restart each of those servers, and create join tokens only afterwards"
+        yield DoctorFinding("warn", "authority", f"{problem}; {remedy}")
     if "postgresql" in facts:
         yield from _postgres(facts)
         return
@@ -122,9 +132,7 @@ def _redundancy(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
         return
     for link in facts["unreachableServers"]:
         problem = f"{link['from']} cannot reach {link['to']} at {link['address']}: {link['why']}"
-        yield DoctorFinding(
-            "warn", "peers", f"{problem}; `exec` and `logs` need that, so set peerAddress on {link['to']}"
-        )
+        yield DoctorFinding("warn", "peers", f"{problem}; `exec` and `logs` need that, so {_advise_link(link, facts)}")
     for setting, groups in facts["differingSettings"].items():
         sides = (", ".join(group["servers"]) + ("" if group["isSet"] else " (not set)") for group in groups)
         yield DoctorFinding("warn", "settings", f"{setting} differs between {' and '.join(sides)}")
@@ -142,6 +150,13 @@ def _redundancy(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
         yield DoctorFinding(
             "warn", "failover", f"agents that are too old to learn the servers' addresses: {names}; {remedy}"
         )
+
+
+def _advise_link(link: dict[str, str], facts: dict[str, Any]) -> str:
+    skews = facts.get("serverClockSkews", {})
+    if wrong := [name for name in (link["from"], link["to"]) if abs(skews.get(name, 0)) > MAX_TLS_SKEW_SECONDS]:
+        return f"correct the clock on {' and '.join(wrong)}"
+    return f"set peerAddress on {link['to']}"
 
 
 def _find_starting_server(facts: dict[str, Any]) -> str | None:
@@ -218,7 +233,7 @@ def agents(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
         yield DoctorFinding("warn", "limits", f"{names}: {problem}")
     if skews := facts.get("clockSkews"):
         names = abridged([_describe_skew(node, seconds) for node, seconds in skews.items()], MAX_NAMED_AGENTS)
-        yield DoctorFinding("warn", "clock", f"nodes differ from the server: {names}; synchronize the clocks with NTP")
+        yield DoctorFinding("warn", "clock", f"nodes differ from the server: {names}; {SYNCHRONIZE_CLOCKS}")
     for node, problem in facts.get("addressProblems", {}).items():
         yield DoctorFinding("warn", "address", f"{node}: {problem}")
     if public := facts.get("publicNodes"):

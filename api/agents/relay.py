@@ -6,6 +6,7 @@ Requests travel at most one hop.
 from __future__ import annotations
 
 import hmac
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -19,7 +20,7 @@ from grpc import aio
 from pydantic import BaseModel, ConfigDict
 
 from rmctl.api.agents.service import MAX_MESSAGE_BYTES
-from rmctl.api.identify import identify
+from rmctl.api.identify import fetch_identity
 from rmctl.api.listeners import listener
 from rmctl.api.pinned_authority import SERVER_NAME
 from rmctl.controllers.providers.agent_commands import CloseStream, Command, ExecJob, OpenStream, PullImage, ReadOutput
@@ -41,6 +42,8 @@ OPTIONS = (
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_http_proxy", 0),
 )
+GRPC_PREAMBLE = re.compile(r".*last error: [A-Z_]+: \S+: ")
+"""What precedes the connection's own error in gRPC's message."""
 Relayed = ExecJob | PullImage | ReadOutput | OpenStream | CloseStream
 
 
@@ -72,6 +75,12 @@ def decode_result(data: bytes) -> ApplyResult:
     reply = RelayResponse.model_validate_json(data)
     result = reply.answer
     return Applied(result.ref, result.detail | reply.output) if isinstance(result, Applied) else result
+
+
+def _describe_failure(error: aio.AioRpcError) -> str:
+    if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED or not (details := error.details()):
+        return "no response"
+    return GRPC_PREAMBLE.sub("", details).strip().removesuffix(": OK")
 
 
 class Relay:
@@ -118,9 +127,10 @@ class Relay:
 
     async def find_problem(self, peer: ClusterMember) -> str | None:
         """Return why the peer cannot be reached at its address, or None."""
-        responder = await identify(self._dial(peer.address, aio))
-        if responder is None:
-            return "no response"
+        try:
+            responder = await fetch_identity(self._dial(peer.address, aio))
+        except aio.AioRpcError as error:
+            return _describe_failure(error)
         return None if responder == peer.id else "another server responds there"
 
     async def await_loss(self, peer_id: str, node: str | None) -> str:

@@ -75,6 +75,12 @@ def list_warnings(tx: Tx, kind: str, project: str | None) -> tuple[str, ...]:
     return (f"{notice}; run `rmctl reconcile bundle/NAME` to start one now",)
 
 
+def has_unreachable_server(tx: Tx) -> bool:
+    """Return True if one running server cannot reach another."""
+    running = roster.list_running(tx)
+    return any(peer.id in member.unreachable for member in running for peer in running)
+
+
 def unreachable_server_warnings(tx: Tx, silent_nodes: Sequence[str]) -> list[str]:
     """Name the nodes that have not responded because this server cannot reach theirs."""
     running = {member.id: member for member in roster.list_running(tx)}

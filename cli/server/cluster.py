@@ -12,6 +12,7 @@ from pathlib import Path
 
 import structlog
 
+from rmctl.api.agents.clock_skew import TOLERANCE_SECONDS
 from rmctl.api.agents.relay import Relay
 from rmctl.api.certificate_authority import Authority
 from rmctl.api.listeners import Listener
@@ -96,7 +97,7 @@ class Cluster:
 
         self.membership.on_roster_change = follow
 
-    def advertise(self, listeners: Sequence[Listener], local: Path) -> None:
+    def advertise(self, listeners: Sequence[Listener], local: Path, authority: Authority | None) -> None:
         """Join the roster, with this server's agent address and settings."""
         address = f"unix:{local}"
         if listeners:
@@ -118,6 +119,8 @@ class Cluster:
             settings=fleet_settings.digests_of(settings, self.secrets.derive),
             regions={cloud: region for cloud, region in self._scheduling.regions.items() if cloud in duties},
             agent_address=self._scheduling.agents,
+            authority=authority.digest if authority else "",
+            clock_skew_seconds=self._measure_clock_skew(0),
         )
         self.membership.enroll(member)
         self.store.write(_forget_deleted_nodes)
@@ -136,13 +139,21 @@ class Cluster:
         return announced
 
     async def check_peers(self, relay: Relay) -> None:
-        """Tell the roster which running servers this one cannot reach, and wait until the next check is due."""
+        """Tell the roster this server's clock skew and which servers it cannot reach, and wait for the next check."""
         if (own := self.membership.member) is not None:
             peers = [member for member in self.membership.members if member.state == "running" and member.id != own.id]
             problems = await asyncio.gather(*map(relay.find_problem, peers))
             unreachable = {peer.id: problem for peer, problem in zip(peers, problems, strict=True) if problem}
-            self.membership.member = replace(own, unreachable=unreachable)
+            skew = self._measure_clock_skew(own.clock_skew_seconds)
+            self.membership.member = replace(own, unreachable=unreachable, clock_skew_seconds=skew)
         await asyncio.sleep(PEER_CHECK_SECONDS)
+
+    def _measure_clock_skew(self, reported: int) -> int:
+        """Keep the `reported` value while it is close, so that jitter does not rewrite the roster."""
+        skew = time.time() - self.environment.now()
+        if abs(skew) <= TOLERANCE_SECONDS:
+            return 0
+        return reported if abs(skew - reported) <= TOLERANCE_SECONDS else round(skew)
 
     def leave(self) -> None:
         self._cleanup.stop()

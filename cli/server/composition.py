@@ -251,7 +251,8 @@ class Server:
         addresses = [f"unix:{self.agents_socket}", *self._settings.agents]
         await self._agents.start(addresses, credentials, extra_handlers, self._environment.failures)
         if self._cluster:
-            await asyncio.to_thread(self._cluster.advertise, self._bound_agent_listeners(), self.agents_socket)
+            listeners = self._bound_agent_listeners()
+            await asyncio.to_thread(self._cluster.advertise, listeners, self.agents_socket, self._authority)
         if self._backups:
             self._backups.start()
         else:

@@ -43,6 +43,10 @@ class ClusterMember:
     """The address that its instances connect to."""
     unreachable: Mapping[str, str] = field(default_factory=dict)
     """Why the server cannot reach other servers, by their ID."""
+    authority: str = ""
+    """The digest of the CA certificate that it loaded when it started. Empty if it has no TLS listener."""
+    clock_skew_seconds: int = 0
+    """How far its machine's clock is ahead of the database's. 0 if the difference is small."""
     state: State = "running"
     ended_at: float = 0.0
     """When it stopped or was declared lost."""

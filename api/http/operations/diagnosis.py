@@ -14,7 +14,12 @@ from starlette.routing import Route
 from rmctl.api.http import messages
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.expiries import list_expiries
-from rmctl.api.http.operations.members import describe_redundancy, member_documents
+from rmctl.api.http.operations.members import (
+    describe_redundancy,
+    list_clock_skews,
+    list_with_other_authority,
+    member_documents,
+)
 from rmctl.api.http.operations.server import find_write_problem
 from rmctl.api.http.operations.spec_checks import check_specs
 from rmctl.api.http.presenters import image_files
@@ -62,6 +67,9 @@ class DiagnosisRoutes(RouteGroup):
         if self._services.store.server:
             database["servers"] = await self._threads.read(lambda tx: member_documents(tx, server))
             database |= await self._threads.read(describe_redundancy)
+            database["serverClockSkews"] = await self._threads.read(list_clock_skews)
+        if outdated := await self._list_servers_with_old_authority():
+            database["serversWithOldAuthority"] = outdated
         if server.loopback_only:
             database["loopbackOnly"] = dict(server.loopback_only)
         if server.overridden_settings:
@@ -70,6 +78,15 @@ class DiagnosisRoutes(RouteGroup):
             database["misnamedDefinitions"] = misnamed
         header = {"kind": "Diagnosis", "apiVersion": "rmctl/v1", "version": server.version, "pid": server.pid}
         return messages.json_response({**header, "data": server.data, **database, **self._count_secrets(content)})
+
+    async def _list_servers_with_old_authority(self) -> list[str]:
+        if (authority := self._services.authority) is None:
+            return []
+        try:
+            stored = await asyncio.to_thread(authority.read_stored_digest)
+        except (OSError, ValueError):  # a damaged data directory must not keep the other checks from running
+            return []
+        return await self._threads.read(lambda tx: list_with_other_authority(tx, authority.digest, stored))
 
     def _describe_expiries(self, tx: Tx) -> list[Document]:
         return [

@@ -128,6 +128,18 @@ def describe_redundancy(tx: Tx) -> Document:
     }
 
 
+def list_clock_skews(tx: Tx) -> dict[str, int]:
+    """Return how many seconds each running server with a wrong clock is ahead of the database."""
+    return {member.name: member.clock_skew_seconds for member in roster.list_running(tx) if member.clock_skew_seconds}
+
+
+def list_with_other_authority(tx: Tx, own_digest: str, stored_digest: str) -> list[str]:
+    """Return the running servers that have not restarted since the CA was extended."""
+    if not tx.server:
+        return [] if own_digest == stored_digest else [socket.gethostname()]
+    return sorted(member.name for member in roster.list_running(tx) if member.authority not in ("", stored_digest))
+
+
 def _group_by_value(members: Sequence[ClusterMember], setting: str) -> list[Document]:
     names: dict[str | None, list[str]] = defaultdict(list)
     for member in sorted(members, key=lambda member: member.name):

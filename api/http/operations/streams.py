@@ -19,6 +19,7 @@ from rmctl.api.http import messages
 from rmctl.api.http.access import audit, projects
 from rmctl.api.http.access.roles import action_paths
 from rmctl.api.http.envelope import printable
+from rmctl.api.http.notices import has_unreachable_server
 from rmctl.api.http.operations import volumes
 from rmctl.api.http.operations.exec import (
     RECONNECT_SECONDS,
@@ -192,7 +193,8 @@ class StreamRoutes(RouteGroup):
                 or self._stopping.is_set()
                 or not await self._threads.read(partial(is_connecting, node=node))
             ):
-                raise _not_opened(node, outcome)
+                suspects_server = isinstance(outcome, Unknown) and await self._threads.read(has_unreachable_server)
+                raise _not_opened(node, outcome, suspects_server=suspects_server)
             await anyio.sleep(RETRY_SECONDS)
 
     async def _fail_when_stopping(self) -> NoReturn:
@@ -288,8 +290,10 @@ def _locate(tx: Tx, job: Job, request: StreamRequest) -> Instance:
     return instance
 
 
-def _not_opened(node: str, outcome: object) -> Problem:
+def _not_opened(node: str, outcome: object, *, suspects_server: bool = False) -> Problem:
     hint = commands.command("why", Ref("node", node))
+    if suspects_server:
+        hint = "one server cannot reach another; see `rmctl doctor`"
     match outcome:
         case Rejected(code=code) if code == UNSUPPORTED:
             message = f"the agent on {node} is too old for this request"

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 
 import pytest
 
+from rmctl.resources.durations import DAY
+from rmctl.resources.instants import rfc3339
 from tests.support import postgres
+from tests.support.dated_authority import write_dated_authority
 from tests.support.fleet import SLEEPER, Fleet
 from tests.support.http_serving import a_document
 from tests.support.job_streams import find_processes, start_client
@@ -17,6 +21,7 @@ from tests.support.restic import PASSWORD, create_repository, snapshots_in
 from tests.support.servers import Servers, some_servers
 from tests.support.stream_scenarios import a_long_sleep
 from tests.support.waiting import until
+from tests.support.wall_clock import WallClock
 from tests.support.web_hook import a_hook
 
 pytestmark = [pytest.mark.needs("postgres"), pytest.mark.timeout(300)]
@@ -137,6 +142,46 @@ def test_doctor_names_what_cannot_reach_a_server(servers: Servers) -> None:
     run(b, "cordon", "box")
     run(b, "apply", "-f", "-", "--wait", stdin=SLEEPER.replace("NAME", "shop"))
     assert "far is connected to server b, which this server cannot reach" in a.rmctl("logs", JOB).err
+
+
+@pytest.mark.night
+def test_doctor_names_the_server_that_has_yet_to_use_an_extended_ca(servers: Servers) -> None:
+    a, b = servers.fleets.values()
+    write_dated_authority(a.directory / "tls")
+    for name in "ab":
+        servers.start(name, *TLS)
+    assert " authority " not in doctor(a)
+    run(a, "config", "authority", "--extend")
+    for name, remaining in (("a", "a, b"), ("b", "b")):
+        finding = f"warn authority the CA was extended, but the old one is still in use on {remaining};"
+        assert finding in doctor(a)
+        assert finding in doctor(b)
+        servers.kill(name)
+        servers.start(name, *TLS)
+    assert " authority " not in doctor(a) + doctor(b)
+
+
+@pytest.mark.night
+@pytest.mark.needs("cc")
+def test_doctor_blames_a_wrong_clock_and_not_the_address(servers: Servers) -> None:
+    a, b = servers.fleets.values()
+    clock = WallClock()
+    a.environment |= clock.environment
+    for name in "ab":
+        servers.start(name, *TLS)
+    a.agent("box")
+    run(b, "apply", "-f", "-", "--wait", stdin=SLEEPER.replace("NAME", "shop"))
+    assert "warn clock" not in doctor(b)
+    clock.set(rfc3339(time.time() + 730.5 * DAY))
+    report = until(lambda: doctor(b), lambda text: "warn peers" in text)
+    assert "warn clock servers differ from the database: a is 730d" in report
+    assert f"warn peers a cannot reach b at {address_of(b, 'b')}: " in report
+    assert "certificate" in report.partition("warn peers")[2].partition(";")[0].lower()
+    assert "so correct the clock on a" in report
+    assert "peerAddress" not in report
+    assert "hint: one server cannot reach another; see `rmctl doctor`" in b.rmctl("exec", JOB, "--", "true").err
+    clock.set(rfc3339(time.time()))
+    until(lambda: doctor(b), lambda text: "warn peers" not in text and "warn clock" not in text)
 
 
 @pytest.mark.night

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ssl
 import time
 from datetime import UTC, datetime, timedelta
+from socket import gethostname
 
 import pytest
 from cryptography import x509
@@ -13,6 +14,7 @@ from rmctl.api import certificate_authority, pinned_authority
 from rmctl.api.certificate_authority import Authority
 from rmctl.api.http.expiries import list_expiries
 from rmctl.api.pinned_authority import fetch_extension
+from rmctl.cli.diagnosis import database
 from rmctl.resources.durations import DAY, HOUR
 from rmctl.resources.kinds.route import RouteStatus
 from rmctl.resources.names import Ref
@@ -96,6 +98,21 @@ def test_an_extended_ca_has_no_end_and_is_presented_after_a_restart(tmp_path):
     own, issuer = x509.load_pem_x509_certificates((tmp_path / "server.pem").read_bytes())
     assert issuer.not_valid_after_utc.year == 9999
     own.verify_directly_issued_by(x509.load_pem_x509_certificate(pinned))
+
+
+def test_doctor_asks_for_the_restart_that_completes_an_extension(tmp_path):
+    def findings(served):
+        return [each for each in database(served.client.get(f"{API}/diagnosis").json()) if each.what == "authority"]
+
+    write_dated_authority(tmp_path)
+    with serving(authority=Authority(tmp_path, ())) as served:
+        assert findings(served) == []
+        served.client.post(f"{API}/server/authority/extend")
+        (finding,) = findings(served)
+        assert finding.state == "warn"
+        assert finding.told.startswith(f"the CA was extended, but the old one is still in use on {gethostname()}")
+    with serving(authority=Authority(tmp_path, ())) as served:
+        assert findings(served) == []
 
 
 def test_an_extension_reaches_the_other_servers_of_a_database(store, clock, tmp_path):

@@ -97,6 +97,22 @@ def test_doctor_gives_agents_time_to_reach_a_server_that_has_just_started(now: s
     assert (finding.state, "--server" in finding.told) == (state, state == "warn")
 
 
+@pytest.mark.parametrize(
+    ("skews", "remedy"),
+    [
+        ({}, "set peerAddress on b"),
+        ({"a": 30, "c": 10**8}, "set peerAddress on b"),
+        ({"a": 10**8}, "correct the clock on a"),
+        ({"b": -(10**8)}, "correct the clock on b"),
+    ],
+)
+def test_doctor_blames_a_clock_only_if_it_can_break_the_link(skews: dict[str, int], remedy: str) -> None:
+    link = {"from": "a", "to": "b", "address": "tls://b:7444", "why": "no response"}
+    facts = {"dependentAgents": [], "unreachableServers": [link], "differingSettings": {}, "agents": {}}
+    (finding,) = _redundancy(facts | {"serverClockSkews": skews})
+    assert finding.told.endswith(f"so {remedy}")
+
+
 def test_doctor_groups_the_nodes_that_have_the_same_problem_with_limits() -> None:
     problems = {"a": "old units", "b": "cgroup v1", "c": "old units"}
     facts = {"version": "0.3.0", "agents": dict.fromkeys(problems, "0.3.0"), "cgroupProblems": problems}
