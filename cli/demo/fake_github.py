@@ -86,6 +86,7 @@ class Pull:
     activity: list[Document] = field(default_factory=list)
     """The pushes to its branch, oldest first."""
     stack: Document | None = None
+    auto_merge: bool = False
 
     def __post_init__(self) -> None:
         self.first_head = self.first_head or self.head
@@ -119,6 +120,8 @@ class Pull:
         return {
             "number": self.number,
             "title": "Fix a typo",
+            "html_url": f"https://github.example/{repository}/pull/{self.number}",
+            "auto_merge": {"merge_method": "squash"} if self.auto_merge else None,
             "user": {"login": self.author},
             "state": "closed" if self.merged or self.closed else "open",
             "draft": self.draft,

@@ -51,10 +51,16 @@ class Pull:
     has_conflicts: bool = False
     """This and `is_blocked` are also False if the forge does not say."""
     is_blocked: bool = False
+    url: str = ""
+    """Its page on the forge."""
+    has_auto_merge: bool | None = None
+    """Whether the forge itself will merge it once the base's rules are met. None if the forge does not say."""
+    allows_edits: bool | None = None
+    """Whether its author lets maintainers push to the fork. None if the forge does not say."""
 
     @classmethod
     def from_document(cls, document: Mapping[str, Any]) -> Pull:
-        """Parse GitHub's format, of which Gitea has everything but `mergeable_state`."""
+        """Parse GitHub's format, most of which Gitea shares."""
         source = (document["head"]["repo"] or {}).get("full_name", "")
         return cls(
             number=document["number"],
@@ -68,10 +74,13 @@ class Pull:
             labels=frozenset(label["name"] for label in document["labels"]),
             updated_at=timestamp(document["updated_at"]),
             is_fork=source != document["base"]["repo"]["full_name"],
-            is_draft=document["draft"],
+            is_draft=document.get("draft", False),
             merge_sha=document.get("merge_commit_sha") or "",
             has_conflicts=document.get("mergeable_state") == "dirty",
             is_blocked=document.get("mergeable_state") == "blocked",
+            url=document["html_url"],
+            has_auto_merge=document["auto_merge"] is not None if "auto_merge" in document else None,
+            allows_edits=document.get("maintainer_can_modify", document.get("allow_maintainer_edit")),
         )
 
 
@@ -79,6 +88,19 @@ class Pull:
 class Branch:
     head: str
     required_checks: tuple[str, ...] = ()
+    """Names or, on Gitea, patterns."""
+
+
+@dataclass(frozen=True)
+class BranchRules:
+    """The rules of a base branch that the token may read. Each is a noun phrase, such as "signed commits"."""
+
+    for_merging: tuple[str, ...] = ()
+    """What a merge requires besides checks. The forge does not say which of these is unmet."""
+    against_own_commits: tuple[str, ...] = ()
+    """The requirements that a pull request can no longer meet once it contains a commit by rmctl."""
+    reviews_every_push: bool = False
+    """True if the forge is known to require a new approval after a push."""
 
 
 @dataclass(frozen=True)
@@ -110,15 +132,26 @@ class Check:
     job: int | None = None
     run: WorkflowRun | None = None
     """Set if the forge can rerun the check."""
+    was_skipped: bool = False
+    """True if it counts as failed because another job's failure may have kept it from running."""
 
 
 @dataclass(frozen=True)
 class CheckResults:
     checks: Sequence[Check]
+    """A workflow's jobs come from its latest run per event. A skip passes only if it hides no failure."""
     runs: Sequence[WorkflowRun] = ()
     """Each workflow's latest run, unless it has passed. Its queued jobs are missing from `checks`."""
     is_partial: bool = False
     """True if the token may not read every source of checks."""
+
+    def awaited_runs(self, *, has_patterns: bool) -> list[WorkflowRun]:
+        """Return the runs that may still add a required check, even though every required name has a result.
+
+        GitHub lists a job only once it can start, so any unfinished run may add one that matches a pattern. During a
+        rerun, a failed job is briefly unlisted, and another of the same name could pass for it.
+        """
+        return [run for run in self.runs if run.is_rerunning or (has_patterns and not run.is_finished)]
 
 
 @dataclass(frozen=True)
@@ -136,6 +169,8 @@ class Review:
 class Push:
     account: str
     head: str
+    replaced: str = ""
+    """The previous head, if this is a force-push that made the forge forget the earlier pushes."""
 
 
 @dataclass(frozen=True)
@@ -153,6 +188,9 @@ class Forge(Protocol):
     async def pull(self, number: int) -> Pull: ...
 
     async def branch(self, name: str) -> Branch: ...
+
+    async def rules(self, branch: str, merge_method: str) -> BranchRules:
+        """This always counts against the rate limit, so call it only before a push, or to explain a blocked merge."""
 
     async def is_behind(self, commit: str, base: str) -> bool:
         """Return True unless the commit `base` is in the history of `commit`."""
@@ -180,7 +218,10 @@ class Forge(Protocol):
 
 
 def status_request(status: Check) -> dict[str, str]:
-    return {"context": status.name, "state": STATUS_STATES[status.state], "description": status.summary}
+    request = {"context": status.name, "state": STATUS_STATES[status.state], "description": status.summary}
+    if status.url:
+        request["target_url"] = status.url
+    return request
 
 
 def account_of(user: Mapping[str, Any] | None) -> str:

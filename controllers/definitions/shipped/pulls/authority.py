@@ -9,6 +9,7 @@ from collections.abc import Iterable
 
 from rmctl.controllers.definitions.shipped.pulls.facts import Facts
 from rmctl.controllers.definitions.shipped.pulls.models import Authorization, DerivedCommit, PullRequestStatus
+from rmctl.controllers.providers.forge import Push
 
 
 def find_authorization(facts: Facts, status: PullRequestStatus) -> Authorization | None:
@@ -32,19 +33,42 @@ def approvals(facts: Facts, status: PullRequestStatus) -> dict[str, str]:
     return approved
 
 
+def trusted_heads(facts: Facts, status: PullRequestStatus) -> tuple[str, ...]:
+    """Return the heads that a trusted account may replace with a force-push, without losing its trust."""
+    if _has_untrusted_change(facts, status):
+        return ()
+    push = _find_trusted_push(facts, status)
+    if push is None:  # the forge's record may be lagging
+        return status.trusted_heads
+    replaced = [each.replaced for each in facts.pushes if each.replaced]
+    return (*replaced, push.commit)
+
+
 def _find_trusted_push(facts: Facts, status: PullRequestStatus) -> Authorization | None:
-    trusted = set(facts.policy.trusted) - {facts.account}  # or every repair would authorize itself
-    if facts.pull.is_fork or facts.pull.author not in trusted or facts.retargetings:
+    if _has_untrusted_change(facts, status):
         return None
+    inheriting = [commit for commit in status.commits if commit.inherits]
+    for push in facts.pushes:
+        if push.replaced and set(lineage(push.replaced, inheriting)).isdisjoint(status.trusted_heads):
+            return None
     commits = _authorizing_commits(facts, status)
-    inheriting = {commit.sha for commit in status.commits if commit.inherits}
-    pushes = [push for push in facts.pushes if push.head not in inheriting]
-    if any(push.account not in trusted for push in pushes):
-        return None
-    for push in pushes:
+    for push in _pushes_by_others(facts, status):
         if push.head in commits:
             return Authorization(commit=push.head, how="pushed", by=(push.account,))
     return None
+
+
+def _has_untrusted_change(facts: Facts, status: PullRequestStatus) -> bool:
+    trusted = set(facts.policy.trusted) - {facts.account}  # or every repair would authorize itself
+    if facts.pull.is_fork or facts.pull.author not in trusted or facts.retargetings:
+        return True
+    return any(push.account not in trusted for push in _pushes_by_others(facts, status))
+
+
+def _pushes_by_others(facts: Facts, status: PullRequestStatus) -> list[Push]:
+    """Leave out rmctl's own pushes of commits that inherit authority."""
+    inheriting = {commit.sha for commit in status.commits if commit.inherits}
+    return [push for push in facts.pushes if push.head not in inheriting]
 
 
 def _authorizing_commits(facts: Facts, status: PullRequestStatus) -> list[str]:

@@ -50,6 +50,7 @@ def remember(facts: Facts, status: PullRequestStatus) -> PullRequestStatus:
         title=pull.title,
         approvals=len(authority.approvals(facts, status)),
         authorization=authority.find_authorization(facts, status),
+        trusted_heads=authority.trusted_heads(facts, status),
         checks={
             "passed": len(facts.checks_that_are("passed")),
             "failed": len(facts.checks_that_are("failed")),

@@ -181,6 +181,8 @@ class PullRequestStatus(Occupied):
     """The pull request's title."""
     authorization: Authorization | None = None
     """Why the head may be merged."""
+    trusted_heads: tuple[str, ...] = ()
+    """The heads that only trusted accounts had pushed. Gitea forgets those pushes after a force-push."""
     commits: tuple[DerivedCommit, ...] = ()
     """The commits that rmctl has built, oldest first."""
     reviewed: dict[str, str] = Field(default_factory=dict)
