@@ -25,6 +25,8 @@ HOUR = 3600
 DEFAULT_PAGE_SIZE = 30
 MAX_PAGE_SIZE = 100
 MAX_DESCRIPTION_LENGTH = 140
+PASSING = frozenset({"success", "neutral", "skipped"})
+EARLIER_RUN_ID = 0
 
 
 @dataclass
@@ -64,7 +66,7 @@ class Pull:
     """Whether branch protection requires the branch to be updated first."""
     merge_queue: bool = False
     earlier_checks: dict[str, str] = field(default_factory=dict)
-    """The checks of an earlier workflow run for the same commit. GitHub keeps listing them."""
+    """The checks of an earlier workflow run for the same commit. GitHub keeps listing them. It is too old to rerun."""
     earlier_run: Document = field(default_factory=dict)
     """That run's `workflow_id` and `event`, where they differ from the current run's."""
     statuses: dict[str, str] | None = field(default_factory=dict)
@@ -82,6 +84,7 @@ class Pull:
     """Jobs that are queued and have no check run, as at the start of a workflow run or of a rerun."""
     descriptions: dict[str, str] = field(default_factory=dict)
     """The description of each commit status."""
+    target_urls: dict[str, str | None] = field(default_factory=dict)
     events: list[Document] = field(default_factory=list)
     activity: list[Document] = field(default_factory=list)
     """The pushes to its branch, oldest first."""
@@ -101,7 +104,7 @@ class Pull:
     @property
     def workflow_run(self) -> Document:
         """Its ID, and that of its check suite, is the number of the pull request."""
-        has_failed = any(conclusion == "failure" and name not in self.external for name, conclusion in self.runs)
+        has_failed = any(conclusion not in PASSING and name not in self.external for name, conclusion in self.runs)
         conclusion = "failure" if has_failed else "success"
         return {
             "id": self.number,
@@ -113,6 +116,12 @@ class Pull:
             "status": "completed" if self.completed else "in_progress",
             "conclusion": conclusion if self.completed else None,
         }
+
+    @property
+    def earlier_workflow_run(self) -> Document:
+        conclusion = "success" if PASSING.issuperset(self.earlier_checks.values()) else "failure"
+        identity = {"id": EARLIER_RUN_ID, "check_suite_id": EARLIER_RUN_ID, "run_attempt": 1}
+        return self.workflow_run | identity | {"status": "completed", "conclusion": conclusion} | self.earlier_run
 
     def summary(self, repository: str) -> Document:
         """Return the fields that a listing has."""
@@ -142,7 +151,7 @@ class Pull:
         if self.protection:
             return "blocked"
         outcomes = {*(conclusion for _, conclusion in self.runs), *(self.statuses or {}).values()}
-        return "clean" if outcomes <= {"success", "neutral", "skipped"} else "unstable"
+        return "clean" if outcomes <= PASSING else "unstable"
 
     @property
     def runs(self) -> list[tuple[str, str]]:
@@ -167,6 +176,12 @@ class FakeGitHub:
         """The last segments of the paths that the token may not use."""
         self.rules: list[Document] = []
         """The rules that rulesets apply to every branch."""
+        self.protection: Document | None = None
+        """The classic protection of every branch, as GraphQL's `RefUpdateRule`."""
+        self.base = Pull(0, "ba5e" * 10)
+        """The head of `main` and its checks."""
+        self.is_enterprise = False
+        """If True, the API is served only under `/api`, as on GitHub Enterprise Server."""
         self.expiries: dict[str, float] = {}
         """When each installation token expires. Any other token is valid."""
         self.pulls: dict[tuple[str, int], Pull] = {}
@@ -183,7 +198,7 @@ class FakeGitHub:
                 Route("/user", self.user, methods=["GET"]),
                 Route("/app", self.own_app, methods=["GET"]),
                 Route("/app/installations/1/access_tokens", self.mint_token, methods=["POST"]),
-                Route(f"{repo}/installation", self.own_app, methods=["GET"]),
+                Route(f"{repo}/installation", self.installation, methods=["GET"]),
                 Route(f"{repo}/activity", self.activity, methods=["GET"]),
                 Route(f"{repo}/branches/{{name:path}}", self.branch, methods=["GET"]),
                 Route(f"{repo}/rules/branches/{{name:path}}", self.branch_rules, methods=["GET"]),
@@ -204,6 +219,7 @@ class FakeGitHub:
                 Route(f"{repo}/actions/runs/{{number:int}}", self.workflow_run, methods=["GET"]),
                 Route(f"{repo}/actions/runs/{{number:int}}/rerun-failed-jobs", self.rerun_failed, methods=["POST"]),
                 Route("/_forge/{owner}/{repo}/{number:int}", self.arrange, methods=["GET", "PUT"]),
+                Route("/_forge/logs/{id:int}", self.download_log, methods=["GET"]),
                 Route("/_forge/faults", self.fail_next, methods=["PUT"]),
             ],
             middleware=[Middleware(BaseHTTPMiddleware, dispatch=self.admit)],
@@ -216,6 +232,8 @@ class FakeGitHub:
         token = request.headers.get("authorization", "").rpartition(" ")[2]
         if token in self.expiries and self.expiries[token] <= self.now():
             return self._error_response(401, "Bad credentials")
+        if self.is_enterprise and not request.url.path.startswith(("/api/", "/_forge/")):
+            return self._error_response(404, "Not Found")
         if request.url.path.rpartition("/")[2] in self.forbidden:
             return self._error_response(403, "Resource not accessible by integration")
         _, first, owner, name, *rest = [*request.url.path.split("/"), "", ""]
@@ -229,8 +247,10 @@ class FakeGitHub:
         return self._respond(request, {"login": "merger"})
 
     async def own_app(self, request: Request) -> Response:
-        """Describe the app, or its only installation."""
         return self._respond_to_app(request, {"id": 1, "slug": "merger"})
+
+    async def installation(self, request: Request) -> Response:
+        return self._respond_to_app(request, {"id": 1, "app_slug": "merger"})
 
     async def mint_token(self, request: Request) -> Response:
         token = f"ghs_{len(self.expiries)}"
@@ -244,7 +264,7 @@ class FakeGitHub:
     async def branch(self, request: Request) -> Response:
         if request.path_params["name"] != "main":
             return self._error_response(404, "Branch not found")
-        return self._respond(request, {"commit": {"sha": "ba5e" * 10}, "protection": {"enabled": False}})
+        return self._respond(request, {"commit": {"sha": self.base.head}, "protection": {"enabled": False}})
 
     async def branch_rules(self, request: Request) -> Response:
         return self._respond_with_page(request, self.rules)
@@ -253,7 +273,7 @@ class FakeGitHub:
         pull = self._find_by_head(request.path_params["sha"])
         if pull is None:
             return self._error_response(404, "Not Found")
-        return self._respond(request, {"behind_by": int(pull.behind)})
+        return self._respond(request, {"behind_by": int(pull.behind), "merge_base_commit": {"sha": self.base.head}})
 
     async def events(self, request: Request) -> Response:
         pull = self._find(request)
@@ -268,6 +288,7 @@ class FakeGitHub:
             return self._error_response(422, "Validation Failed")
         pull.statuses = {**(pull.statuses or {}), status["context"]: status["state"]}
         pull.descriptions[status["context"]] = status["description"]
+        pull.target_urls[status["context"]] = status.get("target_url")
         return self._respond(request, status, 201)
 
     async def open_pulls(self, request: Request) -> Response:
@@ -311,10 +332,12 @@ class FakeGitHub:
         return self._respond(request, {"permission": "read" if reads else "write"})
 
     async def graphql(self, request: Request) -> Response:
-        """Answer rmctl's only query: whether the base branch has a merge queue."""
+        """Answer rmctl's two queries: a branch's protection, and whether a pull request's base has a merge queue."""
         if fault := self._next_fault("graphql"):
             return self._respond(request, {"data": None, "errors": [{"message": fault}]})
         variables = (await request.json())["variables"]
+        if "ref" in variables:
+            return self._respond(request, {"data": {"repository": {"ref": {"refUpdateRule": self.protection}}}})
         repository = "{owner}/{name}".format(**variables)
         pull = self.pulls.get((self.renamed.get(repository, repository), variables["number"]))
         document = pull and {"pullRequest": {"isMergeQueueEnabled": pull.merge_queue}}
@@ -325,7 +348,12 @@ class FakeGitHub:
         if pull is None or pull.statuses is None:
             return self._error_response(403, "Resource not accessible by integration")
         statuses = [
-            {"context": context, "state": state, "description": pull.descriptions.get(context)}
+            {
+                "context": context,
+                "state": state,
+                "description": pull.descriptions.get(context),
+                "target_url": pull.target_urls.get(context),
+            }
             for context, state in pull.statuses.items()
         ]
         return self._respond_with_page(request, statuses, "statuses")
@@ -340,21 +368,30 @@ class FakeGitHub:
             reported = None if is_rerunning else conclusion or None
             status = "completed" if reported else "in_progress"
             suite = {"id": -1 if name in pull.external else pull.number}
-            runs.append({"id": number, "name": name, "status": status, "conclusion": reported, "check_suite": suite})
+            if name not in pull.unlisted:
+                runs.append(
+                    {"id": number, "name": name, "status": status, "conclusion": reported, "check_suite": suite}
+                )
+        suite = {"id": EARLIER_RUN_ID}
         runs += [
-            {"id": number, "name": name, "status": "completed", "conclusion": conclusion, "check_suite": {"id": 0}}
+            {"id": number, "name": name, "status": "completed", "conclusion": conclusion, "check_suite": suite}
             for number, (name, conclusion) in enumerate(pull.earlier_checks.items())
         ]
         if pull.rerunning:
             pull.rerunning = False
             pull.checks |= dict.fromkeys(pull.mends, "success")
-        return self._respond_with_page(request, [run for run in runs if run["name"] not in pull.unlisted], "check_runs")
+        return self._respond_with_page(request, runs, "check_runs")
 
     async def job_log(self, request: Request) -> Response:
+        return RedirectResponse(request.url.replace(path=f"/_forge/logs/{request.path_params['id']}"), 302)
+
+    async def download_log(self, request: Request) -> Response:
         return Response(f"job {request.path_params['id']} failed\n", media_type="text/plain")
 
     async def job(self, request: Request) -> Response:
         number, index = divmod(request.path_params["id"], 1000)
+        if number == EARLIER_RUN_ID and self._find_earlier_run(request):
+            return self._respond(request, {"id": index, "run_id": number})
         pull = self.pulls.get((self._repository(request), number))
         if pull is None or index >= len(pull.runs) or pull.runs[index][0] in pull.external:
             return self._error_response(404, "Not Found")
@@ -367,16 +404,20 @@ class FakeGitHub:
             return self._error_response(404, "Not Found")
         runs = [pull.workflow_run] if pull.checks else []
         if pull.earlier_checks:
-            runs.append(pull.workflow_run | {"id": 0, "check_suite_id": 0} | pull.earlier_run)
+            runs.append(pull.earlier_workflow_run)
         return self._respond_with_page(request, runs, "workflow_runs")
 
     async def workflow_run(self, request: Request) -> Response:
+        if request.path_params["number"] == EARLIER_RUN_ID and (run := self._find_earlier_run(request)):
+            return self._respond(request, run)
         pull = self._find(request)
         if pull is None:
             return self._error_response(404, "Not Found")
         return self._respond(request, pull.workflow_run)
 
     async def rerun_failed(self, request: Request) -> Response:
+        if request.path_params["number"] == EARLIER_RUN_ID and self._find_earlier_run(request):
+            return self._error_response(403, "This workflow run is too old to be rerun")
         pull = self._find(request)
         if pull is None:
             return self._error_response(404, "Not Found")
@@ -448,7 +489,11 @@ class FakeGitHub:
         return self.pulls.get((self._repository(request), request.path_params["number"]))
 
     def _find_by_head(self, sha: str) -> Pull | None:
-        return next((pull for pull in self.pulls.values() if pull.head == sha), None)
+        return next((pull for pull in (*self.pulls.values(), self.base) if pull.head == sha), None)
+
+    def _find_earlier_run(self, request: Request) -> Document | None:
+        pulls = (pull for (name, _), pull in self.pulls.items() if name == self._repository(request))
+        return next((pull.earlier_workflow_run for pull in pulls if pull.earlier_checks), None)
 
     def _repository(self, request: Request) -> str:
         return f"{request.path_params['owner']}/{request.path_params['repo']}"

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, Literal, Protocol
 
+from rmctl.controllers.messages import counted
 from rmctl.resources.instants import timestamp
 from rmctl.resources.records.effect import Applied, Deferred, Rejected, Unknown
 
@@ -13,6 +14,9 @@ CheckState = Literal["passed", "failed", "pending"]
 Outcome = Applied | Rejected | Deferred | Unknown
 STATUS_STATES: Mapping[CheckState, str] = {"passed": "success", "failed": "failure", "pending": "pending"}
 """The names that both forges use in a commit status."""
+OWN_STATUS = "rmctl"
+"""The commit status in which rmctl reports. It never counts as a check."""
+SIGNED_COMMITS = "signed commits"
 
 
 class RateLimited(Exception):
@@ -133,7 +137,7 @@ class Check:
     run: WorkflowRun | None = None
     """Set if the forge can rerun the check."""
     was_skipped: bool = False
-    """True if it counts as failed because another job's failure may have kept it from running."""
+    """True if it did not run. It counts as failed if another job's failure may have caused that."""
 
 
 @dataclass(frozen=True)
@@ -195,6 +199,9 @@ class Forge(Protocol):
     async def is_behind(self, commit: str, base: str) -> bool:
         """Return True unless the commit `base` is in the history of `commit`."""
 
+    async def merge_base(self, pull: Pull, base: str) -> str:
+        """Return the newest commit in the history of the commit `base` that the pull request's head contains."""
+
     async def checks(self, commit: str) -> CheckResults: ...
 
     async def log(self, check: Check, /) -> bytes:
@@ -215,6 +222,24 @@ class Forge(Protocol):
 
     async def merge(self, number: int, commit: str, method: str) -> Outcome:
         """Merge only if `commit` is the head, and the base branch's rules allow it."""
+
+
+def worst_state(states: Iterable[CheckState]) -> CheckState:
+    present = set(states)
+    if "failed" in present:
+        return "failed"
+    return "pending" if "pending" in present else "passed"
+
+
+def settle_skip(check: Check, run_state: CheckState) -> Check:
+    """Give a skipped check its run's state. No forge says whether a job was skipped on purpose, or after a failure."""
+    summary = "skipped in a run that failed" if run_state == "failed" else check.summary
+    return replace(check, state=run_state, summary=summary, was_skipped=True)
+
+
+def describe_approvals(count: int) -> tuple[str, ...]:
+    """Return the entry for `BranchRules.for_merging`, if any."""
+    return (counted(count, "approval"),) if count else ()
 
 
 def status_request(status: Check) -> dict[str, str]:

@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from itertools import zip_longest
 from typing import Any
 from urllib.parse import quote
 
 import httpx
 
 from rmctl.controllers.providers.forge import (
+    OWN_STATUS,
+    SIGNED_COMMITS,
     Branch,
+    BranchRules,
     Check,
     CheckResults,
     CheckState,
@@ -22,12 +29,17 @@ from rmctl.controllers.providers.forge import (
     Retargeting,
     Review,
     account_of,
+    describe_approvals,
+    settle_skip,
     status_request,
+    worst_state,
 )
 from rmctl.resources.instants import timestamp
 from rmctl.resources.records.effect import Applied, Deferred, Rejected, Unknown
 
 CHECK_STATES: Mapping[str, CheckState] = {"success": "passed", "skipped": "passed", "pending": "pending"}
+ACTIONS_RUN = re.compile(r"/actions/runs/\d+")
+AUTO_MERGE_EVENTS = {"pull_scheduled_merge": True, "pull_cancel_scheduled_merge": False}
 PAGE_SIZE = 50
 MERGE_SECONDS = 120.0
 RETRY_SECONDS = 2.0
@@ -47,23 +59,48 @@ class GiteaForge:
         return [Pull.from_document(pull) for pull in await self._get_all("/pulls", state="open", sort="oldest")]
 
     async def pull(self, number: int) -> Pull:
-        return Pull.from_document(await self._get(f"/pulls/{number}"))
+        pull = Pull.from_document(await self._get(f"/pulls/{number}"))
+        if pull.state != "open":
+            return pull
+        events = [each["type"] for each in await self._timeline(number) if each["type"] in AUTO_MERGE_EVENTS]
+        return replace(pull, has_auto_merge=bool(events) and AUTO_MERGE_EVENTS[events[-1]])
 
     async def branch(self, name: str) -> Branch:
         document = await self._get(f"/branches/{quote(name)}")
         required = document["status_check_contexts"] if document["enable_status_check"] else None
         return Branch(document["commit"]["id"], tuple(required or ()))
 
+    async def rules(self, branch: str, _merge_method: str) -> BranchRules:
+        protection = await self._protection(branch)
+        approvals = describe_approvals(protection["required_approvals"])
+        signatures = (SIGNED_COMMITS,) if protection.get("require_signed_commits") else ()
+        voids_stale = protection.get("dismiss_stale_approvals") or protection.get("ignore_stale_approvals")
+        return BranchRules((*approvals, *signatures), signatures, reviews_every_push=bool(approvals and voids_stale))
+
+    async def _protection(self, branch: str) -> Any:
+        """Return the branch's document, with the fields of its protection rule if the token is an administrator's."""
+        document = await self._get(f"/branches/{quote(branch)}")
+        if name := document["effective_branch_protection_name"]:
+            with suppress(NotAuthorised):
+                document |= await self._get(f"/branch_protections/{quote(name, safe='')}")
+        return document
+
     async def is_behind(self, commit: str, base: str) -> bool:
         return bool(await self._commits_between(commit, base))
 
+    async def merge_base(self, pull: Pull, base: str) -> str:
+        """The pull request's own `merge_base` lags behind its head."""
+        missing = {commit["sha"]: commit["parents"] for commit in await self._commits_between(pull.head, base)}
+        while missing.get(base):
+            base = missing[base][0]["sha"]
+        return base
+
     async def checks(self, commit: str) -> CheckResults:
         """The response's own `state` covers only one page, so it is ignored."""
-        checks = [
-            Check(each["context"], CHECK_STATES.get(each["status"], "failed"), each["description"], each["target_url"])
-            for each in await self._get_all(f"/commits/{commit}/status", "statuses")
-        ]
-        return CheckResults(checks)
+        statuses = await self._get_all(f"/commits/{commit}/status", "statuses")
+        if all(each["status"] != "skipped" for each in statuses):
+            return CheckResults([_parse_status(each) for each in statuses])
+        return CheckResults(_settle_skips(statuses, await self._get_all(f"/commits/{commit}/statuses")))
 
     async def log(self, _check: Check) -> bytes:
         return b""
@@ -74,16 +111,36 @@ class GiteaForge:
             for review in await self._get_all(f"/pulls/{number}/reviews")
             if review["state"] in ("APPROVED", "REQUEST_CHANGES")
         }
-        # `official` outlives its author's access, and only an administrator may read another account's permission.
-        writers = set(map(account_of, await self._get("/assignees")))
+        # `official` outlives its author's access. The assignees are current, but include teams that may only read.
+        assignees = set(map(account_of, await self._get("/assignees")))
         reviews = []
         for author, review in latest.items():
             approves = review["state"] == "APPROVED"
-            if author in writers and not review["dismissed"] and (review["official"] or not approves):
+            if author not in assignees or review["dismissed"]:
+                continue
+            if review["official"] or not (approves or await self._is_by_a_reader(number, review)):
                 reviews.append(
                     Review(review["id"], author, approves, review["commit_id"], timestamp(review["submitted_at"]))
                 )
         return reviews
+
+    async def _is_by_a_reader(self, number: int, review: Any) -> bool:
+        """Return True if nothing but a lack of write access can explain why an assignee's review is not official.
+
+        The token may not list a team's members, and `/collaborators/NAME/permission` ignores a team's write access.
+        """
+        author = account_of(review["user"])
+        for event in await self._timeline(number):
+            is_request = event["type"] == "review_request" and account_of(event["assignee"]) == author
+            if is_request and timestamp(event["created_at"]) >= timestamp(review["submitted_at"]):
+                return False  # a new request makes the earlier review unofficial
+        protection = await self._protection((await self._get(f"/pulls/{number}"))["base"]["ref"])
+        if protection["protected"] and protection.get("enable_approvals_whitelist", True):
+            return False
+        # Without a read-only team, every assignee is a writer now. A user's repository has no teams, and responds 405.
+        response = await self._http.get(f"{self._url}/teams", headers=self._headers)
+        teams = response.json() if response.is_success else []
+        return any(team["units_map"].get("repo.code") in (None, "none", "read") for team in teams)
 
     async def pushes(self, pull: Pull) -> list[Push]:
         """Gitea credits whoever opens a pull request with the pushes before that."""
@@ -91,10 +148,7 @@ class GiteaForge:
         if any(event["type"] == "change_target_branch" for event in events):  # that rewrites the record
             return []
         entries = [{**json.loads(each["body"]), "user": each["user"]} for each in events if each["type"] == "pull_push"]
-        entries = [entry for entry in entries if entry["commit_ids"]]
-        if _has_gap(entries, await self._commits_between(pull.base, pull.head)):
-            return []
-        return [Push(account_of(entry["user"]), entry["commit_ids"][-1]) for entry in entries]
+        return _trace_pushes(entries, await self._commits_between(pull.base, pull.head))
 
     async def retargetings(self, number: int) -> list[Retargeting]:
         events = await self._timeline(number)
@@ -109,6 +163,8 @@ class GiteaForge:
 
     async def merge(self, number: int, commit: str, method: str) -> Outcome:
         request = {"Do": method, "head_commit_id": commit}  # given GitHub's `sha`, Gitea would merge any head
+        if method == "squash":  # Gitea's default message is only the title
+            request["MergeMessageField"] = (await self._get(f"/pulls/{number}"))["body"]
         url = f"{self._url}/pulls/{number}/merge"
         response = await self._http.post(url, json=request, headers=self._headers, timeout=MERGE_SECONDS)
         if response.is_success:
@@ -144,20 +200,66 @@ class GiteaForge:
             number += 1
 
 
-def _has_gap(entries: list[Any], commits: list[Any]) -> bool:
-    """Return True if a recorded push builds on one that is not recorded. Of two quick pushes, Gitea often drops one."""
+def _settle_skips(statuses: list[Any], history: list[Any]) -> list[Check]:
+    """A skip leaves the check's last real result in force, and otherwise shares the state of its run."""
+    results = {
+        each["context"]: _parse_status(each)
+        for each in sorted(history, key=lambda each: each["id"])
+        if each["status"] not in ("skipped", "pending")
+    }
+    runs: dict[tuple[str, ...], list[Check]] = {}
+    for status in statuses:
+        check = _parse_status(status)
+        if check.was_skipped and check.name in results and results[check.name].state == "failed":
+            check = results[check.name]
+        runs.setdefault(_run_of(status), []).append(check)
+    checks = []
+    for run in runs.values():
+        state = worst_state(check.state for check in run if check.name != OWN_STATUS)
+        checks += [settle_skip(check, state) if check.was_skipped else check for check in run]
+    return checks
+
+
+def _run_of(status: Any) -> tuple[str, ...]:
+    """Only Gitea Actions names its runs. Another CI system's statuses are taken for one run."""
+    return (account_of(status["creator"]), *ACTIONS_RUN.findall(status["target_url"]))
+
+
+def _parse_status(status: Any) -> Check:
+    state = CHECK_STATES.get(status["status"], "failed")
+    is_skipped = status["status"] == "skipped"
+    return Check(status["context"], state, status["description"], status["target_url"], was_skipped=is_skipped)
+
+
+def _trace_pushes(entries: list[Any], commits: list[Any]) -> list[Push]:
+    """Return no pushes if one builds on a push that is not recorded. Of two quick pushes, Gitea often drops one.
+
+    A force-push deletes the earlier entries, and adds two: its new commits, and then its old and new heads.
+    """
     parents = {commit["sha"]: {parent["sha"] for parent in commit["parents"]} for commit in commits}
-    recorded = set()
-    built_on = set()
-    for entry in entries:
+    pushes = []
+    recorded: set[str] = set()
+    for entry, following in zip_longest(entries, entries[1:]):
+        account = account_of(entry["user"])
+        shas = entry["commit_ids"]
+        if not shas or _lists_commits_of(entry, following):
+            continue
         if entry["is_force_push"]:
-            old_head, new_head = entry["commit_ids"]
+            old_head, new_head = shas
+            pushes.append(Push(account, new_head, replaced="" if old_head in recorded else old_head))
             recorded.add(new_head)
-            built_on.add(old_head)
-        else:
-            recorded.update(entry["commit_ids"])
-            built_on.update(each for sha in entry["commit_ids"] for each in parents.get(sha, ()) if each in parents)
-    return not built_on <= recorded
+            continue
+        recorded.update(shas)
+        if any(each in parents and each not in recorded for sha in shas for each in parents.get(sha, ())):
+            return []
+        pushes.append(Push(account, shas[-1]))
+    return pushes
+
+
+def _lists_commits_of(entry: Any, force_push: Any) -> bool:
+    if entry["is_force_push"] or force_push is None or not force_push["is_force_push"]:
+        return False
+    return entry["user"] == force_push["user"] and force_push["commit_ids"][-1] in entry["commit_ids"]
 
 
 def _parse(response: httpx.Response) -> Any:

@@ -24,9 +24,9 @@ from rmctl.controllers.providers.forge import (
     RateLimited,
     Retargeting,
     Review,
-    WorkflowRun,
     account_of,
 )
+from rmctl.controllers.providers.github_checks import current_checks, unpassed_runs
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import timestamp
@@ -40,7 +40,6 @@ DEADLINE_SECONDS = 60.0
 MIN_WAIT_SECONDS, DEFAULT_WAIT_SECONDS, MAX_WAIT_SECONDS = 1.0, 60.0, 3600.0
 REDIRECTS = (301, 302, 307, 308)
 RATE_LIMIT_PHRASES = (b"rate limit", b"abuse detection")
-PASSING_CONCLUSIONS = frozenset({"success", "neutral", "skipped"})
 STATUS_OUTCOMES: Mapping[str, CheckState] = {"success": "passed", "pending": "pending"}
 FORBIDDEN_STATES = {
     "blocked": "the base branch's protection rules are not met",
@@ -128,12 +127,6 @@ def _seconds_to_wait(headers: Mapping[str, str]) -> float:
     return min(max(seconds, MIN_WAIT_SECONDS), MAX_WAIT_SECONDS)
 
 
-def _outcome(check_run: Mapping[str, Any]) -> CheckState:
-    if check_run["status"] != "completed":
-        return "pending"
-    return "passed" if check_run["conclusion"] in PASSING_CONCLUSIONS else "failed"
-
-
 class RestApi:
     """Sends requests, and raises NotAuthorised if GitHub refuses one."""
 
@@ -162,6 +155,12 @@ class RestApi:
     async def post(self, path: str, document: Mapping[str, Any]) -> Any:
         with translate_errors():
             return await self._client.post(path, data=document)
+
+    async def query(self, text: str, repository: str, **variables: object) -> Any:
+        """Return the response to a GraphQL query, which has `data`, `errors` or both."""
+        owner, _, name = repository.partition("/")
+        url = f"{self._client.base_url.rstrip('/').removesuffix('/v3')}/graphql"
+        return await self.post(url, {"query": text, "variables": {"owner": owner, "name": name, **variables}})
 
 
 class GitHub:
@@ -226,10 +225,9 @@ class GitHub:
         with suppress(NotAuthorised):
             statuses = await self._rest.get_all(f"{commit}/status", "statuses")
         check_runs = await self._rest.get_all(f"{commit}/check-runs", "check_runs")
-        latest = {(run["workflow_id"], run["event"]): run for run in sorted(runs or (), key=lambda run: run["id"])}
         return CheckResults(
-            checks=[*_current_checks(check_runs, runs or ()), *map(_parse_status, statuses or ())],
-            runs=[_parse_run(run) for run in latest.values() if _outcome(run) != "passed"],
+            checks=[*current_checks(check_runs, runs or ()), *map(_parse_status, statuses or ())],
+            runs=unpassed_runs(runs or ()),
             is_partial=runs is None or statuses is None,
         )
 
@@ -316,11 +314,8 @@ class GitHub:
 
     async def _find_merge_queue(self, repository: str, number: int) -> Rejected | Deferred | None:
         """Ask the GraphQL API, because the REST API reports only the queues that rulesets define."""
-        owner, _, name = repository.partition("/")
-        query = {"query": MERGE_QUEUE_QUERY, "variables": {"owner": owner, "name": name, "number": number}}
-        url = f"{self._api.base_url.rstrip('/').removesuffix('/v3')}/graphql"
         with suppress(NotAuthorised):
-            match await self._rest.post(url, query):
+            match await self._rest.query(MERGE_QUEUE_QUERY, repository, number=number):
                 case {"data": {"repository": {"pullRequest": {"isMergeQueueEnabled": True}}}}:
                     advice = "the base branch has a merge queue: enqueue the pull request on GitHub"
                     return Rejected(advice, "MergeQueueRequired")
@@ -356,26 +351,6 @@ class GitHub:
         except httpx.HTTPError as error:
             return Unknown(f"{type(error).__name__}: {error}")
         return Applied(str(response["sha"]))
-
-
-def _current_checks(check_runs: Sequence[Any], runs: Sequence[Any]) -> list[Check]:
-    """Leave out the check runs that a later run of the same workflow and event has repeated."""
-    by_suite = {run["check_suite_id"]: run for run in runs}
-    attempts: dict[object, dict[int, list[Check]]] = {}
-    for each in check_runs:
-        run = by_suite.get((each.get("check_suite") or {}).get("id"))
-        summary = (each.get("output") or {}).get("summary") or ""
-        check = Check(
-            each["name"], _outcome(each), summary, each.get("html_url") or "", each["id"], run and _parse_run(run)
-        )
-        key = run and (check.name, run["workflow_id"], run["event"])
-        attempts.setdefault(key, {}).setdefault(run["id"] if run else 0, []).append(check)
-    return [check for by_run in attempts.values() for check in by_run[max(by_run)]]
-
-
-def _parse_run(run: Mapping[str, Any]) -> WorkflowRun:
-    state = run["conclusion"] or run["status"]
-    return WorkflowRun(run["id"], run.get("name") or "", run.get("run_attempt", 1), run["status"] == "completed", state)
 
 
 def _parse_status(status: Mapping[str, Any]) -> Check:

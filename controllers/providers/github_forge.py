@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import Any
 from urllib.parse import quote
 
 import gidgethub
@@ -11,8 +13,10 @@ from gidgethub.apps import get_jwt
 
 from rmctl.controllers.providers.forge import (
     Branch,
+    BranchRules,
     Check,
     CheckResults,
+    ForgeUnavailable,
     NotAuthorised,
     Outcome,
     Pull,
@@ -23,7 +27,8 @@ from rmctl.controllers.providers.forge import (
     account_of,
     status_request,
 )
-from rmctl.controllers.providers.github import API, GitHub, RestApi, api_client, translate_errors
+from rmctl.controllers.providers.github import GitHub, RestApi, api_client, translate_errors
+from rmctl.controllers.providers.github_rules import PROTECTION_QUERY, describe_rules
 from rmctl.resources.records.effect import Applied, Deferred, Rejected
 
 MAX_LOG_BYTES = 1024 * 1024
@@ -64,9 +69,27 @@ class GitHubForge:
                 required += [check["context"] for check in rule["parameters"]["required_status_checks"]]
         return Branch(document["commit"]["sha"], tuple(required))
 
+    async def rules(self, branch: str, merge_method: str) -> BranchRules:
+        rules = await self._github.branch_rules(self._repository, branch)
+        return describe_rules(rules, await self._classic_protection(branch), merge_method)
+
+    async def _classic_protection(self, branch: str) -> dict[str, Any]:
+        with suppress(NotAuthorised):
+            match await self._api.query(PROTECTION_QUERY, self._repository, ref=f"refs/heads/{branch}"):
+                case {"data": {"repository": {"ref": {"refUpdateRule": dict(protection)}}}}:
+                    return protection
+                case {"errors": [error, *_]} if error.get("type") != "FORBIDDEN":
+                    raise ForgeUnavailable(f"cannot read the protection of {branch}: {error['message']}")
+        return {}
+
     async def is_behind(self, commit: str, base: str) -> bool:
-        comparison = await self._api.get(f"{self._path}/compare/{base}...{commit}?per_page=1")
-        return bool(comparison["behind_by"])
+        return bool((await self._compare(base, commit))["behind_by"])
+
+    async def merge_base(self, pull: Pull, base: str) -> str:
+        return str((await self._compare(base, pull.head))["merge_base_commit"]["sha"])
+
+    async def _compare(self, base: str, commit: str) -> Any:
+        return await self._api.get(f"{self._path}/compare/{base}...{commit}?per_page=1")
 
     async def checks(self, commit: str) -> CheckResults:
         results = await self._github.check_results(self._repository, commit)
@@ -110,8 +133,11 @@ class GitHubForge:
         await self._api.post(f"{self._path}/statuses/{commit}", document)
 
     async def rerun(self, run: int) -> Outcome:
+        path = f"{self._path}/actions/runs/{run}"
         try:
-            await self._api.post(f"{self._path}/actions/runs/{run}/rerun-failed-jobs", {})
+            if (await self._api.get(path))["status"] != "completed":
+                return Rejected("the workflow is already running")
+            await self._api.post(f"{path}/rerun-failed-jobs", {})
         except RateLimited as limit:
             return Deferred(str(limit), limit.after)
         except (NotAuthorised, gidgethub.BadRequest) as error:
@@ -134,8 +160,12 @@ async def log_in_as_app(http: httpx.AsyncClient, site: str, repository: str, key
         installation = await client.getitem(f"/repos/{repository}/installation", jwt=jwt)
         scope = {"repositories": [repository.partition("/")[2]]}
         minted = await client.post(f"/app/installations/{installation['id']}/access_tokens", data=scope, jwt=jwt)
-    return f"{app['slug']}[bot]", minted["token"]
+    slug = app.get("slug") or app["html_url"].rpartition("/")[2]
+    return f"{slug}[bot]", minted["token"]
 
 
 def api_of(site: str) -> str:
-    return API if site == "https://github.com" else f"{site}/api/v3"
+    """Enterprise Server has its API under a path, and GitHub's own hosts have a subdomain for it."""
+    if site == "https://github.com" or site.endswith(".ghe.com"):
+        return site.replace("://", "://api.", 1)
+    return f"{site}/api/v3"

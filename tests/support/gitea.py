@@ -1,4 +1,4 @@
-"""A real Gitea on loopback, with every outbound feature off, and a repository on it whose CI is the test."""
+"""A real Gitea on loopback, with outbound features off, and an organization's repository whose CI is the test."""
 
 from __future__ import annotations
 
@@ -17,11 +17,14 @@ from typing import Any
 
 import httpx
 
+from tests.support.git_site import git
 from tests.support.programs import PROGRAMS
 from tests.support.waiting import until
 
-OWNER = "acme"
+ORGANIZATION = "acme"
+OWNER = "owner"
 WRITERS = ("author", "reviewer", "bot", "merger")
+TEAMS = {"write": WRITERS, "read": ("reader",)}
 PASSWORD = "only-for-this-test"
 SETTINGS = """\
 WORK_PATH = {home}
@@ -104,9 +107,10 @@ def a_gitea() -> Iterator[Gitea]:
                 until(gitea.is_up)
                 admin = f"--admin --username {OWNER} --password {PASSWORD} --email {OWNER}@example.com".split()
                 subprocess.run([*program, "admin", "user", "create", *admin], check=True, **options)
-                for name in (*WRITERS, "outsider"):
+                for name in (*WRITERS, "reader", "outsider"):
                     account = {"username": name, "password": PASSWORD, "email": f"{name}@example.com"}
                     gitea.call(OWNER, "POST", "/admin/users", must_change_password=False, **account)
+                gitea.call(OWNER, "POST", "/orgs", username=ORGANIZATION)
                 yield gitea
             finally:
                 process.kill()
@@ -118,12 +122,13 @@ class GiteaRepository:
     def __init__(self, gitea: Gitea) -> None:
         self.gitea = gitea
         self._short_name = f"site{next(gitea.numbers)}"
-        self.name = f"{OWNER}/{self._short_name}"
+        self.name = f"{ORGANIZATION}/{self._short_name}"
         self._tested: set[str] = set()
         self._branches: dict[int, tuple[str, str]] = {}
-        gitea.call(OWNER, "POST", "/user/repos", name=self._short_name, auto_init=True, readme="Default")
-        for writer in WRITERS:
-            self.call(OWNER, "PUT", f"/collaborators/{writer}", permission="write")
+        gitea.call(
+            OWNER, "POST", f"/orgs/{ORGANIZATION}/repos", name=self._short_name, auto_init=True, readme="Default"
+        )
+        self._teams = {access: self._add_team(access) for access in TEAMS}
         self._label = self.call(OWNER, "POST", "/labels", name="merge", color="#00aa00")["id"]
         scopes = ["write:repository", "read:issue", "read:user"]
         self.token = gitea.call("merger", "POST", "/users/merger/tokens", name=self._short_name, scopes=scopes)["sha1"]
@@ -136,15 +141,24 @@ class GiteaRepository:
             "repairs": [FORMATTING],
         }
 
+    def _add_team(self, access: str) -> str:
+        """Return the team's path. Its access is set per unit, as the web interface does."""
+        units = dict.fromkeys(("repo.code", "repo.issues", "repo.pulls"), access)
+        document = {"name": f"{self._short_name}-{access}", "permission": access, "units_map": units}
+        team = f"/teams/{self.gitea.call(OWNER, 'POST', f'/orgs/{ORGANIZATION}/teams', **document)['id']}"
+        for path in (f"repos/{self.name}", *(f"members/{account}" for account in TEAMS[access])):
+            self.gitea.call(OWNER, "PUT", f"{team}/{path}")
+        return team
+
     def call(self, account: str, method: str, path: str, /, **document: Any) -> Any:
         return self.gitea.call(account, method, f"/repos/{self.name}{path}", **document)
 
     def open(self, files: dict[str, str] | None = None, author: str = "author", *, approved: bool = True) -> int:
         """Open a labelled pull request, with a commit per file. The outsider's comes from a fork."""
         number = len(self._branches) + 1
-        owner = author if author == "outsider" else OWNER
+        owner = author if author == "outsider" else ORGANIZATION
         source = f"{owner}/{self._short_name}"
-        if owner != OWNER and source not in dict(self._branches.values()):
+        if owner != ORGANIZATION and source not in dict(self._branches.values()):
             self.call(author, "POST", "/forks")
         branch = f"topic/$(x);{number}"
         self._branches[number] = source, branch
@@ -152,7 +166,8 @@ class GiteaRepository:
         self._commit(author, source, *first, branch="main", new_branch=branch)
         for path, text in others:
             self._commit(author, source, path, text, branch=branch)
-        self.call(author, "POST", "/pulls", title=f"Change <b>{number}</b>", head=f"{owner}:{branch}", base="main")
+        text = {"title": f"Change <b>{number}</b>", "body": f"Why {number} is needed."}
+        self.call(author, "POST", "/pulls", head=f"{owner}:{branch}", base="main", **text)
         self.call(OWNER, "POST", f"/issues/{number}/labels", labels=[self._label])
         if approved:
             self.review(number)
@@ -161,13 +176,41 @@ class GiteaRepository:
     def push(self, number: int, account: str) -> str:
         """Push a commit that bears the bot's name."""
         source, branch = self._branches[number]
-        # Gitea loses track of a push that follows before it has processed the last one.
-        until(lambda: self.head(number) in str(self._list_activity()))
+        self._await_last_push(number)
         bot = {"name": "bot", "email": "bot@example.com"}
         path = f"src/more-{next(self.gitea.numbers)}"
         head = self._commit(account, source, path, "more\n", branch=branch, author=bot, committer=bot)
         until(lambda: self.head(number) == head)
         return head
+
+    def force_push(self, number: int, account: str, files: dict[str, str]) -> str:
+        """Replace the branch with one commit on top of the base, as a bot's rebase does."""
+        self._await_last_push(number)
+        head = self._push_with_git(account, self._branches[number][1], files)
+        until(lambda: self.head(number) == head)
+        self._await_last_push(number)
+        return head
+
+    def push_to_base(self, files: dict[str, str]) -> str:
+        return self._push_with_git(OWNER, "main", files)
+
+    def _push_with_git(self, account: str, branch: str, files: dict[str, str]) -> str:
+        url = f"{self.gitea.url.replace('//', f'//{account}:{PASSWORD}@')}/{self.name}.git"
+        with tempfile.TemporaryDirectory() as name:
+            clone = Path(name)
+            git(clone, "clone", "--quiet", url, ".")
+            for path, text in files.items():
+                (clone / path).parent.mkdir(exist_ok=True)
+                (clone / path).write_text(text)
+            git(clone, "add", "--all")
+            git(clone, "commit", "--quiet", "-m", f"Direct change {next(self.gitea.numbers)}")
+            git(clone, "push", "--quiet", "--force-with-lease", "origin", f"HEAD:refs/heads/{branch}")
+            return git(clone, "rev-parse", "HEAD")
+
+    def _await_last_push(self, number: int) -> None:
+        """Gitea loses track of a push that follows before it has processed the last one."""
+        until(lambda: self.head(number) in str(self._list_activity()))
+        until(lambda: self.head(number) in str(self.call(OWNER, "GET", f"/issues/{number}/timeline")))
 
     def _list_activity(self) -> list[Any]:
         pages = (self.call(OWNER, "GET", f"/activities/feeds?page={number}") for number in count(1))
@@ -189,7 +232,17 @@ class GiteaRepository:
         self.call(OWNER, "POST", f"/pulls/{number}/reviews/{review}/dismissals", message="No")
 
     def demote(self, account: str) -> None:
+        self.gitea.call(OWNER, "DELETE", f"{self._teams['write']}/members/{account}")
         self.call(OWNER, "PUT", f"/collaborators/{account}", permission="read")
+
+    def schedule_merge(self, number: int) -> None:
+        """Turn on Gitea's own auto-merge. It refuses while it is checking for conflicts."""
+        url = f"{self.gitea.url}/api/v1/repos/{self.name}/pulls/{number}/merge"
+        request = {"Do": "squash", "merge_when_checks_succeed": True}
+        until(lambda: self.gitea.http.post(url, json=request, auth=("bot", PASSWORD)).is_success)
+
+    def cancel_merge(self, number: int) -> None:
+        self.call("bot", "DELETE", f"/pulls/{number}/merge")
 
     def unlabel(self, number: int) -> None:
         self.call(OWNER, "DELETE", f"/issues/{number}/labels/{self._label}")
@@ -200,17 +253,17 @@ class GiteaRepository:
         self.call(OWNER, "PATCH", f"/pulls/{number}", base=base)
 
     def require(self, check: str) -> None:
-        rules = {"enable_status_check": True, "status_check_contexts": [check]}
+        self.protect(enable_status_check=True, status_check_contexts=[check])
+
+    def protect(self, **rules: Any) -> None:
         self.call(OWNER, "POST", "/branch_protections", rule_name="main", **rules)
 
-    def set_status(self, commit: str, name: str, state: str) -> None:
-        self.call(OWNER, "POST", f"/statuses/{commit}", context=name, state=state)
+    def set_status(self, commit: str, name: str, state: str, url: str = "") -> None:
+        self.call(OWNER, "POST", f"/statuses/{commit}", context=name, state=state, target_url=url)
 
     def run_ci(self) -> None:
-        for commit in (
-            set(self.git("for-each-ref", "--format=%(objectname)", "refs/pull", "refs/heads/topic").split())
-            - self._tested
-        ):
+        heads = self.git("for-each-ref", "--format=%(objectname)", "refs/pull", "refs/heads/topic", "refs/heads/main")
+        for commit in set(heads.split()) - self._tested:
             self._tested.add(commit)
             failures = self.failures(commit)
             for name in ("lint", "test"):
@@ -231,8 +284,8 @@ class GiteaRepository:
         return [subject.split()[0] for subject in log.splitlines()]
 
     def merged(self) -> list[int]:
-        """Return the pull request of each commit on the base, after checking that the commit passes CI."""
-        _, *commits = self.git("log", "--reverse", "--format=%H %s", "main").splitlines()
+        """Return the pull request of each merge into the base, after checking that its commit passes CI."""
+        commits = self.git("log", "--reverse", "--grep=(#[0-9]*)$", "--format=%H %s", "main").splitlines()
         assert [commit for commit in commits if self.failures(commit.split()[0])] == []
         return [int(commit.rpartition("#")[2].rstrip(")")) for commit in commits]
 

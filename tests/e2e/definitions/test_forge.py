@@ -255,7 +255,7 @@ def test_an_unchanged_response_does_not_count_against_the_rate_limit(serving: Fo
 def test_checks_and_approvals_count_for_this_head_only(serving: ForgeServer) -> None:
     serving.pull.checks = {"a": "success", "b": "failure", "c": "", "d": "skipped"}
     checks = call_client(serving, lambda github: github.checks(SITE, HEAD))
-    assert (checks.passed, checks.failed, checks.pending) == (("a", "d"), ("b",), ("c",))
+    assert (checks.passed, checks.failed, checks.pending) == (("a",), ("b",), ("c", "d"))
     required = call_client(serving, lambda github: github.checks(SITE, HEAD, ["a", "missing"]))
     assert (required.passed, required.failed, required.pending) == (("a",), (), ("missing",))
     assert call_client(serving, lambda github: github.approvals(SITE, 12, HEAD)) == 1
@@ -266,7 +266,7 @@ def test_checks_and_approvals_count_for_this_head_only(serving: ForgeServer) -> 
 
 @pytest.mark.parametrize("conclusions", [["failure", "success"], ["success", "failure"], ["failure", ""]])
 def test_a_shared_check_name_fails_if_any_of_its_checks_fails(serving: ForgeServer, conclusions: list[str]) -> None:
-    serving.pull.checks = {"test": conclusions, "other": ["success", ""], "lint": ["success", "skipped"]}
+    serving.pull.checks = {"test": conclusions, "other": ["success", ""], "lint": ["success", "neutral"]}
     for required in (None, ["test", "other", "lint"]):
         checks = call_client(serving, lambda github, names=required: github.checks(SITE, HEAD, names))
         assert (checks.passed, checks.failed, checks.pending) == (("lint",), ("test",), ("other",))
@@ -274,7 +274,7 @@ def test_a_shared_check_name_fails_if_any_of_its_checks_fails(serving: ForgeServ
 
 @pytest.mark.parametrize(
     ("earlier_run", "failed"),
-    [({}, ("lint",)), ({"workflow_id": 2}, ("lint", "test")), ({"event": "push"}, ("lint", "test"))],
+    [({}, ()), ({"workflow_id": 2}, ("lint", "test")), ({"event": "push"}, ("lint", "test"))],
 )
 def test_a_check_is_superseded_only_by_a_later_run_of_the_same_workflow_and_event(
     serving: ForgeServer, earlier_run: dict[str, Any], failed: tuple[str, ...]
@@ -285,6 +285,49 @@ def test_a_check_is_superseded_only_by_a_later_run_of_the_same_workflow_and_even
         return (await github.checks(SITE, HEAD)).failed, len(await github.failed_runs(SITE, HEAD))
 
     assert call_client(serving, read) == (failed, len(failed))
+
+
+@pytest.mark.parametrize(
+    ("earlier", "latest", "expected"),
+    [
+        ({}, {"build": "failure", "test": "skipped"}, "failed"),
+        ({}, {"build": "cancelled", "test": "skipped"}, "failed"),
+        ({}, {"build": "", "test": "skipped"}, "pending"),
+        ({}, {"build": "success", "test": "skipped"}, "passed"),
+        ({}, {"slow": "", "test": "success"}, "passed"),
+        ({"test": "cancelled"}, {"build": ""}, "pending"),
+        ({"test": "success"}, {"build": ""}, "pending"),
+        ({"test": "skipped"}, {"build": "success"}, "pending"),
+        ({"test": "failure"}, {"test": "skipped"}, "failed"),
+        ({"test": "cancelled"}, {"test": "skipped"}, "failed"),
+        ({"test": "failure"}, {"test": "success"}, "passed"),
+        ({"test": "success", "lint": "failure"}, {"test": "skipped", "lint": "skipped"}, "passed"),
+        ({"build": "failure", "test": "skipped"}, {"build": "success", "test": "skipped"}, "passed"),
+        ({"build": "failure", "test": "skipped"}, {"build": "skipped", "test": "skipped"}, "failed"),
+    ],
+)
+def test_a_job_counts_from_the_latest_run_and_a_skip_hides_no_failure(serving, earlier, latest, expected):
+    vars(serving.pull).update(earlier_checks=earlier, checks=latest)
+    assert call_client(serving, lambda github: github.checks(SITE, HEAD, ["test"])) == Checks(**{expected: ("test",)})
+
+
+@pytest.mark.parametrize(
+    ("ran", "skipped"), [("test (3.11)", "test"), ("test / unit", "test"), ("test 3.11", "test ${{ matrix.python }}")]
+)
+def test_a_skipped_matrix_hides_no_failure_under_its_other_name(serving, ran, skipped):
+    vars(serving.pull).update(earlier_checks={ran: "failure"}, checks={skipped: "skipped"})
+    assert ran in call_client(serving, lambda github: github.checks(SITE, HEAD)).failed
+
+
+def test_a_job_is_awaited_from_each_event_of_its_workflow(serving):
+    vars(serving.pull).update(earlier_checks={"test": "success"}, earlier_run={"event": "push"}, checks={"build": ""})
+    assert call_client(serving, lambda github: github.checks(SITE, HEAD, ["test"])) == Checks(pending=("test",))
+
+
+def test_a_skip_beside_a_failure_is_no_pass_without_access_to_workflow_runs(serving):
+    serving.forge.forbidden = {"runs"}
+    serving.pull.checks = {"build": "failure", "test": "skipped"}
+    assert call_client(serving, lambda github: github.checks(SITE, HEAD, ["test"])) == Checks(failed=("test",))
 
 
 def test_the_failed_jobs_of_a_workflow_run_are_run_again_together(serving: ForgeServer) -> None:

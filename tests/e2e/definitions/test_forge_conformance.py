@@ -9,12 +9,12 @@ import pytest
 
 from rmctl import Applied, Deferred, Rejected
 from rmctl.cli.demo.fake_github import Pull
-from rmctl.controllers.providers.forge import Check, NotAuthorised, Push
+from rmctl.controllers.providers.forge import BranchRules, Check, NotAuthorised, Push
 from rmctl.controllers.providers.gitea_forge import GiteaForge
 from rmctl.controllers.providers.github import http_client
 from rmctl.controllers.providers.github_forge import GitHubForge
 from tests.fixtures.forges import fake_github, real_gitea  # noqa: F401
-from tests.support.gitea import GiteaRepository
+from tests.support.gitea import OWNER, GiteaRepository
 from tests.support.waiting import until
 
 
@@ -26,11 +26,12 @@ class GitHubRepository:
 
     def __init__(self, fake):
         self._fake = fake
+        fake.is_enterprise = True
         self._commits = (f"{number:040x}" for number in count(1))
 
     def open(self, author):
         self._pull = self._fake.pulls[self.name, 1] = Pull(1, "0" * 40, author=author, labels=("merge",))
-        self._pull.readers = ("outsider",)
+        self._pull.readers = ("outsider", "reader")
         self.push(1, author)
         self.review(1)
 
@@ -56,6 +57,12 @@ class GitHubRepository:
 
     def demote(self, account):
         self._pull.readers += (account,)
+
+    def schedule_merge(self, _):
+        self._pull.auto_merge = True
+
+    def cancel_merge(self, _):
+        self._pull.auto_merge = False
 
     def retarget(self, _, base):
         self._pull.base = base
@@ -88,7 +95,11 @@ class BlockingForge:
         return until(lambda: self.merge(1, commit, "squash"), lambda outcome: not isinstance(outcome, Deferred))
 
 
-@pytest.fixture(params=["github", pytest.param("gitea", marks=[pytest.mark.needs("gitea"), pytest.mark.night])])
+GITEA = pytest.param("gitea", marks=[pytest.mark.needs("gitea"), pytest.mark.night])
+only_on_gitea = pytest.mark.parametrize("forge", [GITEA], indirect=True)
+
+
+@pytest.fixture(params=["github", GITEA])
 def forge(request):
     if request.param == "gitea":
         gitea = request.getfixturevalue("gitea")
@@ -101,7 +112,10 @@ def test_a_pull_request_is_listed_until_it_is_merged_once_at_its_head(forge):
     (pull,) = forge.open_pulls()
     assert (pull.author, pull.head, pull.base, pull.labels) == ("bot", forge.site.head(1), "main", {"merge"})
     assert (pull.is_fork, pull.is_draft, forge.account()) == (False, False, "merger")
-    assert not forge.is_behind(pull.head, forge.branch("main").head)
+    assert pull.url.endswith(("/pull/1", "/pulls/1"))
+    base = forge.branch("main").head
+    assert not forge.is_behind(pull.head, base)
+    assert (forge.merge_base(pull, base), forge.checks(base).checks) == (base, [])
     head = forge.site.push(1, "author")
     assert isinstance(forge.merge_eventually(pull.head), Rejected)
     assert forge.merge_eventually(head) == Applied(forge.pull(1).merge_sha)
@@ -119,9 +133,10 @@ def test_checks_are_read_from_every_page_and_the_branch_can_require_one(forge):
         forge.site.set_status(head, f"check {number}", "success")
     forge.site.set_status(head, "last", "error")
     forge.set_status(head, Check("rmctl", "failed", "before"))
-    forge.set_status(head, Check("rmctl", "pending", "after"))
+    own = Check("rmctl", "pending", "after", "https://rmctl.example/")
+    forge.set_status(head, own)
     unpassed = {check for check in forge.checks(head).checks if check.state != "passed"}
-    assert unpassed == {Check("first", "failed"), Check("last", "failed"), Check("rmctl", "pending", "after")}
+    assert unpassed == {Check("first", "failed"), Check("last", "failed"), own}
     forge.site.require("first")
     assert forge.branch("main").required_checks == ("first",)
     assert isinstance(forge.merge_eventually(head), Rejected)
@@ -129,6 +144,8 @@ def test_checks_are_read_from_every_page_and_the_branch_can_require_one(forge):
 
 def test_only_the_latest_standing_review_of_a_current_writer_counts(forge):
     forge.site.review(1, "outsider")
+    forge.site.review(1, "reader")
+    forge.site.review(1, "reader", approves=False)
     forge.site.review(1, "author")
     forge.site.review(1, "author", approves=False)
     reviews = {review.author: review for review in forge.reviews(1)}
@@ -150,3 +167,86 @@ def test_the_record_names_who_pushed_unless_it_has_a_gap_and_shows_a_change_of_b
         forge.site.review(1)
     forge.site.retarget(1, "sandbox")
     assert (forge.pull(1).base, len(forge.retargetings(1))) == ("sandbox", 1)
+
+
+def test_the_forges_own_auto_merge_is_reported(forge):
+    forge.site.require("test")
+    assert forge.pull(1).has_auto_merge is False
+    forge.site.schedule_merge(1)
+    forge.site.push(1, "merger")
+    assert forge.pull(1).has_auto_merge is True
+    forge.site.cancel_merge(1)
+    assert forge.pull(1).has_auto_merge is False
+
+
+def objectors(forge):
+    return {review.author for review in forge.reviews(1) if not review.approves}
+
+
+@only_on_gitea
+def test_a_writers_change_request_stands_after_another_review_is_requested(forge):
+    forge.site.review(1, approves=False)
+    forge.site.call("bot", "POST", "/pulls/1/requested_reviewers", reviewers=["reviewer"])
+    forge.site.call("reviewer", "POST", "/pulls/1/reviews", event="COMMENT", body="Not yet")
+    assert objectors(forge) == {"reviewer"}
+
+
+@only_on_gitea
+def test_an_unofficial_change_request_stands_if_an_allowlist_could_explain_it(forge):
+    forge.site.protect(enable_approvals_whitelist=True, approvals_whitelist_username=["reviewer"])
+    forge.site.review(1, "author", approves=False)
+    assert objectors(forge) == {"author"}
+    forge.site.call(OWNER, "PUT", "/collaborators/merger", permission="admin")
+    assert objectors(forge) == {"author"}
+    forge.site.call(OWNER, "PATCH", "/branch_protections/main", enable_approvals_whitelist=False)
+    forge.site.review(1, "author")
+    forge.site.review(1, "reader", approves=False)
+    assert objectors(forge) == set()
+
+
+@only_on_gitea
+def test_only_an_administrator_can_read_all_rules_of_a_branch(forge):
+    assert forge.rules("main", "squash") == BranchRules()
+    forge.site.protect(required_approvals=2, require_signed_commits=True, dismiss_stale_approvals=True)
+    assert forge.rules("main", "squash") == BranchRules(("2 approvals",))
+    forge.site.call(OWNER, "PUT", "/collaborators/merger", permission="admin")
+    expected = BranchRules(("2 approvals", "signed commits"), ("signed commits",), reviews_every_push=True)
+    assert forge.rules("main", "squash") == expected
+
+
+@only_on_gitea
+def test_the_record_starts_again_at_a_force_push(forge):
+    replaced = forge.site.push(1, "author")
+    fork_point = forge.branch("main").head
+    base = forge.site.push_to_base({"other": "text\n"})
+    assert forge.merge_base(forge.pull(1), base) == fork_point
+    rebased = forge.site.force_push(1, "bot", {"src/1": "rebased\n"})
+    expected = [Push("bot", rebased, replaced), Push("author", forge.site.push(1, "author"))]
+    until(lambda: forge.pushes(forge.pull(1)), lambda pushes: pushes == expected)
+    assert forge.merge_base(forge.pull(1), base) == base
+
+
+@only_on_gitea
+def test_a_skipped_status_passes_only_if_it_hides_no_failure(forge):
+    head = forge.site.head(1)
+
+    def state_of_test(run, **statuses):
+        for name, state in statuses.items():
+            forge.site.set_status(head, name, state, f"/{forge.site.name}/actions/runs/{run}/jobs/{len(name)}")
+        return next(check.state for check in forge.checks(head).checks if check.name == "test")
+
+    assert state_of_test(1, build="pending", test="skipped") == "pending"
+    assert state_of_test(1, build="failure") == "failed"
+    assert state_of_test(1, build="success") == "passed"
+    assert state_of_test(2, coverage="failure") == "passed"
+    assert state_of_test(3, test="failure") == "failed"
+    assert state_of_test(4, test="pending") == "pending"
+    assert state_of_test(4, test="skipped") == "failed"
+    assert state_of_test(5, test="success") == "passed"
+    assert state_of_test(6, test="skipped") == "passed"
+
+
+@only_on_gitea
+def test_a_squash_keeps_the_description(forge):
+    assert isinstance(forge.merge_eventually(forge.site.head(1)), Applied)
+    assert forge.site.git("log", "-1", "--format=%B", "main").startswith("Change <b>1</b> (#1)\n\nWhy 1 is needed.\n")

@@ -45,6 +45,14 @@ def settle(site, trial, expected, ci=True):
     until(poll, lambda reasons: reasons == expected, timeout=TIMEOUT_SECONDS)
 
 
+def poll_until(trial, condition):
+    def poll():
+        trial.run_for(30)
+        return condition()
+
+    until(poll, timeout=TIMEOUT_SECONDS)
+
+
 def in_a_container(engine):
     """Return the formatting rule with an image of Git and BusyBox, and a user other than root."""
     engine.reset()
@@ -166,6 +174,30 @@ def test_trust_follows_the_account_that_pushed_and_not_the_name_on_a_commit(site
     site.review(3, approves=False)
     settle(site, trial, {1: "Merged", 2: "Merged", 3: "ChangesRequested"})
     assert trial.get(3).spec["updatedAt"] > updated_at
+
+
+@pytest.mark.night
+def test_a_bots_force_push_keeps_the_trust_of_a_head_that_rmctl_has_seen_or_made(site, trial):
+    numbers = [site.open(author="bot", approved=False) for _ in range(5)]
+    twice, updated, after_a_writer, after_an_unseen_push, before_a_writer = numbers
+    site.push_to_base({"other": "text\n"})
+    for check in ("lint", "test"):
+        site.set_status(site.head(updated), check, "success")
+    poll_until(trial, lambda: site.own_commits(updated))
+    site.push(after_a_writer, "author")
+    site.force_push(twice, "bot", {"src/twice": "first\n"})
+    poll_until(trial, lambda: site.head(twice) in trial.get(twice).status["trustedHeads"])
+    poll_until(trial, lambda: trial.reasons()[after_a_writer] == "AwaitingApproval")
+    site.push(after_an_unseen_push, "author")
+    for number in numbers:
+        site.force_push(number, "bot", {f"src/{number}": "rebased\n"})
+    site.push(before_a_writer, "author")
+    expected = dict.fromkeys(numbers, "AwaitingApproval") | {twice: "Merged", updated: "Merged"}
+    settle(site, trial, expected)
+
+    heads = {number: site.force_push(number, "bot", {f"src/{number}": "again\n"}) for number in numbers[2:]}
+    poll_until(trial, lambda: all(trial.get(number).status["headSha"] == heads[number] for number in heads))
+    settle(site, trial, expected)
 
 
 @pytest.mark.night

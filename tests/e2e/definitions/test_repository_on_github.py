@@ -1,7 +1,8 @@
-"""What only GitHub has, against the fake: reruns, logs, apps and rate limits."""
+"""What only GitHub has, against the fake: reruns, logs, rulesets, apps and rate limits."""
 
 from __future__ import annotations
 
+import asyncio
 import tempfile
 from contextlib import contextmanager
 
@@ -11,7 +12,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from rmctl.cli.demo.fake_github import HOUR, RATE_LIMIT, Pull
 from rmctl.controllers.providers import github
+from rmctl.controllers.providers.forge import BranchRules, ForgeUnavailable
 from rmctl.controllers.providers.git_remote import GitRemote
+from rmctl.controllers.providers.github_forge import GitHubForge, api_of
 from tests.fixtures.forges import fake_github  # noqa: F401
 from tests.support.github_server import SITE
 from tests.support.repository_trial import RepositoryTrial
@@ -21,6 +24,7 @@ from tests.support.simulated_forge import SPEC
 @contextmanager
 def a_trial(serving, **secret):
     serving.pull.labels = ("merge",)
+    serving.forge.is_enterprise = True
     spec = {**SPEC, "url": f"{serving.url}/{SITE}", "forge": "github", "requireChecks": ["test"]}
     with RepositoryTrial(spec, **secret) as trial:
         serving.forge.now = trial.clock.now
@@ -37,6 +41,58 @@ def test_a_required_check_is_rerun_once_despite_a_crash_and_then_repaired(servin
         trial.run_for(60)
     assert (serving.pull.reruns, serving.pull.descriptions) == (1, {"rmctl": "test failed; repair 1 of 3"})
     assert [path.read_text() for path in tmp_path.glob("*/failed-checks/*")] == ["test\n\n\njob 12000 failed\n"]
+
+
+def read_rules(serving, method="squash"):
+    async def read():
+        async with github.http_client() as http:
+            return await GitHubForge(http, serving.url, SITE, "a-token").rules("main", method)
+
+    return asyncio.run(read())
+
+
+def test_rulesets_and_classic_protection_are_named_together(serving):
+    assert read_rules(serving) == BranchRules()
+    reviews = {"required_approving_review_count": 2, "dismiss_stale_reviews_on_push": True}
+    serving.forge.rules = [{"type": "deletion"}, {"type": "update"}, {"type": "pull_request", "parameters": reviews}]
+    serving.forge.protection = {
+        "requiredApprovingReviewCount": 1,
+        "requiresSignatures": True,
+        "requiresConversationResolution": True,
+    }
+    for_merging = ("2 approvals", "permission to update it", "resolved conversations", "signed commits")
+    assert read_rules(serving) == BranchRules(for_merging, ("signed commits",), reviews_every_push=True)
+    serving.forge.faults["graphql"] = ["timeout"]
+    with pytest.raises(ForgeUnavailable, match="timeout"):
+        read_rules(serving)
+
+
+@pytest.mark.parametrize(
+    ("kind", "parameters", "blocks"),
+    [
+        ("commit_author_email_pattern", {"operator": "ends_with", "pattern": "@example.com"}, True),
+        ("committer_email_pattern", {"operator": "contains", "pattern": "noreply", "negate": True}, True),
+        ("committer_email_pattern", {"operator": "starts_with", "pattern": "root@", "negate": True}, False),
+        ("commit_message_pattern", {"operator": "regex", "pattern": "^(feat|fix): "}, True),
+        ("commit_message_pattern", {"operator": "regex", "pattern": "^[A-Z]"}, False),
+    ],
+)
+def test_a_rule_on_commit_metadata_blocks_rmctls_commits_unless_they_are_squashed(serving, kind, parameters, blocks):
+    serving.forge.rules = [{"type": kind, "parameters": parameters}]
+    assert bool(read_rules(serving, "merge").against_own_commits) == blocks
+    assert read_rules(serving, "squash").against_own_commits == ()
+
+
+@pytest.mark.parametrize(
+    ("site", "api"),
+    [
+        ("https://github.com", "https://api.github.com"),
+        ("https://acme.ghe.com", "https://api.acme.ghe.com"),
+        ("https://ghe.com.example", "https://ghe.com.example/api/v3"),
+    ],
+)
+def test_each_edition_of_github_has_its_api_address(site, api):
+    assert (api_of(site), github.site(api)) == (api, site)
 
 
 def test_an_apps_token_is_renewed_before_it_expires(serving):

@@ -47,10 +47,6 @@ def trusted_heads(facts: Facts, status: PullRequestStatus) -> tuple[str, ...]:
 def _find_trusted_push(facts: Facts, status: PullRequestStatus) -> Authorization | None:
     if _has_untrusted_change(facts, status):
         return None
-    inheriting = [commit for commit in status.commits if commit.inherits]
-    for push in facts.pushes:
-        if push.replaced and set(lineage(push.replaced, inheriting)).isdisjoint(status.trusted_heads):
-            return None
     commits = _authorizing_commits(facts, status)
     for push in _pushes_by_others(facts, status):
         if push.head in commits:
@@ -62,7 +58,11 @@ def _has_untrusted_change(facts: Facts, status: PullRequestStatus) -> bool:
     trusted = set(facts.policy.trusted) - {facts.account}  # or every repair would authorize itself
     if facts.pull.is_fork or facts.pull.author not in trusted or facts.retargetings:
         return True
-    return any(push.account not in trusted for push in _pushes_by_others(facts, status))
+    if any(push.account not in trusted for push in _pushes_by_others(facts, status)):
+        return True
+    inheriting = [commit for commit in status.commits if commit.inherits]
+    origins = [lineage(push.replaced, inheriting) for push in facts.pushes if push.replaced]
+    return any(set(commits).isdisjoint(status.trusted_heads) for commits in origins)
 
 
 def _pushes_by_others(facts: Facts, status: PullRequestStatus) -> list[Push]:
