@@ -95,6 +95,7 @@ def suites(day: int, seed: int) -> list[Suite]:
         Suite("manual", 3, ("sphinx", "-E", "-W", "--keep-going", "docs", ".docs")),
         Suite("guides", 4.5, ("docs.tools.page_commands", "--night")),
         Suite("proxies", IN_BACKGROUND, ("tests.proxy_versions",)),
+        Suite("github", IN_BACKGROUND, ("tests.github_description",)),
         Suite("failover", 4.5, ("tests.failover", "90", "10", str(seed))),
         Suite("executed", 7, (*pytest, "-n", "3"), {"RMCTL_EXEC": "1"}),
         Suite("tests", 24, (*pytest, "-n", "6", "--all", *shuffled, *some_files), {"RMCTL_WHOLE": "1"}),

@@ -21,7 +21,10 @@ def current_checks(check_runs: Sequence[Document], runs: Sequence[Document]) -> 
     checks = []
     for history in _histories(runs):
         latest = history[-1]
-        checks += _settle_skips(jobs[latest["id"]], _outcome(latest), [jobs[run["id"]] for run in history[:-1]])
+        state = _outcome(latest)
+        if state == "passed" and any(run["status"] != "completed" for run in history):
+            state = "pending"  # an earlier run may yet fail a job that this one has skipped
+        checks += _settle_skips(jobs[latest["id"]], state, [jobs[run["id"]] for run in history[:-1]])
         if latest["status"] != "completed":
             # A job is listed only once it can start, but the workflow's other runs show what is to come.
             known = {job.name for run in runs if run["workflow_id"] == latest["workflow_id"] for job in jobs[run["id"]]}

@@ -66,7 +66,8 @@ class GitHubForge:
         required = list(document["protection"].get("required_status_checks", {}).get("contexts", ()))
         for rule in await self._github.branch_rules(self._repository, name):
             if rule["type"] == "required_status_checks":
-                required += [check["context"] for check in rule["parameters"]["required_status_checks"]]
+                checks = rule.get("parameters", {}).get("required_status_checks", ())
+                required += [check["context"] for check in checks]
         return Branch(document["commit"]["sha"], tuple(required))
 
     async def rules(self, branch: str, merge_method: str) -> BranchRules:

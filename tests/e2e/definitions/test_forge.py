@@ -319,6 +319,12 @@ def test_a_skipped_matrix_hides_no_failure_under_its_other_name(serving, ran, sk
     assert ran in call_client(serving, lambda github: github.checks(SITE, HEAD)).failed
 
 
+def test_a_skip_waits_for_an_earlier_run_that_may_still_fail_the_job(serving):
+    vars(serving.pull).update(earlier_checks={"build": "success"}, checks={"test": "skipped"})
+    serving.pull.earlier_run = {"status": "in_progress", "conclusion": None}
+    assert call_client(serving, lambda github: github.checks(SITE, HEAD, ["test"])) == Checks(pending=("test",))
+
+
 def test_a_job_is_awaited_from_each_event_of_its_workflow(serving):
     vars(serving.pull).update(earlier_checks={"test": "success"}, earlier_run={"event": "push"}, checks={"build": ""})
     assert call_client(serving, lambda github: github.checks(SITE, HEAD, ["test"])) == Checks(pending=("test",))
