@@ -253,7 +253,7 @@ CustomReason = (
 # The reasons of the shipped `pull-request` kind that are no problem.
 PullRequestReason = (
     Annotated[Literal["Rerunning", "Repairing", "Updating", "Merging"], CHANGING]
-    | Annotated[Literal["AwaitingChecks", "AwaitingApproval", "ChangesRequested", "Queued"], WAITING]
+    | Annotated[Literal["AwaitingChecks", "AwaitingApproval", "ChangesRequested", "Queued", "Held"], WAITING]
     | Annotated[Literal["Cancelled"], ENDED]
 )
 # What the server reports for a custom resource that owns others.

@@ -204,7 +204,7 @@ class WaitTracker:
         stall = stalled_condition(document)
         if stall and not isinstance(self.goal, DeletedGoal) and self.goal != WaitCondition("Stalled"):
             problem = f"is stalled ({stall.get('reason')}): {stall.get('message', '')}".rstrip(": ")
-        elif self.goal == COMPLETED and is_in_broken_bundle(document):
+        elif _is_out_of_reach(self.goal, document):
             problem = ready(document).message
         else:
             return
@@ -287,6 +287,14 @@ def stalled_condition(document: Document) -> Document:
     """Return the Stalled condition if it is true for the current spec, otherwise an empty dict."""
     stall = condition(document, "Stalled")
     return stall if ready(document).stalled and _is_current(stall, document) else {}
+
+
+def _is_out_of_reach(goal: Goal, document: Document) -> bool:
+    """Return True if the goal needs someone to act, although the resource itself is not Stalled."""
+    if goal == COMPLETED:
+        return is_in_broken_bundle(document)
+    is_cancelled = document.get("kind") == "pull-request" and ready(document).reason == "Cancelled"
+    return goal in (READY, READY_OR_PAUSED) and is_cancelled and not is_status_stale(document)
 
 
 def is_in_broken_bundle(document: Document) -> bool:

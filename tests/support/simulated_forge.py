@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from base64 import b64encode
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace
 from itertools import count
@@ -16,10 +16,11 @@ from unittest.mock import patch
 from rmctl import Applied, Rejected, Unknown
 from rmctl.controllers.definitions.shipped.pulls import managed
 from rmctl.controllers.definitions.shipped.pulls.connection import Connection
-from rmctl.controllers.providers.forge import Branch, Check, CheckResults, Pull, Push, Retargeting, Review
+from rmctl.controllers.providers.forge import Branch, BranchRules, Check, CheckResults, Pull, Push, Retargeting, Review
 from rmctl.controllers.providers.git_remote import Built, Change
 from tests.support.repository_trial import RepositoryTrial
 
+CHECKS = ("lint", "test")
 JOB = {"image": "tools", "command": ["fix"]}
 SPEC = {
     "url": "https://github.com/acme/site",
@@ -39,6 +40,10 @@ class Commit(NamedTuple):
     originals: tuple[str, ...] = ()
     """The commits from which it differs only by updates and formatting."""
     writers: frozenset[str] = frozenset()
+    parent: str = ""
+    flaws: frozenset[str] = frozenset()
+    """The checks that the branch's own changes fail."""
+    fixes_base: bool = False
 
 
 class SimulatedForge:
@@ -51,30 +56,70 @@ class SimulatedForge:
         self.standing_reviews: dict[int, dict[str, Review]] = defaultdict(dict)
         self.pushed: dict[int, list[Push]] = defaultdict(list)
         self.faults: list[str] = []
-        """What the next merges and pushes lose: their `request` or their `response`."""
+        """What the next merges and pushes lose: their `request` or their `response`. A push can also lack `access`."""
+        self.reruns: list[int] = []
+        self.required_by_branch: tuple[str, ...] = ()
+        self.branch_rules = BranchRules()
+        self.readers: set[str] = set()
+        """The accounts that have lost their write access."""
         self._ids = count(1)
-        self._main = self._new_sha()
+        self.main = self._new_sha()
+        self._base_flaws: dict[str, tuple[str, ...]] = defaultdict(tuple)
         self._commits: dict[str, Commit] = {}
         self._retargetings: dict[int, list[Retargeting]] = defaultdict(list)
         self._really_reviewed: dict[int, tuple[str, int]] = {}
 
+    def poll(self, seconds: float = 60) -> dict[int, str]:
+        """Let time pass and rmctl act, and return each pull request's reason."""
+        self.trial.clock.advance(seconds)
+        self.trial.run()
+        return self.trial.reasons()
+
     # What people and CI do
 
-    def open(self, author: str = "author", *, is_fork: bool = False) -> int:
+    def open(self, author: str = "author", *, is_fork: bool = False, **commit: Any) -> int:
         number = len(self.pulls) + 1
         self.pulls[number] = Pull(
-            number, "Title", author, "open", "", str(number), "", "main", frozenset({"merge"}), 0, is_fork
+            number, "Title", author, "open", "", str(number), "a/site", "main", frozenset({"merge"}), 0, is_fork
         )
-        self.push_as(number, author)
+        self.push_as(number, author, **commit)
         return number
 
     def edit(self, number: int, **fields: Any) -> None:
         self.trial.clock.advance(1)
         self.pulls[number] = replace(self.pulls[number], updated_at=self.trial.clock.time, **fields)
 
-    def push_as(self, number: int, account: str) -> None:
-        parent = self._commits.get(self.pulls[number].head, Commit(self._main))
-        self._move_head(number, account, self._new_sha(), Commit(parent.base, (), parent.writers | {account}))
+    def push_as(self, number: int, account: str, *, flaws: Iterable[str] = (), fixes_base: bool = False) -> None:
+        head = self.pulls[number].head
+        parent = self._commits.get(head, Commit(self.main))
+        commit = Commit(parent.base, (), parent.writers | {account}, head, frozenset(flaws), fixes_base)
+        self._move_head(number, account, self._new_sha(), commit)
+
+    def push_to_base(self, *flaws: str, result: Any = "") -> None:
+        """Push a commit that fails these checks. CI reports that, the state `result`, or with None nothing."""
+        self.main = self._new_sha()
+        self._base_flaws[self.main] = flaws
+        if result is not None:
+            self.test_base(result)
+
+    def test_base(self, result: Any = "") -> None:
+        flaws = self._base_flaws[self.main]
+        for name in CHECKS:
+            self.statuses[self.main][name] = Check(name, result or ("failed" if name in flaws else "passed"))
+
+    def failing_checks(self, number: int) -> set[str]:
+        commit = self._commits[self.pulls[number].head]
+        return {*commit.flaws, *(() if commit.fixes_base else self._base_flaws[commit.base])}
+
+    def run_ci(self) -> None:
+        """Report what is true of each head."""
+        for number in self.pulls:
+            failing = self.failing_checks(number)
+            self.report(number, **{name: "failed" if name in failing else "passed" for name in CHECKS})
+
+    def own_status(self, number: int) -> tuple[str, str]:
+        status = self.statuses[self.pulls[number].head]["rmctl"]
+        return status.state, status.summary
 
     def review(self, number: int, account: str = "reviewer", *, approves: bool = True) -> None:
         self.edit(number)
@@ -105,10 +150,20 @@ class SimulatedForge:
         return self.pulls[number]
 
     async def branch(self, _):
-        return Branch(self._main)
+        return Branch(self.main, self.required_by_branch)
+
+    async def rules(self, *_):
+        return self.branch_rules
 
     async def is_behind(self, commit, base):
-        return self._commits[commit].base != base
+        while commit:
+            if base in (commit, self._commits[commit].base):
+                return False
+            commit = self._commits[commit].parent
+        return True
+
+    async def merge_base(self, pull, _):
+        return self._commits[pull.head].base
 
     async def checks(self, commit):
         return CheckResults(list(self.statuses[commit].values()))
@@ -117,7 +172,7 @@ class SimulatedForge:
         return b""
 
     async def reviews(self, number):
-        return list(self.standing_reviews[number].values())
+        return [review for review in self.standing_reviews[number].values() if review.author not in self.readers]
 
     async def pushes(self, pull):
         return list(self.pushed[pull.number])
@@ -128,16 +183,20 @@ class SimulatedForge:
     async def set_status(self, commit, status):
         self.statuses[commit][status.name] = status
 
+    async def rerun(self, run):
+        self.reruns.append(run)
+        return Applied("")
+
     async def merge(self, number, commit, _):
         fault = self.faults.pop() if self.faults else ""
         if commit != self.pulls[number].head:
             return Rejected("the head has changed")
         if fault != "request":
             self.violations += [f"#{number} was merged {how}" for how, is_so in self._judge(number).items() if is_so]
-            self._main = self._new_sha()
+            self.push_to_base(*self.failing_checks(number))
             self.merged.append(number)
-            self.edit(number, state="merged", merge_sha=self._main)
-        return Unknown("timeout") if fault else Applied(self._main)
+            self.edit(number, state="merged", merge_sha=self.main)
+        return Unknown("timeout") if fault else Applied(self.main)
 
     def export(self, commit, directory):
         pass
@@ -150,12 +209,18 @@ class SimulatedForge:
         pull = self.pulls[int(branch)]
         if (pull.head, sha) != (recipe.parent, self.build(recipe).sha):
             return Rejected("stale info")
+        if fault == "access":
+            return Rejected("403")
         if recipe.patch and pull.is_fork:
             self.violations.append(f"#{pull.number} is a fork, and was repaired")
         parent = self._commits[recipe.parent]
-        commit = Commit(recipe.base or parent.base, (*parent.originals, recipe.parent), parent.writers)
+        commit = parent._replace(
+            base=recipe.base or parent.base, originals=(*parent.originals, recipe.parent), parent=recipe.parent
+        )
+        if recipe.patch == b"tools":
+            commit = commit._replace(flaws=parent.flaws - {"lint"})
         if recipe.patch == b"agent":
-            commit = Commit(parent.base, (), parent.writers | {"agent"})
+            commit = commit._replace(originals=(), writers=parent.writers | {"agent"}, flaws=frozenset())
         if fault != "request":
             self._move_head(pull.number, "merger", sha, commit)
         return Unknown("timeout") if fault else Applied(sha)
@@ -163,7 +228,7 @@ class SimulatedForge:
     def _judge(self, number: int) -> dict[str, bool]:
         pull = self.pulls[number]
         commit = self._commits[pull.head]
-        reviews = self.standing_reviews[number].values()
+        reviews = [review for review in self.standing_reviews[number].values() if review.author not in self.readers]
         retargetings = len(self._retargetings[number])
         approved = {self._really_reviewed[each.id] for each in reviews if each.author not in (pull.author, "merger")}
         is_approved = any((sha, retargetings) in approved for sha in (pull.head, *commit.originals))
@@ -173,7 +238,7 @@ class SimulatedForge:
             "without authority": not is_approved and not is_trusted,
             "over a change request": not all(review.approves for review in reviews),
             "unchecked": not passed >= {"lint", "test"},
-            "on an old base": commit.base != self._main,
+            "on an old base": commit.base != self.main,
             "unselected": (pull.state, pull.base, pull.labels, pull.is_draft) != ("open", "main", {"merge"}, False),
         }
 

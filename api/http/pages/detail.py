@@ -36,7 +36,7 @@ from rmctl.api.http.pages.render import page_url
 from rmctl.api.http.presentation import show
 from rmctl.api.http.presenters.base import Sources
 from rmctl.api.http.presenters.registry import present
-from rmctl.api.http.presenters.report import Link, Report, Row, Section
+from rmctl.api.http.presenters.report import Link, Report, Row, Section, Url
 from rmctl.api.http.resources.records import effect_document
 from rmctl.api.http.services import Explanation
 from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
@@ -193,7 +193,7 @@ def detail(
         facts=_facts(resource, report, [Fact(column.title, column.read(resource)) for column in named]),
         output=last_output(tx, resource.uid),
         attempts=list_attempts(tx, resource.uid, line.href) if progress is None else (),
-        changes=list_changes(tx, resource),
+        changes=list_changes(tx, resource) if presenter.lists_changes() else (),
         owned_title=presenter.children_title,
         owned=tuple(owned),
         route_hrefs=tuple(page_url(*ref) for ref in listed if ref.kind in presenter.route_kinds),
@@ -248,7 +248,7 @@ def _facts(resource: AnyResource, report: Report, columns: Sequence[Fact]) -> tu
     labels = (f"{key}={value}" for key, value in sorted(resource.labels.items()) if not key.startswith(SYSTEM))
     facts = (
         *columns,
-        *(Fact(fact.label, fact.text, page_url(*fact.ref) if fact.ref else "") for fact in reported),
+        *(Fact(fact.label, fact.text, page_url(*fact.ref) if fact.ref else _href(fact.text)) for fact in reported),
         Fact("Project", resource.project),
         Fact("Labels", ", ".join(labels)),
     )
@@ -265,7 +265,13 @@ def _report_section(section: Section) -> ReportSection:
 
 
 def _cell(text: str) -> Cell:
-    return Cell(str(text), page_url(*text.ref) if isinstance(text, Link) else "")
+    return Cell(str(text), _href(text))
+
+
+def _href(text: str) -> str:
+    if isinstance(text, Link):
+        return page_url(*text.ref)
+    return text.href if isinstance(text, Url) else ""
 
 
 def _conditions(resource: AnyResource, now: float) -> tuple[Condition, ...]:

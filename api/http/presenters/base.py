@@ -127,6 +127,10 @@ class Presenter(Generic[R]):
         ready = conditions.find(self.resource.status.conditions, "Ready")
         return 0.0 if ready is None else ready.last_transition_time
 
+    def lists_changes(self) -> bool:
+        """Return True if the web page lists the spec's generations."""
+        return True
+
     def closed_reasons(self) -> Sequence[str]:
         """Return the reasons the resource is not accepting new jobs, for the web page."""
         return ()

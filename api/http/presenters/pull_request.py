@@ -5,15 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from rmctl.api.http.presenters.base import Findings, Presenter, Sources, joined
-from rmctl.api.http.presenters.report import Fact, Row, Section
+from rmctl.api.http.presenters.job import last_output
+from rmctl.api.http.presenters.report import Fact, Link, Row, Section, Url
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, command
+from rmctl.resources.durations import format_age
+from rmctl.resources.instants import timestamp
 from rmctl.resources.kinds.custom import Defined
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.records.workflow_run import RunRecord
 from rmctl.store import resources, workflow_runs, workflow_steps
 from rmctl.store.db.transaction import Tx
 
 SHORT_SHA_LENGTH = 12
+OUTPUT_LINES = 5
 PUSH_A_FIX = "push a fix, then apply its commit as expectedHeadSha"
 NEXT_STEPS = {
     "ChecksPending": "wait for the checks to finish",
@@ -52,6 +57,7 @@ PREDICATE_REASONS = frozenset(
         "Queued",
         "Updating",
         "Cancelled",
+        "Held",
     }
 )
 
@@ -64,11 +70,16 @@ class PullRequestPresenter(Presenter[Defined]):
     def has_subject(self) -> bool:
         return self.ready.reason not in PREDICATE_REASONS
 
+    def lists_changes(self) -> bool:
+        """A repository rewrites its children's specs whenever the queue moves."""
+        return self.resource.owner is None or "policy" not in self.resource.document
+
     def facts(self) -> Iterable[Fact]:
         spec, status = self.resource.document, self.resource.status.own
         has_policy = "policy" in spec
         facts = (
             Fact("Title", str(status.get("title") or ""), wide=True),
+            Fact("URL", Url(status.get("url") or ""), wide=True),
             Fact("Repository", str(spec.get("repository") or "")),
             Fact("Head", _head(status.get("headSha"), None if has_policy else spec.get("expectedHeadSha"))),
             Fact("Checks", _checks(status.get("checks"), is_merged=self.ready.reason == "Merged"), wide=True),
@@ -78,28 +89,40 @@ class PullRequestPresenter(Presenter[Defined]):
         yield from (fact for fact in facts if fact.text)
         yield from super().facts()
 
-    def details(self, _tx: Tx, /) -> Iterable[Section]:
+    def details(self, tx: Tx, /) -> Iterable[Section]:
         status = self.resource.status.own
+        if {"story", "commits", "reviewed"} <= status.keys():
+            yield Section("story", "History", tuple(self._tell_story(tx, status["story"])))
         if "policy" in self.resource.document and {"headSha", "commits", "reviewed"} <= status.keys():
             yield Section("commits", "Commits", tuple(_chain(status)))
+
+    def _tell_story(self, tx: Tx, story: Iterable[Document]) -> Iterator[Row]:
+        for milestone in story:
+            yield format_age(self.now - timestamp(milestone["at"])), milestone["text"]
+            if "url" in milestone:
+                yield "", Url(milestone["url"])
+            run = workflow_runs.find(tx, self.resource.uid, milestone["run"]) if "run" in milestone else None
+            for job in _jobs_that_ran(tx, run):
+                yield from (("", f"| {line}") for line in last_output(tx, job).rows[-OUTPUT_LINES:])
+                yield "", Link(job.ref, command("logs", Name(job.ref), project=job.project))
 
     def explain(self, tx: Tx, sources: Sources, /) -> Findings:
         findings = super().explain(tx, sources)
         if not self.resource.status.own.get("repairError") or self.ready.reason == "Merged":
             return findings
-        jobs = _last_repair_jobs(tx, self.resource.uid)
-        logs = (command("logs", Name(job.ref)) for job in jobs if job.status.ever_ran)
+        jobs = _jobs_that_ran(tx, workflow_runs.find_last_finished(tx, self.resource.uid))
+        logs = (command("logs", Name(job.ref)) for job in jobs)
         return findings._replace(steps=(*logs, *findings.steps))
 
 
-def _last_repair_jobs(tx: Tx, owner_uid: str) -> Iterator[Job]:
-    """Yield the jobs of the last finished run, unless they have expired."""
-    run = workflow_runs.find_last_finished(tx, owner_uid)
+def _jobs_that_ran(tx: Tx, run: RunRecord | None) -> Iterator[Job]:
+    """Yield a workflow run's jobs, unless they have expired."""
     if run is None:
         return
     for step in workflow_steps.list_of(tx, run.run_id):
         if step.job is not None:
-            yield from (child for child in resources.children(tx, step.job.uid) if isinstance(child, Job))
+            children = resources.children(tx, step.job.uid)
+            yield from (child for child in children if isinstance(child, Job) and child.status.ever_ran)
 
 
 def _chain(status: Document) -> Iterator[Row]:

@@ -30,6 +30,17 @@ class Link(str):
         return link
 
 
+class Url(str):
+    """A table cell or a fact's text that is the address of a page outside rmctl."""
+
+    __slots__ = ()
+
+    @property
+    def href(self) -> str:
+        """Empty for any other scheme, such as `javascript:`, because a stranger may have chosen the address."""
+        return str(self) if self.startswith(("https://", "http://")) else ""
+
+
 class Advice(str):
     """A line of text that ends with a command."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from rmctl.api.http.presenters.base import Presenter
-from rmctl.api.http.presenters.report import Fact, Link, Row, Section, truncated
+from rmctl.api.http.presenters.report import Fact, Link, Row, Section, Url, truncated
 from rmctl.resources.kinds.custom import Defined
 from rmctl.resources.records.messages import shortened
 from rmctl.resources.status.health import assess
@@ -30,7 +30,7 @@ class RepositoryPresenter(Presenter[Defined]):
 
     def facts(self) -> Iterable[Fact]:
         if self.is_shipped:
-            yield Fact("URL", str(self.resource.document.get("url")), wide=True)
+            yield Fact("URL", Url(self.resource.document.get("url")), wide=True)
         yield from super().facts()
 
     def details(self, tx: Tx, /) -> Iterable[Section]:

@@ -35,6 +35,9 @@ TAG = "$rm."
 class StepFailed(Exception):
     """A step raised an exception. The instance also belongs to that exception's class, and has its attributes."""
 
+    was_interrupted: bool = False
+    """True if the step's job ended through no fault of its own, as when its node is lost."""
+
 
 class StableSet(set[Any]):
     """A set that iterates in the same order in every process, although string hashes differ."""

@@ -19,6 +19,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.labels import RUN_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.blobs import ROOT
+from rmctl.resources.records.exits import REQUEUE_CAUSES
 from rmctl.resources.records.workflow_run import CUT_OFF, RunRecord, StepJob, StepRecord
 from rmctl.resources.status.endings import Ending, ending_of, has_ended_for_good
 from rmctl.resources.status.health import health_of
@@ -44,6 +45,7 @@ class JobSucceeded(NamedTuple):
 
 class JobFailed(NamedTuple):
     message: str
+    was_interrupted: bool = False
 
 
 @dataclass(frozen=True)
@@ -119,8 +121,11 @@ def _get_step(tx: Tx, run: RunRecord, name: str) -> StepRecord:
     return step
 
 
-def stored_failure(message: str) -> Document:
-    stored: Document = outcomes.of_error(outcomes.StepFailed(message)).stored
+def stored_failure(message: str, *, was_interrupted: bool = False) -> Document:
+    error = outcomes.StepFailed(message)
+    if was_interrupted:
+        error.was_interrupted = True
+    stored: Document = outcomes.of_error(error).stored
     return stored
 
 
@@ -140,7 +145,8 @@ def find_verdict(tx: Tx, step: JobStep) -> JobVerdict | None:
         return None
     for job in filter(has_ended_for_good, jobs):
         if ending_of(job) != Ending("succeeded", is_final=True):
-            return JobFailed(_describe_failure(job))
+            last_exit = job.status.last_exit
+            return JobFailed(_describe_failure(job), last_exit is not None and last_exit.cause in REQUEUE_CAUSES)
     return JobSucceeded(jobs[0]) if _have_ended(jobs) else None
 
 
@@ -175,7 +181,8 @@ def finish(tx: Tx, step: JobStep, outcome: bytes | JobFailed | JobUnwanted) -> N
             is_new = job_steps.record_outcome(tx, step, {CUT_OFF: 0}, "the run ended before its job")
         case JobFailed():
             message = f'step "{step.name}": {outcome.message}'
-            is_new = job_steps.record_outcome(tx, step, stored_failure(message), message)
+            failure = stored_failure(message, was_interrupted=outcome.was_interrupted)
+            is_new = job_steps.record_outcome(tx, step, failure, message)
         case _:
             is_new = job_steps.record_outcome(tx, step, JobResult(step.job.bundle, outcome).to_document())
     bundle = resources.by_uid(tx, step.job.uid)

@@ -14,7 +14,8 @@ from rmctl.cli.client.watching import Topic, Update, WatchChange
 from rmctl.cli.errors import Stalled, UsageError
 from rmctl.cli.views.summary import summary_from_condition
 from rmctl.cli.views.wire import name
-from tests.support.cli_objects import a_bundle, a_job
+from rmctl.resources.registry import define
+from tests.support.cli_objects import a_bundle, a_job, an_object
 
 NO_NODES = ("False", "NoFit", "is waiting for a node: the pool has no nodes")
 EMPTY_POOL = {"reason": "NoNodes", "message": "any wording"}
@@ -123,6 +124,18 @@ def test_waiting_for_a_job_to_complete_ends_if_its_bundle_is_broken() -> None:
     wait = WaitTracker([Target(JOB, name(broken.document))], COMPLETED, "default")
     with pytest.raises(Stalled, match="job/hello/primary/web will not be scheduled: bundle/hello is broken"):
         wait.observe(broken)
+
+
+def test_waiting_for_a_merge_ends_if_the_pull_request_is_cancelled() -> None:
+    define("pull-request")
+    document = an_object(
+        "pull-request", "site-12", ("False", "Cancelled", "is a draft"), metadata={"namespace": "default"}
+    )
+    cancelled = WatchChange("LISTED", "pull-request", summary_from_condition(document))
+    targets = [Target(JOB._replace(name="pull-request"), "site-12")]
+    WaitTracker(targets, DeletedGoal(), "default").observe(cancelled)
+    with pytest.raises(Stalled, match="pull-request/site-12 is a draft"):
+        WaitTracker(targets, READY, "default").observe(cancelled)
 
 
 @pytest.mark.parametrize("reason", ["Starting", "StartDelayed", "StartFailed"])

@@ -12,13 +12,14 @@ from rmctl import Spec, StepFailed, resource_manager, workflow
 from rmctl.cli.server.settings import Blobs
 from rmctl.cli.server.step_uploads import upload_directory
 from rmctl.controllers.definitions.ipc.masking import SecretMask
+from rmctl.controllers.definitions.sdk import outcomes
 from rmctl.controllers.definitions.sdk.jobs import job_request
 from rmctl.controllers.definitions.workflows import jobs
 from rmctl.controllers.fleet.retention import delete_expired
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from rmctl.resources.records.workflow_run import RunRequest, StepJob
-from rmctl.store import job_steps, resources, workflow_runs
+from rmctl.store import job_steps, resources, workflow_runs, workflow_steps
 from rmctl.testing import Trial, check_replay
 from tests.fixtures.controller_fleets import four_cpu_fleet  # noqa: F401
 from tests.support.api_user import ApiUser
@@ -246,6 +247,21 @@ def test_a_failure_is_stated_once(fleet):
     step = submit(fleet)
     fleet.exit("job/b/primary/run", 3)
     assert verdict(fleet, step).message.startswith("job/b/primary/run has failed and will not be restarted: ")
+
+
+@pytest.mark.parametrize("is_lost", [True, False])
+def test_a_step_can_tell_a_lost_node_from_its_jobs_own_failure(fleet, is_lost):
+    step = submit(fleet)
+    if is_lost:
+        fleet.join("n2")
+        fleet.disconnect("n1")
+        fleet.advance(120, step=20)
+    else:
+        fleet.exit("job/b/primary/run", 3)
+    failure = verdict(fleet, step)
+    fleet.store.write(lambda tx: jobs.finish(tx, step, failure))
+    stored = fleet.store.write(lambda tx: workflow_steps.find(tx, step.run_id, "a")).result
+    assert outcomes.decode(stored).was_interrupted is is_lost
 
 
 def test_a_job_that_is_stopped_at_its_end_time_has_not_succeeded(fleet):

@@ -36,14 +36,14 @@ def repairing(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     with a_simulated_forge(SHIPPED / "workflows/repair-on-fleet.workflow.py") as forge:
         forge.report(forge.open(), lint="failed")
-        poll(forge)
+        forge.poll()
         yield forge
 
 
 def fail_three_repairs(forge):
     for _ in range(3):
         forge.trial.fail_job(1, "repair", "exit 127")
-        poll(forge)
+        forge.poll()
     assert forge.trial.reasons() == {1: "RepairsExhausted"}
 
 
@@ -52,12 +52,6 @@ def open_green(forge, count=1):
         number = forge.open()
         forge.review(number)
         forge.report(number, **GREEN)
-
-
-def poll(forge, seconds=60):
-    forge.trial.clock.advance(seconds)
-    forge.trial.run()
-    return forge.trial.reasons()
 
 
 def details(trial, key):
@@ -106,7 +100,7 @@ def test_no_order_of_events_gets_an_unauthorized_or_unchecked_commit_merged(forg
     for _ in range(10):
         for number in forge.pulls:
             forge.report(number, **GREEN)
-        poll(forge, 600)
+        forge.poll(600)
     assert sorted(forge.merged) == list(forge.pulls)
 
 
@@ -125,7 +119,7 @@ def test_no_order_of_events_gets_an_unauthorized_or_unchecked_commit_merged(forg
 def test_everything_is_read_again_before_a_merge_is_retried(forge, event):
     open_green(forge)
     forge.faults = ["request"] * 2
-    assert poll(forge) == {1: "EffectUnknown"}
+    assert forge.poll() == {1: "EffectUnknown"}
     event(forge)
     forge.trial.run_for(60)
     assert forge.merged == []
@@ -133,17 +127,17 @@ def test_everything_is_read_again_before_a_merge_is_retried(forge, event):
 
 def test_only_the_first_in_the_queue_is_updated_and_it_loses_the_turn_after_an_hour(forge):
     open_green(forge, 3)
-    poll(forge)
+    forge.poll()
     second, third = forge.trial.get("site").status["queue"]
     assert [len(forge.pushed[number]) for number in (second, third)] == [2, 1]
     assert details(forge.trial, "site")["merge-queue"] == (
         ("1", f"acme/site#{second}", "Title", "waiting for lint (not started), test (not started)"),
-        ("2", f"acme/site#{third}", "Title", "is waiting for its turn"),
+        ("2", f"acme/site#{third}", "Title", "is number 2 in the queue"),
     )
     assert [row[0][-2:] for row in details(forge.trial, "site")["children"]] == ["#1", "#2", "#3"]
     assert forge.trial.get("site").ready
     assert forge.trial.message("site").endswith(f"2 queued, #{second} is first in the queue")
-    poll(forge, 3600)
+    forge.poll(3600)
     assert forge.trial.get("site").status["turn"] == third
 
 
@@ -155,12 +149,12 @@ def test_the_turn_is_not_passed_on_while_the_outcome_of_a_merge_is_unknown():
 
 def test_an_approval_stays_with_its_commit_when_the_forge_moves_it(forge):
     forge.review(forge.open())
-    poll(forge)
+    forge.poll()
     forge.push_as(1, "author")
     forge.report(1, **GREEN)
     reviews = forge.standing_reviews[1]
     reviews["reviewer"] = replace(reviews["reviewer"], commit=forge.pulls[1].head)
-    poll(forge)
+    forge.poll()
     assert forge.trial.message(1) == "has 0 of 1 approvals; it has changed since reviewer approved it"
 
 
@@ -168,29 +162,29 @@ def test_an_approval_stays_with_its_commit_when_the_forge_moves_it(forge):
 def test_a_repair_inherits_authority_only_if_its_rule_says_so(forge, check, outcome):
     forge.review(forge.open("bot"))
     forge.report(1, **GREEN | {check: "failed"})
-    poll(forge)
+    forge.poll()
     forge.finish_repairs(1)
     with forge.trial.crash_after("repair:1"):
-        poll(forge)
+        forge.poll()
     forge.report(1, **GREEN)
-    assert (poll(forge), len(forge.pushed[1])) == ({1: outcome}, 2)
+    assert (forge.poll(), len(forge.pushed[1])) == ({1: outcome}, 2)
 
 
 def test_only_a_persons_push_allows_more_than_three_repairs_and_an_empty_patch_ends_them(forge):
     def fail_after_a_push_by(account):
         forge.push_as(1, account)
         forge.report(1, lint="failed")
-        return poll(forge)[1]
+        return forge.poll()[1]
 
     forge.open()
     for _ in range(3):
         assert fail_after_a_push_by("renovate[bot]") == "Repairing"
         forge.finish_repairs(1)
-        poll(forge)
+        forge.poll()
     assert fail_after_a_push_by("bot") == "RepairsExhausted"
     assert fail_after_a_push_by("author") == "Repairing"
     forge.finish_repairs(1, is_empty=True)
-    assert poll(forge) == {1: "RepairsExhausted"}
+    assert forge.poll() == {1: "RepairsExhausted"}
 
 
 def test_a_repair_whose_job_fails_is_a_failed_run(repairing):
@@ -199,11 +193,20 @@ def test_a_repair_whose_job_fails_is_a_failed_run(repairing):
     assert "exit 127" in repairing.trial.get(1).status["repairError"]
 
 
+def test_a_repair_whose_job_loses_its_node_starts_again_and_does_not_count(repairing):
+    trial = repairing.trial
+    lost = jobs.JobFailed("lost with node a", was_interrupted=True)
+    step = trial._get_job_step(1, "repair")
+    trial._store.write(lambda tx: jobs.finish(tx, step, lost))
+    repairing.poll()
+    assert (len(trial.runs(1)), trial.message(1)) == (2, "lint failed; repair 1 of 3")
+
+
 def test_changed_repair_rules_get_three_new_repairs_but_other_changes_do_not(repairing):
     trial = repairing.trial
     fail_three_repairs(repairing)
     trial.apply("site", {**SPEC, "requireApprovals": 2})
-    assert poll(repairing) == {1: "RepairsExhausted"}
+    assert repairing.poll() == {1: "RepairsExhausted"}
     trial.apply("site", {**SPEC, "repairs": [{"checks": ["lint"], "job": {**JOB, "command": ["corrected"]}}]})
     trial.run()
     assert trial.message(1) == "lint failed; repair 1 of 3"
@@ -214,32 +217,32 @@ def test_changed_repair_rules_get_three_new_repairs_but_other_changes_do_not(rep
 def test_a_missing_check_is_reported_with_the_most_similar_of_the_commits_other_checks(forge):
     forge.review(forge.open())
     forge.report(1, lnit="passed", test="passed")
-    poll(forge)
+    forge.poll()
     assert forge.trial.message(1) == "waiting for lint (not started); the commit also has lnit"
     forge.report(1, **dict.fromkeys("abcd", "passed"))
-    poll(forge, 600)
+    forge.poll(600)
     assert forge.trial.message(1) == "waiting for lint (not started); the commit also has lnit, a, b and 2 more"
     forge.report(1, lint="pending")
-    poll(forge, 600)
+    forge.poll(600)
     assert forge.trial.message(1) == "waiting for lint"
 
 
 def test_the_patch_of_a_job_that_outlives_its_cancelled_repair_is_discarded(repairing, monkeypatch):
     monkeypatch.setattr(jobs, "_is_protected", lambda *_: True)  # a trial's bundles have no jobs to protect
     repairing.edit(1, labels=set())
-    assert poll(repairing) == {1: "Cancelled"}
+    assert repairing.poll() == {1: "Cancelled"}
     repairing.trial.finish_job(1, "repair", b"tools")
     repairing.edit(1, labels={"merge"})
-    assert poll(repairing) == {1: "Repairing"}
+    assert repairing.poll() == {1: "Repairing"}
     assert [run.state for run in repairing.trial.runs(1)] == ["failed", "running"]
     assert len(repairing.pushed[1]) == 1
 
 
 def test_a_push_cancels_the_repair_and_removes_its_files(forge, tmp_path):
     forge.report(forge.open(), lint="failed")
-    poll(forge)
+    forge.poll()
     forge.push_as(1, "author")
-    poll(forge)
+    forge.poll()
     assert ([run.state for run in forge.trial.runs(1)], list(tmp_path.iterdir())) == (["failed"], [])
 
 
@@ -247,14 +250,14 @@ def test_at_the_limit_finished_children_go_first_and_the_others_wait(forge, monk
     monkeypatch.setattr(merge_queue, "MAX_CHILDREN", 2)
     for _ in range(3):
         forge.open("bot")
-    assert (poll(forge).keys(), forge.trial.get("site").status["overLimit"]) == ({1, 2}, [3])
+    assert (forge.poll().keys(), forge.trial.get("site").status["overLimit"]) == ({1, 2}, [3])
     forge.report(2, **GREEN)
-    assert (poll(forge).keys(), forge.merged) == ({1, 3}, [2])
+    assert (forge.poll().keys(), forge.merged) == ({1, 3}, [2])
     forge.edit(1, state="closed")
-    assert poll(forge)[1] == "Cancelled"
+    assert forge.poll()[1] == "Cancelled"
     with forge.trial._store.read() as tx:
         assert not any(health_of(resources.get(tx, forge.trial._ref(number))).is_unready for number in (1, 3))
-    assert poll(forge, merge_queue.RETENTION_SECONDS).keys() == {3}
+    assert forge.poll(merge_queue.RETENTION_SECONDS).keys() == {3}
 
 
 @pytest.mark.parametrize("name", ["acme/site#1", "mine"])
@@ -262,14 +265,14 @@ def test_a_hand_written_pull_request_is_left_alone(forge, name):
     open_green(forge, 2)
     spec = {**HAND_WRITTEN, "policy": SPEC}
     forge.trial.put({"kind": "pull-request", "metadata": {"name": name}, "spec": spec})
-    assert (poll(forge), forge.merged) == ({2: "Merged"}, [2])
+    assert (forge.poll(), forge.merged) == ({2: "Merged"}, [2])
     assert details(forge.trial, "site")["unmanaged"] == (("#1", "is left to an existing pull-request resource"),)
 
 
 def test_nothing_is_merged_unless_a_check_other_than_rmctls_own_is_required(forge):
     open_green(forge)
     forge.trial.apply("site", {**SPEC, "requireChecks": ["rmctl"]})
-    assert (poll(forge), forge.trial.get("site").condition("Stalled")) == ({1: "NoChecks"}, "True/NoChecks")
+    assert (forge.poll(), forge.trial.get("site").condition("Stalled")) == ({1: "NoChecks"}, "True/NoChecks")
 
 
 def test_invalid_specs_are_refused(forge):
@@ -283,6 +286,7 @@ def test_invalid_specs_are_refused(forge):
         ({"url": "https://git.example.com/acme/site"}, "spec.forge"),
         ({"credential": "GITHUB_TOKEN"}, "spec.credential"),
         ({"requireApprovals": 0}, "spec.requireApprovals"),
+        ({"holdLabel": "merge"}, "spec.holdLabel"),
         ({"select": {}}, "expected a label or authors"),
         (repair(needsApproval=False), "spec.repairs[0].paths"),
         (repair({"command": ["fix"]}), "spec.repairs[0].job.image"),

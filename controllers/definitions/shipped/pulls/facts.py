@@ -3,12 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 
 from rmctl.controllers.definitions.shipped.pulls.connection import Connection
-from rmctl.controllers.definitions.shipped.pulls.models import PullRequestSpec
+from rmctl.controllers.definitions.shipped.pulls.models import PullRequestSpec, PullRequestStatus
 from rmctl.controllers.definitions.shipped.pulls.policy import RepositorySpec, matches_check
-from rmctl.controllers.providers.forge import Branch, Check, CheckResults, CheckState, Pull, Push, Retargeting, Review
+from rmctl.controllers.providers.forge import (
+    Branch,
+    BranchRules,
+    Check,
+    CheckResults,
+    CheckState,
+    NotAuthorised,
+    Pull,
+    Push,
+    Retargeting,
+    Review,
+)
 
 OWN_STATUS = "rmctl"
 """The commit status in which rmctl reports. It never counts as a check."""
@@ -23,12 +35,19 @@ class Facts:
     """rmctl's own account."""
     pull: Pull
     base: Branch
+    """The branch that it targets, even if that is no longer the policy's."""
     results: CheckResults
     pushes: Sequence[Push] = ()
     reviews: Sequence[Review] = ()
     retargetings: Sequence[Retargeting] = ()
     is_behind: bool | None = None
-    """Unknown until the pull request has the turn."""
+    """Unknown until the pull request has the turn, or a check has failed."""
+    merge_base_checks: Sequence[Check] = ()
+    """After a failure, the checks of the newest commit of the base that the head contains."""
+    rules: BranchRules = field(default_factory=BranchRules)
+    """Read only if the merge is blocked, or rmctl may have something to push."""
+    contains_repair: bool = False
+    """Whether the head contains a repair that inherits no authority."""
 
     @property
     def required_checks(self) -> list[Check]:
@@ -45,27 +64,46 @@ class Facts:
         return [check for check in self.required_checks if check.state == state]
 
 
-async def observe(connection: Connection, spec: PullRequestSpec, policy: RepositorySpec, now: float) -> Facts:
+async def observe(
+    connection: Connection, spec: PullRequestSpec, policy: RepositorySpec, status: PullRequestStatus, now: float
+) -> Facts:
     forge = connection.forge
     pull = await forge.pull(spec.number)
-    base = await forge.branch(policy.base)
+    base = await forge.branch(pull.base if pull.state == "open" else policy.base)
+    facts = Facts(now, spec, policy, connection.account, pull, base, CheckResults(()))
     if pull.state != "open":
-        return Facts(now, spec, policy, connection.account, pull, base, CheckResults(()))
+        return facts
+    facts = replace(facts, results=await forge.checks(pull.head))
+    has_failed = bool(facts.checks_that_are("failed"))
+    if has_failed or not spec.hold:
+        facts = replace(facts, is_behind=await forge.is_behind(pull.head, base.head))
+    if has_failed:
+        merge_base = await forge.merge_base(pull, base.head) if facts.is_behind else base.head
+        facts = replace(facts, merge_base_checks=(await forge.checks(merge_base)).checks)
+    contains_repair = await _contains_repair(connection, pull, status)
+    if has_failed or facts.is_behind or pull.is_blocked or contains_repair:
+        facts = replace(facts, rules=await forge.rules(pull.base, policy.merge_method))
     needs_pushes = not pull.is_fork and (pull.author in policy.trusted or policy.repairs)
-    return Facts(
-        now,
-        spec,
-        policy,
-        connection.account,
-        pull,
-        base,
-        results=await forge.checks(pull.head),
-        is_behind=None if spec.hold else await forge.is_behind(pull.head, base.head),
+    return replace(
+        facts,
+        contains_repair=contains_repair,
         pushes=await forge.pushes(pull) if needs_pushes else (),
         # These come last, because a merge request can pin the head, but neither the reviews nor the base.
         reviews=await forge.reviews(pull.number),
         retargetings=await forge.retargetings(pull.number),
     )
+
+
+async def _contains_repair(connection: Connection, pull: Pull, status: PullRequestStatus) -> bool:
+    """Ask the forge, because someone may have pushed on top of the repair, or replaced it."""
+    repairs = [commit for commit in status.commits if not commit.inherits]
+    if any(commit.sha == pull.head for commit in repairs):
+        return True
+    for commit in repairs:
+        with suppress(NotAuthorised):  # a 404: the forge has pruned the commit, so no branch contains it
+            if commit.pushed_at is not None and not await connection.forge.is_behind(pull.head, commit.sha):
+                return True
+    return False
 
 
 def required_names(policy: RepositorySpec, base: Branch) -> list[str]:

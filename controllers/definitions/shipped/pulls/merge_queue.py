@@ -10,6 +10,8 @@ from rmctl.resources.instants import timestamp
 from rmctl.resources.model import Instant, updated
 
 MAX_CHILDREN = 200
+MAX_POSITION = 10
+"""Only this many children learn their place, because each of them reads the forge again whenever the queue moves."""
 RETENTION_SECONDS = 7 * 86_400
 TURN_SECONDS = 3600
 
@@ -23,6 +25,8 @@ class RepositoryStatus(Status):
     """The only pull request that may update its branch and merge."""
     turn_since: Instant | None = None
     """When it got the turn."""
+    base_failures: tuple[str, ...] = ()
+    """The required checks that the base is failing."""
     over_limit: tuple[int, ...] = ()
     """The selected pull requests that are waiting because the repository has 200 unfinished ones."""
     managed_elsewhere: tuple[int, ...] = ()

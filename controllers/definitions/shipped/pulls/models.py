@@ -18,7 +18,8 @@ Phase = Literal[
     "observing", "waiting", "repairing", "reviewing", "queued", "updating", "merging", "merged", "blocked", "cancelled"
 ]
 COMMON_FIELDS = frozenset({"repository", "number", "expected_head_sha", "poll_seconds", "policy"})
-POLICY_FIELDS = frozenset({"hold", "updated_at"})
+POLICY_FIELDS = frozenset({"hold", "updated_at", "position", "base_failures"})
+Culprit = Literal["base", "branch"]
 
 
 class PullRequestSpec(Spec):
@@ -61,6 +62,10 @@ class PullRequestSpec(Spec):
     """With `policy`, whether to wait instead of updating the branch or merging."""
     updated_at: Instant | None = None
     """With `policy`, the time of the last change that its repository has seen. A new value triggers a reconcile."""
+    position: Annotated[int, Field(ge=1)] | None = None
+    """With `policy`, its place in the queue, if it is among the first ten."""
+    base_failures: tuple[str, ...] = ()
+    """With `policy`, the required checks that the base is failing."""
 
     @model_validator(mode="after")
     def _has_no_ignored_field(self) -> Self:
@@ -113,6 +118,38 @@ class DerivedCommit(Status):
     """Whether it is authorized if its parent is."""
     pushed_at: Instant | None = None
     """When the forge accepted it."""
+    is_retest: bool | None = None
+    """Whether it is an update of a head whose checks had failed."""
+
+
+class Failure(Status):
+    """What is known about the head's failed checks."""
+
+    since: Instant
+    """When the first one was seen."""
+    seen: tuple[str, ...] = ()
+    """The failures that the story has, as NAME#ATTEMPT."""
+    culprits: dict[str, Culprit] = Field(default_factory=dict)
+    """Whether the `base` or the `branch` is to blame, by check. The first evidence decides."""
+    spent_rules: tuple[str, ...] = ()
+    """The digests of the repair rules that would do no better on another attempt."""
+    interruptions: int = 0
+    """The number of repair jobs that lost their node."""
+    repair_problem: str | None = None
+    """Why the last repair produced no commit, in words that quote nothing from the job."""
+
+
+class Milestone(Status):
+    """Something that happened to the pull request."""
+
+    at: Instant
+    """When rmctl learned of it."""
+    text: str
+    """What happened."""
+    url: str | None = None
+    """The page of the check or commit."""
+    run: str | None = None
+    """The key of a repair's workflow run."""
 
 
 class Authorization(Status):
@@ -167,6 +204,8 @@ class PullRequestStatus(Occupied):
     """The number of attempts that the forge rejected."""
     refusal: Refusal | None = None
     """The last step that could not be taken."""
+    story: tuple[Milestone, ...] = ()
+    """The latest failures, reruns, repairs and updates, and the merge, oldest first."""
 
     # Without a policy
     verdict: Verdict | None = None
@@ -179,6 +218,10 @@ class PullRequestStatus(Occupied):
     # With a policy
     title: str | None = None
     """The pull request's title."""
+    url: str | None = None
+    """Its page on the forge."""
+    failure: Failure | None = None
+    """What is known about the head's failed checks."""
     authorization: Authorization | None = None
     """Why the head may be merged."""
     trusted_heads: tuple[str, ...] = ()
@@ -192,7 +235,7 @@ class PullRequestStatus(Occupied):
     steps: int = 0
     """The number of steps so far."""
     reruns: tuple[str, ...] = ()
-    """The head's workflow runs that have had their rerun."""
+    """The head's workflow runs that have been rerun, once per rerun."""
     repairs_since: str | None = None
     """The last head that a person pushed."""
     repairs_digest: str | None = None

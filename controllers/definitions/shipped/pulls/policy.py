@@ -67,6 +67,9 @@ class RepairRule(Spec):
     """The files that it may change, if not all. `*` matches within a name, and `**` across directories."""
     needs_approval: bool = True
     """Whether the repaired commit needs new approvals. False requires `paths`."""
+    formatter: bool = False
+    """Whether the command is a formatter. Exit code 1 is then normal, and changes to files that it may not change are
+    dropped. It runs once per commit, and gives way to the next rule unless it produces a patch."""
     allow_process: bool = False
     """Whether the job may run without an image, where the branch's code can read the node's other secrets."""
 
@@ -91,7 +94,8 @@ class RepairRule(Spec):
 
     @property
     def digest(self) -> str:
-        return fingerprint(self.model_dump(mode="json"))
+        """Stored repairs name their rule by this, so a field that 0.6.0 lacked counts only if it is set."""
+        return fingerprint(self.model_dump(mode="json", exclude=None if self.formatter else {"formatter"}))
 
     def parse_job(self) -> JobEntry:
         try:
@@ -113,6 +117,8 @@ class RepositorySpec(Spec):
     """The branch to merge into. Pull requests for other branches are ignored."""
     select: Selector = Selector(label="merge")
     """The pull requests to merge, by default those with the label `merge`. Either field is enough."""
+    hold_label: Name | None = None
+    """A pull request with this label is not repaired, updated or merged, however it was selected."""
     trusted: tuple[Account, ...] = ()
     """A pull request needs no approval if these accounts opened it and made every push, and it is not from a fork."""
     require_approvals: Annotated[int, Field(ge=1, le=100)] = 1
@@ -127,9 +133,11 @@ class RepositorySpec(Spec):
     """How often to list the pull requests, in seconds."""
 
     @model_validator(mode="after")
-    def _keeps_the_credential(self) -> Self:
+    def _is_consistent(self) -> Self:
         if self.forge is None and self.site != "https://github.com":
             raise InvalidField("forge", f"is required for {self.site}: expected github or gitea")
+        if self.hold_label is not None and self.hold_label == self.select.label:
+            raise InvalidField("holdLabel", f'"{self.hold_label}" is also select.label: expected another label')
         secret = self.credential.secret
         for index, rule in enumerate(self.repairs):
             for field, reference in rule.parse_job().secret_keys():
@@ -140,6 +148,9 @@ class RepositorySpec(Spec):
     @property
     def repairs_digest(self) -> str:
         return fingerprint([rule.digest for rule in self.repairs])
+
+    def commit_url(self, sha: str) -> str:
+        return f"{self.url}/commit/{sha}"
 
     @property
     def site(self) -> str:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import re
+import shlex
 import shutil
 import tempfile
 from base64 import b64decode
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -16,6 +18,7 @@ from rmctl.controllers.definitions.shipped.pulls.connection import Connection
 from rmctl.controllers.definitions.shipped.pulls.facts import Facts
 from rmctl.controllers.definitions.shipped.pulls.models import Intent
 from rmctl.controllers.definitions.shipped.pulls.policy import RepairRule, RepositorySpec
+from rmctl.controllers.providers.forge import Check
 from rmctl.controllers.providers.git_remote import Built
 from rmctl.resources.quoting import quoted
 
@@ -24,6 +27,7 @@ MAX_CHANGE_BYTES = 1024 * 1024
 PROTECTED_NAMES = frozenset({".github", ".gitea", ".forgejo", ".gitmodules", "codeowners"})
 FILE_MODES = frozenset({"000000", "100644", "100755"})
 WILDCARDS = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*"}
+GIT_WILDCARDS = {"**/": ("", "*/**/"), "**": ("*", "*/**/*")}
 # The job checks the files out itself, so that they belong to its user, and are never unpacked on the server.
 SCRIPT = """\
 set -eu
@@ -35,9 +39,9 @@ cd tree
 cp ../head .git/shallow
 cat ../commit-*.pack | git index-pack --stdin >/dev/null
 git reset --quiet --hard "$head"
-"$@"
+"$@" || {{ code=$?; [ "$code" -le {max_exit_code} ] || exit "$code"; }}
 git add --all
-git diff-index --cached --binary "$head" -- >../patch
+git diff-index --cached --binary "$head" -- {pathspecs} >../patch
 """
 
 
@@ -47,14 +51,34 @@ class Failed:
 
 
 @dataclass(frozen=True)
+class Interrupted:
+    """The job lost its node, which says nothing about the repair."""
+
+    error: str
+
+
+@dataclass(frozen=True)
 class InputLost:
     """No job ran, because the server was restarted or replaced before it could send the files."""
 
 
-async def write_input(connection: Connection, facts: Facts, name: str) -> str:
+@dataclass(frozen=True)
+class Objection:
+    """Why a patch must not be pushed. The job chose the `path`, so only the `problem` is sent to the forge."""
+
+    problem: str
+    path: str | None = None
+
+    def __str__(self) -> str:
+        return self.problem if self.path is None else f"{self.problem}: {quoted(self.path)}"
+
+
+async def write_input(
+    connection: Connection, facts: Facts, rule: RepairRule, failed: Sequence[Check], name: str
+) -> str:
     """Return a new directory with the head commit and a file per failed check. Raises GitFailed."""
-    files = {"repair.sh": SCRIPT.encode(), "head": f"{facts.pull.head}\n".encode()}
-    for number, check in enumerate(facts.checks_that_are("failed"), 1):
+    files = {"repair.sh": script_of(rule).encode(), "head": f"{facts.pull.head}\n".encode()}
+    for number, check in enumerate(failed, 1):
         header = f"{check.name}\n{check.url}\n{check.summary}\n"
         files[f"failed-checks/{number}.txt"] = header.encode() + await connection.forge.log(check)
     directory = Path(tempfile.gettempdir(), f"rmctl-repair-{name}")
@@ -65,6 +89,24 @@ async def write_input(connection: Connection, facts: Facts, name: str) -> str:
         remove_input(directory)
         raise
     return str(directory)
+
+
+def script_of(rule: RepairRule) -> str:
+    """A formatter's job leaves out the files that it may not change. The server vets its patch all the same."""
+    if not rule.formatter:
+        return SCRIPT.format(max_exit_code=0, pathspecs="")
+    allowed = [f":(glob){glob}" for pattern in rule.paths or ("**",) for glob in _git_globs(pattern)]
+    protected = [f":(exclude,glob,icase)**/{name}{rest}" for name in sorted(PROTECTED_NAMES) for rest in ("", "/**")]
+    return SCRIPT.format(max_exit_code=1, pathspecs=shlex.join([*allowed, *protected]))
+
+
+def _git_globs(pattern: str) -> list[str]:
+    """Translate a pattern for Git, in which `?` and `[` are special, and `**` only if it is a whole component."""
+    globs = [""]
+    for part in _split(pattern):
+        choices = GIT_WILDCARDS.get(part) or (re.sub(r"[?[\\]", r"\\\g<0>", part),)
+        globs = [glob + choice for glob in globs for choice in choices]
+    return globs
 
 
 def _write_directory(directory: Path, files: dict[str, bytes]) -> None:
@@ -79,7 +121,9 @@ def remove_input(directory: Path | str) -> None:
     shutil.rmtree(directory, ignore_errors=True)
 
 
-async def ensure_job(ctx: Context, policy: RepositorySpec, intent: Intent) -> bytes | Failed | InputLost | None:
+async def ensure_job(
+    ctx: Context, policy: RepositorySpec, intent: Intent
+) -> bytes | Failed | Interrupted | InputLost | None:
     """Run the job once, and return its patch, or None until it has ended."""
     rule = get_rule(policy, intent)
     request = {"entry": _wrapped(rule.entry), "pool": rule.job.get("pool", "default"), "directory": intent.directory}
@@ -90,6 +134,8 @@ async def ensure_job(ctx: Context, policy: RepositorySpec, intent: Intent) -> by
     match run.result:
         case {"patch": patch}:
             return b64decode(patch)
+        case {"interrupted": error}:
+            return Interrupted(error)
         case _:
             return InputLost() if run.succeeded else Failed(run.error)
 
@@ -107,22 +153,24 @@ def _wrapped(entry: dict[str, Any]) -> dict[str, Any]:
     return {**entry, "container": {**container, "entrypoint": [*script, *(container.get("entrypoint") or ())]}}
 
 
-def find_objection(rule: RepairRule, built: Built) -> str | None:
-    """Return why a patch must not be pushed."""
+def find_objection(rule: RepairRule, built: Built) -> Objection | None:
     if not built.changes:
-        return "changes nothing"
+        return Objection("its patch changes nothing")
     if built.size_bytes > MAX_CHANGE_BYTES:
-        return f"changes {built.size_bytes:,} bytes, and the limit is {MAX_CHANGE_BYTES:,}"
+        return Objection(f"its patch changes {built.size_bytes:,} bytes, and the limit is {MAX_CHANGE_BYTES:,}")
     for path, old_mode, new_mode in built.changes:
         if not FILE_MODES.issuperset((old_mode, new_mode)):
-            return f"changes {quoted(path)}, which is a symlink or a submodule"
+            return Objection("its patch changes a symlink or a submodule", path)
         if PROTECTED_NAMES.intersection(path.lower().split("/")):
-            return f"changes {quoted(path)}, which configures the forge"
+            return Objection("its patch changes a file that configures the forge", path)
         if rule.paths and not any(_matches_path(pattern, path) for pattern in rule.paths):
-            return f"changes {quoted(path)}, which is outside paths"
+            return Objection("its patch changes a file outside paths", path)
     return None
 
 
 def _matches_path(pattern: str, path: str) -> bool:
-    parts = re.split(r"(\*\*/|\*\*|\*)", pattern)
-    return re.fullmatch("".join(WILDCARDS.get(part) or re.escape(part) for part in parts), path) is not None
+    return re.fullmatch("".join(WILDCARDS.get(part) or re.escape(part) for part in _split(pattern)), path) is not None
+
+
+def _split(pattern: str) -> list[str]:
+    return re.split(r"(\*\*/|\*\*|\*)", pattern)

@@ -8,20 +8,31 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
+from pathlib import PurePosixPath
 
 from rmctl import Context, Effect, Rejected
-from rmctl.controllers.definitions.shipped.pulls import repairs
+from rmctl.controllers.definitions.shipped.pulls import blame, repairs
 from rmctl.controllers.definitions.shipped.pulls.connection import Connection
-from rmctl.controllers.definitions.shipped.pulls.decision import MAX_REPAIRS, describe_conflict, names_of
+from rmctl.controllers.definitions.shipped.pulls.decision import (
+    MAX_REPAIRS,
+    describe_conflict,
+    describe_forbidden_commit,
+    names_of,
+)
 from rmctl.controllers.definitions.shipped.pulls.facts import Facts
 from rmctl.controllers.definitions.shipped.pulls.models import DerivedCommit, Intent, PullRequestStatus, Refusal, Step
+from rmctl.controllers.definitions.shipped.pulls.story import tell
 from rmctl.controllers.providers.forge import Outcome
 from rmctl.controllers.providers.git_remote import GitFailed, MergeConflict, Recipe
 from rmctl.resources.model import updated
+from rmctl.resources.records.messages import shortened
 
 MAX_COMMITS = 100
+MAX_INTERRUPTIONS = 3
+"""Per head. Further ones count as failures, because the job itself may be taking its nodes down."""
 RETRY_SECONDS = 60.0
 MAX_RETRY_DOUBLINGS = 10
+NO_CHANGE = "the job changed nothing"
 TRAILER = "[dependabot skip]"
 """Without it, Dependabot stops rebasing a branch that someone else has pushed to."""
 
@@ -45,13 +56,18 @@ class Steps:
             key=intent.key,
             kind="push" if intent.commit else intent.step.action,
             request={**intent.step.model_dump(), "commit": intent.commit},
-            observe=lambda: self._observe(intent),
+            observe=lambda: self._observe(status, intent),
             apply=lambda: self._apply(status, intent) if is_wanted else Rejected("no longer needed", "cancelled"),
         )
         status = updated(status, intent=None)
-        return self._record(status, intent, effect) if effect.applied or is_wanted else status
+        if effect.applied or is_wanted:
+            return self._record(status, intent, effect)
+        return self._tell_repair(status, intent, "was cancelled") if intent.step.action == "repair" else status
 
     async def _prepare(self, status: PullRequestStatus, step: Step) -> PullRequestStatus:
+        if step.action == "update" and self.facts.rules.against_own_commits:
+            problem = describe_forbidden_commit(self.facts)
+            return self._refused(status, "CommitForbidden", f"{problem}: update the branch yourself")
         number = status.steps + 1
         intent = Intent(key=f"{step.action}:{number}", step=step)
         status = updated(status, steps=number)
@@ -61,8 +77,11 @@ class Steps:
                 built = await asyncio.to_thread(self.connection.git.build, _recipe(step, subject, self.facts.now))
                 return self._with_commit(status, intent, built.sha, subject, inherits=True)
             if step.action == "repair":
-                directory = await repairs.write_input(self.connection, self.facts, f"{self.uid}-{number}")
+                rule = repairs.get_rule(self.facts.policy, intent)
+                failed = blame.own_failures(self.facts, status)
+                directory = await repairs.write_input(self.connection, self.facts, rule, failed, f"{self.uid}-{number}")
                 intent = updated(intent, directory=directory)
+                status = self._tell_repair(status, intent, "started")
         except MergeConflict:
             return self._refused(status, "Conflict", describe_conflict(self.facts))
         except GitFailed as error:
@@ -74,34 +93,53 @@ class Steps:
             case None:
                 return status
             case repairs.InputLost():
-                return updated(status, intent=None)
-            case repairs.Failed(error):
-                return self._repair_failed(status, error)
+                return self._tell_repair(updated(status, intent=None), intent, "lost its input in a server restart")
+            case repairs.Interrupted(error) if status.failure and status.failure.interruptions < MAX_INTERRUPTIONS:
+                failure = updated(status.failure, interruptions=status.failure.interruptions + 1)
+                status = updated(status, intent=None, failure=failure)
+                return self._tell_repair(status, intent, f"was interrupted, which does not count: {error}")
+            case repairs.Failed(error) | repairs.Interrupted(error):
+                return self._repair_failed(status, intent, "its job failed", error)
             case bytes(patch):
                 return await self._commit_patch(status, intent, patch)
 
     async def _cancel_repair(self, status: PullRequestStatus, intent: Intent) -> PullRequestStatus:
         await self.ctx.workflows.cancel(intent.key, reason="the pull request has changed")
         repairs.remove_input(intent.directory)
-        return updated(status, intent=None)
+        return self._tell_repair(updated(status, intent=None), intent, "was cancelled")
 
     async def _commit_patch(self, status: PullRequestStatus, intent: Intent, patch: bytes) -> PullRequestStatus:
-        if not patch:  # another attempt would do no better
-            return updated(self._repair_failed(status, "the job changed nothing"), repairs=MAX_REPAIRS)
         rule = repairs.get_rule(self.facts.policy, intent)
-        subject = f"Repair {names_of(self.facts.checks_that_are('failed'))}"
+        if not patch:  # that costs a formatter nothing, and means that any other rule has given up
+            count = status.repairs if rule.formatter else MAX_REPAIRS
+            return updated(self._repair_failed(status, intent, NO_CHANGE, NO_CHANGE), repairs=count)
+        subject = f"Repair {names_of(blame.own_failures(self.facts, status))}"
         recipe = _recipe(intent.step, subject, self.facts.now, patch)
         try:
             built = await asyncio.to_thread(self.connection.git.build, recipe)
         except GitFailed as error:
-            return self._repair_failed(status, str(error))
+            return self._repair_failed(status, intent, "its patch could not be applied", str(error))
         if objection := repairs.find_objection(rule, built):
-            return self._repair_failed(status, f"its patch {objection}")
+            return self._repair_failed(status, intent, objection.problem, str(objection), is_final=True)
         return self._with_commit(status, intent, built.sha, subject, inherits=not rule.needs_approval)
 
-    def _repair_failed(self, status: PullRequestStatus, error: str) -> PullRequestStatus:
+    def _repair_failed(
+        self, status: PullRequestStatus, intent: Intent, problem: str, error: str, *, is_final: bool = False
+    ) -> PullRequestStatus:
+        """The `problem` is public. The `error` may quote the job."""
         self.ctx.event("RepairFailed", error, "Warning")
-        return updated(status, intent=None, repairs=status.repairs + 1, repair_error=error)
+        rule = repairs.get_rule(self.facts.policy, intent)
+        if failure := status.failure:
+            spent = (rule.digest,) if is_final or rule.formatter else ()
+            failure = updated(failure, repair_problem=problem, spent_rules=(*failure.spent_rules, *spent))
+        status = updated(status, intent=None, repairs=status.repairs + 1, repair_error=error, failure=failure)
+        return self._tell_repair(status, intent, f"failed: {error}")
+
+    def _tell_repair(self, status: PullRequestStatus, intent: Intent, outcome: str, url: str = "") -> PullRequestStatus:
+        """Name the rule by its command, unless the rule has been edited since."""
+        commands = (rule.job["command"] for rule in self.facts.policy.repairs if rule.digest == intent.step.using)
+        program = next((f" with {PurePosixPath(command[0]).name}" for command in commands), "")
+        return tell(status, self.facts.now, f"repair{program} {outcome}", url, intent.key)
 
     def _with_commit(
         self, status: PullRequestStatus, intent: Intent, sha: str, subject: str, *, inherits: bool
@@ -109,9 +147,11 @@ class Steps:
         commit = DerivedCommit(
             sha=sha, parent=intent.step.head, subject=subject, date=int(self.facts.now), inherits=inherits
         )
+        if intent.step.action == "update" and self.facts.checks_that_are("failed"):
+            commit = updated(commit, is_retest=True)
         return updated(status, intent=updated(intent, commit=sha), commits=(*status.commits, commit)[-MAX_COMMITS:])
 
-    def _observe(self, intent: Intent) -> str | None:
+    def _observe(self, status: PullRequestStatus, intent: Intent) -> str | None:
         """Return the effect's result if the facts show that the step was taken."""
         pull = self.facts.pull
         match intent.step.action:
@@ -119,7 +159,8 @@ class Steps:
                 return pull.merge_sha if pull.state == "merged" else None
             case "rerun":
                 runs = (*self.facts.results.runs, *(check.run for check in self.facts.results.checks if check.run))
-                return "" if any(str(run.id) == intent.step.using and run.attempt > 1 for run in runs) else None
+                attempt = status.reruns.count(intent.step.using) + 1
+                return "" if any(str(run.id) == intent.step.using and run.attempt > attempt for run in runs) else None
             case "update" | "repair":
                 heads = (pull.head, *(push.head for push in self.facts.pushes))
                 return intent.commit if intent.commit in heads else None
@@ -151,24 +192,47 @@ class Steps:
             status = updated(status, repairs=status.repairs + 1, repair_error=effect.error or None)
         match intent.step.action, effect.applied:
             case "rerun", _:
-                return updated(status, reruns=(*status.reruns, intent.step.using))
+                return self._record_rerun(status, intent.step.using, effect)
             case "merge", True:
                 return updated(status, merge_sha=effect.ref)
             case "merge", False:
                 return self._refused(status, "MergeRejected", f"the merge was rejected: {effect.error}")
             case _, True:
-                *earlier, pushed = status.commits
-                return updated(status, commits=(*earlier, updated(pushed, pushed_at=self.facts.now)))
+                return self._record_push(status, intent)
             case _ if self.facts.pull.is_fork:
-                advice = f"merge {self.facts.policy.base} into the branch, or allow edits by maintainers"
-                return self._refused(status, "PushRejected", f"rmctl cannot update the fork: {advice}")
-            case _:
+                return self._refused(status, "PushRejected", f"rmctl cannot update the fork: {self._advise_on_fork()}")
+            case action, _:
+                if action == "repair":
+                    status = self._tell_repair(status, intent, "could not be pushed")
                 return self._refused(status, "PushRejected", f"rmctl's unsigned commit was rejected: {effect.error}")
+
+    def _record_rerun(self, status: PullRequestStatus, run: str, effect: Effect) -> PullRequestStatus:
+        if run in status.reruns and status.failure:  # the base has recovered, so the next failure is judged afresh
+            status = updated(status, failure=updated(status.failure, culprits={}))
+        text = "reran the failed jobs" if effect.applied else f"could not rerun the failed jobs: {effect.error}"
+        return tell(updated(status, reruns=(*status.reruns, run)), self.facts.now, text)
+
+    def _record_push(self, status: PullRequestStatus, intent: Intent) -> PullRequestStatus:
+        *earlier, pushed = status.commits
+        status = updated(status, commits=(*earlier, updated(pushed, pushed_at=self.facts.now)))
+        url = self.facts.policy.commit_url(pushed.sha)
+        if intent.step.action == "repair":
+            return self._tell_repair(status, intent, f"pushed {pushed.sha:.12}", url)
+        return tell(status, self.facts.now, f"updated with {self.facts.policy.base} to {pushed.sha:.12}", url)
+
+    def _advise_on_fork(self) -> str:
+        pull = self.facts.pull
+        remedy = "allow edits by maintainers"
+        if pull.allows_edits or not pull.source:
+            remedy = f"give {self.facts.account} access to the fork"
+        return f"merge {self.facts.policy.base} into the branch, or {remedy}"
 
     def _refused(self, status: PullRequestStatus, reason: str, message: str) -> PullRequestStatus:
         """Leave the queue until the pull request changes, or a backoff ends."""
         until = self.facts.now + RETRY_SECONDS * 2 ** min(status.refusals, MAX_RETRY_DOUBLINGS)
         refusal = Refusal(reason=reason, message=message, until=until)
+        if not status.story or status.story[-1].text != shortened(message):  # a retry is no news
+            status = tell(status, self.facts.now, message)
         return updated(status, refusal=refusal, refusals=status.refusals + 1)
 
 

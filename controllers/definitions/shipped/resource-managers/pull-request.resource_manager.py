@@ -9,6 +9,8 @@ from rmctl.controllers.definitions.shipped.pulls.models import PullRequest, Pull
 
 @resource_manager("pull-request", spec=PullRequestSpec, status=PullRequestStatus, deadline=600)
 async def reconcile(ctx: Context, resource: PullRequest) -> Result:
-    if resource.spec.policy is None:
-        return await pinned.reconcile(ctx, resource)
-    return await managed.reconcile(ctx, resource, resource.spec.policy)
+    if resource.spec.policy is not None:
+        return await managed.reconcile(ctx, resource, resource.spec.policy)
+    if managed.STATUS_FINALIZER in resource.metadata.finalizers:  # its policy has been removed
+        return ctx.requeue(finalizers=managed.other_finalizers(resource))
+    return await pinned.reconcile(ctx, resource)

@@ -5,15 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 from rmctl import Context, Object, Resource, Result, condition_true, resource_manager
-from rmctl.controllers.definitions.shipped.pulls import merge_queue
+from rmctl.controllers.definitions.shipped.pulls import blame, merge_queue
 from rmctl.controllers.definitions.shipped.pulls.connection import Disconnected, connect, unready
-from rmctl.controllers.definitions.shipped.pulls.decision import NO_CHECKS
+from rmctl.controllers.definitions.shipped.pulls.decision import MAX_NAMED_CHECKS, NO_CHECKS
 from rmctl.controllers.definitions.shipped.pulls.facts import required_names
 from rmctl.controllers.definitions.shipped.pulls.merge_queue import Child, RepositoryStatus
 from rmctl.controllers.definitions.shipped.pulls.policy import RepositorySpec
 from rmctl.controllers.providers.forge import Pull
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.model import updated
+from rmctl.resources.records.messages import abridged
 
 CHILD_KIND = "pull-request"
 DAY_SECONDS = 86_400
@@ -27,6 +28,7 @@ async def reconcile(ctx: Context, repository: Resource[RepositorySpec, Repositor
     try:
         async with connect(ctx, spec, repository.metadata.project) as connection:
             base = await connection.forge.branch(spec.base)
+            base_results = await connection.forge.checks(base.head)
             pulls = {pull.number: pull for pull in await connection.forge.open_pulls()}
     except Disconnected as error:
         hold_outdated_children(ctx, spec)
@@ -42,18 +44,22 @@ async def reconcile(ctx: Context, repository: Resource[RepositorySpec, Repositor
     kept = merge_queue.admit(selected - foreign, children, ctx.clock.now())
     status = updated(
         merge_queue.advance(repository.status, children, ctx.clock.now()),
+        base_failures=blame.base_failures(required_names(spec, base), base_results, repository.status.base_failures),
         over_limit=tuple(sorted(selected - foreign - set(kept))),
         managed_elsewhere=tuple(sorted(selected & foreign)),
     )
     for number in kept:
         if number in selected:
-            manifest = child_spec(spec, pulls[number], has_turn=number == status.turn, siblings=len(selected))
+            manifest = child_spec(spec, pulls[number], status, siblings=len(selected))
         else:
-            manifest = retired_spec(spec, owned[number])
+            manifest = retired_spec(spec, owned[number], pulls.get(number))
         ctx.own(CHILD_KIND, f"{spec.repository}#{number}", manifest, force=True, essential=False)
     ctx.prune(CHILD_KIND, with_data=True)  # a repair's image may declare a volume
 
     conditions = [condition_true("Ready", "Watching", summarize(len(selected), status))]
+    if status.base_failures:  # still Ready, because a pull request that fixes the base can merge
+        problem = f"{spec.base} is failing {abridged(status.base_failures, MAX_NAMED_CHECKS)}"
+        conditions = [condition_true("Ready", "BaseFailing", f"{problem}; {summarize(len(selected), status)}")]
     if not required_names(spec, base):
         conditions = unready("NoChecks", NO_CHECKS, stalled=True)
     return ctx.requeue_after(spec.poll_seconds, status, conditions=conditions)
@@ -86,25 +92,31 @@ def is_selected(spec: RepositorySpec, pull: Pull) -> bool:
     return pull.base == spec.base and spec.select.matches(pull) and not pull.is_draft
 
 
-def child_spec(spec: RepositorySpec, pull: Pull, *, has_turn: bool, siblings: int) -> dict[str, Any]:
+def child_spec(spec: RepositorySpec, pull: Pull, status: RepositoryStatus, *, siblings: int) -> dict[str, Any]:
     # However many children are idle, one polls per four listings. Rounding keeps their specs from changing often.
     idle_seconds = 4 * spec.poll_seconds * 2 ** siblings.bit_length()
-    return {
+    manifest = {
         "repository": spec.repository,
         "number": pull.number,
         "expectedHeadSha": pull.head,
         "updatedAt": rfc3339(pull.updated_at),
         "policy": policy_of(spec),
-        "hold": not has_turn,
+        "hold": pull.number != status.turn,
         "pollSeconds": min(idle_seconds, DAY_SECONDS),
     }
+    if pull.number in status.queue[: merge_queue.MAX_POSITION]:
+        manifest["position"] = status.queue.index(pull.number) + 1
+    if status.base_failures:  # a change also wakes the children that are waiting for a fix
+        manifest["baseFailures"] = list(status.base_failures)
+    return manifest
 
 
-def retired_spec(spec: RepositorySpec, child: Object) -> dict[str, Any]:
+def retired_spec(spec: RepositorySpec, child: Object, pull: Pull | None) -> dict[str, Any]:
     """Return the spec of a child that is no longer selected. The change makes it ask the forge why."""
     if child.ready:
         return child.spec
-    return {**child.spec, "policy": policy_of(spec), "hold": True, "updatedAt": None, "pollSeconds": DAY_SECONDS}
+    updated_at = None if pull is None else rfc3339(pull.updated_at)  # an approval can turn its commit status green
+    return {**child.spec, "policy": policy_of(spec), "hold": True, "updatedAt": updated_at, "pollSeconds": DAY_SECONDS}
 
 
 def policy_of(spec: RepositorySpec) -> dict[str, Any]:

@@ -7,7 +7,7 @@ from base64 import b64encode
 from pathlib import Path
 from typing import Any
 
-from rmctl import Spec, WorkflowContext, workflow
+from rmctl import Spec, StepFailed, WorkflowContext, workflow
 
 
 class RepairJob(Spec):
@@ -24,6 +24,10 @@ def repair(ctx: WorkflowContext, job: RepairJob) -> dict[str, str] | None:
         return None
     try:
         result = ctx.job("repair", job.entry, pool=job.pool, send=job.directory, fetch="patch")
+    except StepFailed as error:
+        if not error.was_interrupted:
+            raise
+        return {"interrupted": str(error)}
     finally:  # also when the run suspends, by which time the files are stored with the job
         shutil.rmtree(job.directory, ignore_errors=True)
     return {"patch": b64encode(result.output).decode()}

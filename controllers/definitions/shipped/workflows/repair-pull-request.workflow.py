@@ -29,10 +29,16 @@ async def repair(ctx: WorkflowContext, pull: RepairInput) -> dict[str, Any]:
         failed = await ctx.step("failed", partial(unless_refused, github.failed_runs, pull.repository, pull.head_sha))
         if isinstance(failed, dict):
             return failed
+        # GitHub may refuse one workflow run, such as an old or optional one. That must not cost the others their rerun.
+        refusals = []
         for run in failed:
             if refusal := await ctx.step(f"rerun {run}", partial(unless_refused, github.rerun, pull.repository, run)):
-                return dict(refusal)
-    return {"rerun": len(failed)}
+                if refusal["rerunRefused"] == "RateLimited":
+                    return dict(refusal)
+                refusals.append(refusal)
+    if refusals and len(refusals) == len(failed):
+        return dict(refusals[0])
+    return {"rerun": len(failed) - len(refusals)}
 
 
 async def unless_refused(request: Callable[..., Awaitable[Any]], *arguments: object) -> Any:
