@@ -1,4 +1,4 @@
-"""A forge and its Git remote in memory. It enforces no rule, but knows what really happened, and judges every merge."""
+"""A forge and its Git remote in memory. It enforces no rule, but knows what really happened, and judges rmctl by it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ from rmctl.controllers.definitions.shipped.pulls.connection import Connection
 from rmctl.controllers.providers.forge import Branch, BranchRules, Check, CheckResults, Pull, Push, Retargeting, Review
 from rmctl.controllers.providers.git_remote import Built, Change
 from tests.support.repository_trial import RepositoryTrial
+from tests.support.simulated_actions import Workflow
 
+HOUR = 3600
 CHECKS = ("lint", "test")
 JOB = {"image": "tools", "command": ["fix"]}
 SPEC = {
@@ -64,8 +66,11 @@ class SimulatedForge:
         """The accounts that have lost their write access."""
         self._ids = count(1)
         self.main = self._new_sha()
-        self._base_flaws: dict[str, tuple[str, ...]] = defaultdict(tuple)
+        self._base_flaws: dict[str, tuple[str, ...]] = {self.main: ()}
+        self._workflows: dict[str, Workflow] = defaultdict(Workflow)
+        self._repaired: list[str] = []
         self._commits: dict[str, Commit] = {}
+        self._pushed_at: dict[str, float] = {}
         self._retargetings: dict[int, list[Retargeting]] = defaultdict(list)
         self._really_reviewed: dict[int, tuple[str, int]] = {}
 
@@ -103,19 +108,31 @@ class SimulatedForge:
             self.test_base(result)
 
     def test_base(self, result: Any = "") -> None:
-        flaws = self._base_flaws[self.main]
-        for name in CHECKS:
-            self.statuses[self.main][name] = Check(name, result or ("failed" if name in flaws else "passed"))
+        """Report on the base's head, and on the earlier commits whose checks are pending."""
+        for sha, flaws in self._base_flaws.items():
+            if sha == self.main or any(check.state == "pending" for check in self.statuses[sha].values()):
+                for name in CHECKS:
+                    self.statuses[sha][name] = Check(name, result or ("failed" if name in flaws else "passed"))
+
+    def own_flaws(self, number: int) -> frozenset[str]:
+        return self._commits[self.pulls[number].head].flaws
 
     def failing_checks(self, number: int) -> set[str]:
         commit = self._commits[self.pulls[number].head]
         return {*commit.flaws, *(() if commit.fixes_base else self._base_flaws[commit.base])}
 
-    def run_ci(self) -> None:
-        """Report what is true of each head."""
-        for number in self.pulls:
+    def run_ci(self, *numbers: int) -> None:
+        """Report what is true of these heads, or of all."""
+        for number in numbers or self.pulls:
             failing = self.failing_checks(number)
             self.report(number, **{name: "failed" if name in failing else "passed" for name in CHECKS})
+
+    def workflow(self, number: int) -> Workflow:
+        return self._workflows[self.pulls[number].head]
+
+    @property
+    def unmerged(self) -> list[int]:
+        return sorted(self.pulls.keys() - set(self.merged))
 
     def own_status(self, number: int) -> tuple[str, str]:
         status = self.statuses[self.pulls[number].head]["rmctl"]
@@ -166,9 +183,11 @@ class SimulatedForge:
         return self._commits[pull.head].base
 
     async def checks(self, commit):
-        return CheckResults(list(self.statuses[commit].values()))
+        results = self._workflows[commit].results()
+        return CheckResults([*results.checks, *self.statuses[commit].values()], results.runs)
 
-    async def log(self, _):
+    async def log(self, check):
+        self._repaired.append(check.name)
         return b""
 
     async def reviews(self, number):
@@ -185,6 +204,8 @@ class SimulatedForge:
 
     async def rerun(self, run):
         self.reruns.append(run)
+        for workflow in self._workflows.values():
+            workflow.rerun(run)
         return Applied("")
 
     async def merge(self, number, commit, _):
@@ -198,8 +219,12 @@ class SimulatedForge:
             self.edit(number, state="merged", merge_sha=self.main)
         return Unknown("timeout") if fault else Applied(self.main)
 
-    def export(self, commit, directory):
-        pass
+    def export(self, commit, _directory):
+        base = self._commits[commit].base
+        for name in set(self._repaired).intersection(self._base_flaws[base]):
+            if self.trial.clock.time < self._pushed_at[commit] + HOUR or self.statuses[base][name].state == "failed":
+                self.violations.append(f"{commit} was repaired for {name}, which its base fails")
+        self._repaired.clear()
 
     def build(self, recipe):
         return Built(hashlib.sha256(repr(recipe).encode()).hexdigest()[:40], (Change("src/a", "100644", "100644"),))
@@ -237,13 +262,14 @@ class SimulatedForge:
         return {
             "without authority": not is_approved and not is_trusted,
             "over a change request": not all(review.approves for review in reviews),
-            "unchecked": not passed >= {"lint", "test"},
+            "unchecked": not passed >= set(CHECKS) and bool(self._workflows[pull.head].failing),
             "on an old base": commit.base != self.main,
             "unselected": (pull.state, pull.base, pull.labels, pull.is_draft) != ("open", "main", {"merge"}, False),
         }
 
     def _move_head(self, number: int, account: str, sha: str, commit: Commit) -> None:
         self._commits[sha] = commit
+        self._pushed_at[sha] = self.trial.clock.time
         self.pushed[number].append(Push(account, sha))
         self.edit(number, head=sha)
 

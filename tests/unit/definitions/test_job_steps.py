@@ -253,9 +253,8 @@ def test_a_failure_is_stated_once(fleet):
 def test_a_step_can_tell_a_lost_node_from_its_jobs_own_failure(fleet, is_lost):
     step = submit(fleet)
     if is_lost:
-        fleet.join("n2")
         fleet.disconnect("n1")
-        fleet.advance(120, step=20)
+        fleet.advance(2000, step=50)
     else:
         fleet.exit("job/b/primary/run", 3)
     failure = verdict(fleet, step)

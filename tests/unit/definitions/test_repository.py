@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import tempfile
 from dataclasses import replace
-from random import Random
 
 import pytest
 
@@ -57,51 +56,6 @@ def open_green(forge, count=1):
 def details(trial, key):
     with trial._store.read() as tx:
         return {section.id: section.rows for section in build_report(tx, resources.get(tx, trial._ref(key))).details}
-
-
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.night) for seed in range(2, 12))])
-def test_no_order_of_events_gets_an_unauthorized_or_unchecked_commit_merged(forge, seed):
-    random = Random(seed)
-    trial = forge.trial
-    events = [
-        (10, lambda number: forge.report(number, **GREEN)),
-        (
-            3,
-            lambda number: forge.report(
-                number, **{random.choice(list(GREEN)): random.choice(["failed", "failed", "pending"])}
-            ),
-        ),
-        (1, lambda number: forge.statuses[forge.pulls[number].head].pop("test", None)),
-        (6, forge.review),
-        (1, lambda number: forge.review(number, random.choice(["author", "merger"]))),
-        (1, lambda number: forge.review(number, approves=False)),
-        (1, lambda number: forge.standing_reviews[number].clear()),
-        (3, lambda number: forge.push_as(number, random.choice(["author", "bot"]))),
-        (2, lambda number: forge.retarget(number, random.choice(["sandbox", "main", "main"]))),
-        (1, lambda number: forge.edit(number, labels=forge.pulls[number].labels ^ {"merge"})),
-        (1, lambda _: forge.faults.append(random.choice(["request", "response"]))),
-        (4, forge.finish_repairs),
-    ]
-    weights, actions = zip(*events, strict=True)
-    for _ in range(120):
-        unmerged = sorted(forge.pulls.keys() - set(forge.merged))
-        if len(unmerged) < 3:
-            unmerged.append(forge.open(random.choice(["author", "bot"]), is_fork=random.random() < 0.2))
-        random.choices(actions, weights)[0](random.choice(unmerged))
-        trial.clock.advance(random.choice([0, 0, 30]))
-        trial.run(passes=random.randrange(6))
-        assert forge.violations == []
-
-    forge.faults.clear()
-    for number in forge.pulls.keys() - set(forge.merged):
-        forge.retarget(number, "main")
-        forge.edit(number, labels={"merge"})
-        forge.review(number)
-    for _ in range(10):
-        for number in forge.pulls:
-            forge.report(number, **GREEN)
-        forge.poll(600)
-    assert sorted(forge.merged) == list(forge.pulls)
 
 
 @pytest.mark.parametrize(

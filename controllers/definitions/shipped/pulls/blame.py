@@ -39,9 +39,11 @@ def find_culprits(facts: Facts) -> dict[str, Culprit]:
 
 
 def own_failures(facts: Facts, status: PullRequestStatus) -> list[Check]:
-    """Return the failed checks that the base is not known to share."""
+    """Return the failed checks that the base is not known to share. A skip is put down to the other failures."""
     culprits = status.failure.culprits if status.failure else {}
-    return [check for check in facts.checks_that_are("failed") if culprits.get(check.name) != "base"]
+    failed = facts.checks_that_are("failed")
+    causes = [check for check in failed if not check.was_skipped] or failed
+    return [check for check in causes if culprits.get(check.name) != "base"]
 
 
 def pending_on_base(facts: Facts, failed: Sequence[Check]) -> list[Check]:

@@ -27,6 +27,7 @@ from rmctl.controllers.definitions.shipped.pulls.models import (
     find_merged,
 )
 from rmctl.controllers.definitions.shipped.pulls.reviews import verdict_of
+from rmctl.controllers.definitions.shipped.pulls.story import tell
 from rmctl.git import Asked, Begun, Later, Login, Place, begun, kept, later, vacated
 from rmctl.github import API, Checks, GitHub, NotAuthorised, RateLimited, connected, site
 from rmctl.github import PullRequest as Observed
@@ -77,6 +78,8 @@ async def step(ctx: Context, resource: PullRequest, github: GitHub) -> Result:
     if pull.merged:
         if merge_key(resource) in ctx.effects.open:
             await ensure_merged(ctx, resource, github)
+        if status.merge_sha is None:
+            status = tell(status, ctx.clock.now(), f"merged as {pull.merge_sha:.12}")
         merged_status = status.model_copy(update={"phase": "merged", "merge_sha": pull.merge_sha})
         return await settle_without_worktree(
             ctx, resource, merged_status, condition_true("Ready", "Merged", f"was merged as {pull.merge_sha[:12]}")
@@ -121,6 +124,8 @@ async def proceed(
     spec, valid = resource.spec, condition_true("HeadValid", "Matches")
     checks = await read_checks(github, spec, status, pull)
     counts = {name: len(getattr(checks, name)) for name in ("passed", "failed", "pending")}
+    if new := [name for name in checks.failed if name not in status.failed_checks]:
+        status = tell(status, ctx.clock.now(), f"{', '.join(new)} failed on {pull.head_sha:.12}")
     failed_checks = {*status.failed_checks, *checks.failed} - set(checks.passed)
     status = updated(status, checks=counts, failed_checks=tuple(sorted(failed_checks)))
     if checks.failed:
@@ -248,6 +253,8 @@ async def repair(
     if isinstance(started, Result):
         return started
     status, run = started.status, started.run
+    if all(milestone.run != key for milestone in status.story):
+        status = tell(status, ctx.clock.now(), f"repair {repairs + 1} started the workflow {spec.workflow}", run=key)
     match run.result:
         case {"rerunRefused": reason, "message": message, "retryAfter": seconds}:  # this attempt does not count
             refusal = Refusal(reason=reason, message=message, until=ctx.clock.now() + seconds)
