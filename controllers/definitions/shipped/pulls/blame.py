@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from rmctl.controllers.definitions.shipped.pulls.facts import OWN_STATUS, Facts
+from rmctl.controllers.definitions.shipped.pulls.facts import Facts
 from rmctl.controllers.definitions.shipped.pulls.models import Culprit, PullRequestStatus
 from rmctl.controllers.definitions.shipped.pulls.policy import matches_check
-from rmctl.controllers.providers.forge import Check, CheckResults
+from rmctl.controllers.providers.forge import OWN_STATUS, Check, CheckResults
 
 
 def base_failures(required: Collection[str], results: CheckResults, before: Sequence[str]) -> tuple[str, ...]:

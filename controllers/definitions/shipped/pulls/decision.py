@@ -7,11 +7,11 @@ from difflib import SequenceMatcher
 from typing import NamedTuple
 
 from rmctl.controllers.definitions.shipped.pulls import authority, blame
-from rmctl.controllers.definitions.shipped.pulls.facts import OWN_STATUS, Facts, required_names
+from rmctl.controllers.definitions.shipped.pulls.facts import Facts, required_names
 from rmctl.controllers.definitions.shipped.pulls.models import Failure, Phase, PullRequestStatus, Step
 from rmctl.controllers.definitions.shipped.pulls.policy import RepairRule, matches_check
 from rmctl.controllers.definitions.shipped.pulls.story import tell
-from rmctl.controllers.providers.forge import Check
+from rmctl.controllers.providers.forge import OWN_STATUS, Check
 from rmctl.resources.model import updated
 from rmctl.resources.records.messages import abridged
 

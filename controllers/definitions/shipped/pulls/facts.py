@@ -10,6 +10,7 @@ from rmctl.controllers.definitions.shipped.pulls.connection import Connection
 from rmctl.controllers.definitions.shipped.pulls.models import PullRequestSpec, PullRequestStatus
 from rmctl.controllers.definitions.shipped.pulls.policy import RepositorySpec, matches_check
 from rmctl.controllers.providers.forge import (
+    OWN_STATUS,
     Branch,
     BranchRules,
     Check,
@@ -21,9 +22,6 @@ from rmctl.controllers.providers.forge import (
     Retargeting,
     Review,
 )
-
-OWN_STATUS = "rmctl"
-"""The commit status in which rmctl reports. It never counts as a check."""
 
 
 @dataclass(frozen=True)

@@ -13,12 +13,12 @@ from rmctl.controllers.definitions.shipped.pulls.decision import (
     merged_as,
     remember,
 )
-from rmctl.controllers.definitions.shipped.pulls.facts import OWN_STATUS, Facts, observe
+from rmctl.controllers.definitions.shipped.pulls.facts import Facts, observe
 from rmctl.controllers.definitions.shipped.pulls.models import Phase, PullRequest, PullRequestStatus, find_merged
 from rmctl.controllers.definitions.shipped.pulls.policy import RepositorySpec
 from rmctl.controllers.definitions.shipped.pulls.steps import Steps
 from rmctl.controllers.definitions.shipped.pulls.story import tell
-from rmctl.controllers.providers.forge import Check, CheckState, Forge
+from rmctl.controllers.providers.forge import OWN_STATUS, Check, CheckState, Forge
 from rmctl.resources.model import updated
 
 ACTIVE_SECONDS = 3600.0
