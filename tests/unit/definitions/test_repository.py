@@ -10,8 +10,11 @@ import pytest
 
 from rmctl import Spec, condition_true, resource_manager
 from rmctl.api.http.explain.why import build_report
+from rmctl.api.http.pages.detail import detail
 from rmctl.controllers.definitions.shipped.pulls import merge_queue
 from rmctl.controllers.definitions.workflows import jobs
+from rmctl.controllers.fleet.status_index import StatusIndex
+from rmctl.controllers.providers.forge import Check, WorkflowRun
 from rmctl.resources.status.health import health_of
 from rmctl.store import resources
 from rmctl.testing import Invalid, Trial
@@ -265,3 +268,47 @@ def test_a_projects_own_kind_of_that_name_keeps_working():
         trial.apply("mine", {})
         trial.run()
         assert (trial.get("mine").ready, details(trial, "mine")) == (True, {})
+
+
+def test_the_page_tells_the_story_with_links_to_the_forge_and_without_the_queues_bookkeeping(forge):
+    def report_lint(attempt, url):
+        run = WorkflowRun(7, "CI", attempt, is_finished=True)
+        forge.statuses[first] = {"lint": Check("lint", "failed", url=url, run=run)}
+        forge.poll()
+
+    forge.review(forge.open())
+    forge.edit(1, url="https://github.com/acme/site/pull/1")
+    first = forge.pulls[1].head
+    report_lint(1, "https://ci.example.com/1")
+    report_lint(2, "javascript:alert(1)")
+    forge.trial.fail(1, "repair:2", "exit 127")
+    forge.poll()
+    forge.finish_repairs(1)
+    forge.poll()
+    forge.push_to_base()
+    for _ in range(3):
+        forge.run_ci()
+        forge.poll()
+
+    _, repaired, updated = (push.head for push in forge.pushed[1])
+    with forge.trial._store.read() as tx:
+        page = detail(tx, StatusIndex().read(tx), resources.get(tx, forge.trial._ref(1)), None)
+    (story,) = (section for section in page.sections if section.id == "story")
+    commit = "https://github.com/acme/site/commit"
+    assert [cell.href or cell.text for _, cell in story.rows] == [
+        f"lint failed on {first:.12}",
+        "https://ci.example.com/1",
+        "reran the failed jobs",
+        f"lint failed on {first:.12}",
+        "javascript:alert(1)",
+        "repair with fix failed: exit 127",
+        f"repair with fix pushed {repaired:.12}",
+        f"{commit}/{repaired}",
+        f"updated with main to {updated:.12}",
+        f"{commit}/{updated}",
+        f"merged as {forge.main:.12}",
+        f"{commit}/{forge.main}",
+    ]
+    assert [row[1].href[:8] for row in story.rows if row[1].href] == ["https://"] * 4
+    assert ("URL", forge.pulls[1].url, forge.pulls[1].url) in page.facts
+    assert page.changes == ()

@@ -249,7 +249,7 @@ def test_a_blocked_merge_names_the_forges_rules(forge):
     forge.branch_rules = BranchRules(for_merging=("1 approval", "resolved conversations"))
     forge.edit(forge.open("bot"), is_blocked=True)
     settle(forge)
-    assert forge.trial.message(1) == "is blocked by the forge: main requires 1 approval, resolved conversations"
+    assert forge.trial.message(1) == "the forge is blocking the merge: main requires 1 approval, resolved conversations"
 
 
 def test_a_label_holds_a_pull_request_that_its_author_selects(forge):

@@ -224,7 +224,9 @@ def await_branch_rules(facts: Facts, _: PullRequestStatus) -> Decision | None:
     if facts.pull.is_blocked and OWN_STATUS not in facts.base.required_checks:
         message = f"the protection rules of {facts.policy.base} are not met"
         if facts.rules.for_merging:
-            message = f"is blocked by the forge: {facts.policy.base} requires {', '.join(facts.rules.for_merging)}"
+            message = (
+                f"the forge is blocking the merge: {facts.policy.base} requires {', '.join(facts.rules.for_merging)}"
+            )
         return Decision("waiting", "BranchProtected", message)
     return None
 
