@@ -1,9 +1,13 @@
-"""A maintainer follows the guide, and twenty pull requests on Gitea are dealt with while the server keeps dying."""
+"""A maintainer follows the guide for an organization's protected repository on Gitea, while the server keeps dying.
+
+Besides ordinary pull requests, there is a formatter, a bot that rebases, and a base that goes red and is fixed.
+"""
 
 from __future__ import annotations
 
 import ctypes
 import json
+import re
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -11,12 +15,22 @@ from pathlib import Path
 import pytest
 
 from tests.support.forge_proxy import EVERY_SIDE, a_killing_proxy
-from tests.support.gitea import FORMATTER, GiteaRepository, a_gitea
+from tests.support.gitea import OWNER, GiteaRepository, a_gitea
 from tests.support.journeys import MARKS, a_journey
 from tests.support.waiting import until
 
 pytestmark = [*MARKS, pytest.mark.needs("gitea")]
 GUIDE = "pull-requests.md"
+TIMEOUT_SECONDS = 1500
+HOOKS = """\
+repos:
+  - repo: local
+    hooks:
+      - {id: trim, name: trim, language: system, entry: "sed -i 's/[[:space:]]*$//'"}
+"""
+UNTIDY_SCRIPT = "exit\t\n"
+"""The hook trims it, although `lint` accepts it and it is outside the rule's paths."""
+PRE_COMMIT = '#!/bin/sh\nPYTHONPATH=/srv/libraries exec python3 -m pre_commit "$@"\n'
 
 
 def listen_on(machine) -> socket.socket:
@@ -31,12 +45,29 @@ def listen_on(machine) -> socket.socket:
         return thread.submit(listen).result()
 
 
+def a_protected_repository(gitea) -> GiteaRepository:
+    """It has the protection that the guide recommends, but its owner may still push."""
+    site = GiteaRepository(gitea)
+    site.push_to_base({".pre-commit-config.yaml": HOOKS, "scripts/old": UNTIDY_SCRIPT})
+    site.protect(
+        enable_status_check=True,
+        status_check_contexts=["lint", "test"],
+        block_on_outdated_branch=True,
+        enable_push=True,
+        enable_push_whitelist=True,
+        push_whitelist_usernames=[OWNER],
+    )
+    return site
+
+
 def open_pull_requests(site: GiteaRepository) -> dict[int, str]:
     """Return the reason that each of the selected ones must end with."""
     expected = {site.open({"src/web": "port 80\n"}): "Merged"}
-    expected |= {site.open(): "Merged" for _ in range(4)}
+    expected |= {site.open(): "Merged" for _ in range(2)}
+    expected |= {site.open({"src/lock": f"{name} 2\n"}, "bot", approved=False): "Merged" for name in "ab"}
     expected |= {site.open({f"src/untidy-{name}": "text \n"}): "Merged" for name in "ab"}
     expected |= {site.open(approved=False): "AwaitingApproval" for _ in range(2)}
+    site.review(max(expected), "reader")
     expected[site.open(author="bot", approved=False)] = "Merged"
     expected[site.open({"src/web": "port 81\n"})] = "Conflict"
     expected[site.open({"src/api": "port 80\n"})] = "RepairsExhausted"
@@ -51,13 +82,15 @@ def open_pull_requests(site: GiteaRepository) -> dict[int, str]:
         site.push(number, "author")
         expected[number] = "AwaitingApproval"
     opposed = site.open()
-    site.review(opposed, "acme", approves=False)
+    site.review(opposed, OWNER, approves=False)
     site.unlabel(site.open())
     return expected | {opposed: "ChangesRequested"}
 
 
 def test_exactly_the_right_pull_requests_are_merged_once():
     moments = []
+    bumps = (4, 5)
+    rebased = []
 
     def kill():
         journey.site["a"].ok("root", "systemctl kill --signal=KILL rmctl-server")
@@ -73,36 +106,68 @@ def test_exactly_the_right_pull_requests_are_merged_once():
             if condition["type"] == "Ready"
         }
 
+    def rebase_conflicting_bump():
+        reasons = read_reasons()
+        for number in bumps:
+            if reasons.get(number) == "Conflict" and not rebased:
+                site.force_push(number, "bot", {"src/lock": "a 2\nb 2\n"})
+                rebased.append(number)
+        return reasons
+
+    def settle(read=read_reasons):
+        until(read, lambda reasons: reasons == expected, timeout=TIMEOUT_SECONDS)
+
+    def describe(number):
+        return journey.run(f"rmctl describe pr '{site.name}#{number}'").out
+
     with (
         a_gitea() as gitea,
         a_journey("a") as journey,
         a_killing_proxy(gitea, listen_on(journey.site["a"]), moments, kill) as url,
     ):
         journey.run("rmctl setup root@a")
-        site = GiteaRepository(gitea)
+        journey.site["a"].ok("root", "cd /usr/local/bin && cat >pre-commit && chmod 755 pre-commit", PRE_COMMIT)
+        site = a_protected_repository(gitea)
         expected = open_pull_requests(site)
         for check in ("lint", "test"):  # CI gets to the others later
             site.set_status(site.head(1), check, "success")
         journey.run("cat >token.txt", stdin=site.token)
         names = {"acme/site": site.name, "#12": "#1"}
-        forge = {"https://github.com": url, "forge: github": "forge: gitea", "[build,": "[lint,"}
+        forge = {"https://github.com": url, "forge: github": "pollSeconds: 10\n      forge: gitea", "[build,": "[lint,"}
         journey.follow(GUIDE, "Merge the first one", names | forge)
         assert site.merged() == [1]
 
         as_process = "}\n          allowProcess: true"
         repairs = {
             "dependabot[bot]": "bot",
-            "[build]": "[lint]",
-            "image: tools, command: [ruff, format, .]}": f"command: {json.dumps(FORMATTER)}{as_process}",
+            "checks: [build": "checks: [lint",
+            "image: tools, ": "",
+            "--all-files]}": f"--all-files]{as_process}",
             "image: agent, command: [fix-tests]}": f"command: ['true']{as_process}",
         }
         journey.follow(GUIDE, "Repair checks and trust a bot", repairs)
         moments += [*EVERY_SIDE, "after push"]
-        until(read_reasons, lambda reasons: reasons == expected, timeout=1500)
+        settle(rebase_conflicting_bump)
 
         journey.follow(GUIDE, "Follow the queue", names)
-        merged = site.merged()
-        assert (sorted(merged), moments) == ([number for number in expected if expected[number] == "Merged"], [])
-        pushed = sorted(site.own_commits(number) for number in merged)
-        assert pushed == [[], *[["Merge"]] * 6, *[["Repair", "Merge"]] * 2]
-        assert "outside paths" in journey.run(f"rmctl describe pr '{site.name}#13'").out
+        assert (len(rebased), site.git("show", "main:src/lock"), moments) == (1, "a 2\nb 2\n", [])
+        pushed = sorted(site.own_commits(number) for number in site.merged() if number not in rebased)
+        assert pushed == [[], *[["Merge"]] * 5, *[["Repair", "Merge"]] * 2]
+        assert site.git("show", "main:scripts/old") == UNTIDY_SCRIPT
+        assert re.search(r"lint failed.*repair.*main.*merged as", describe(6), re.DOTALL)
+        assert "changed nothing" in describe(13)
+
+        stranded = [site.open() for _ in range(2)]
+        site.push_to_base({"src/admin": "port 80\n"})
+        expected |= dict.fromkeys(stranded, "BaseFailing")
+        settle()
+        assert "main is failing test" in journey.run("rmctl describe repository site").out
+        fix = site.open(approved=False)
+        site.force_push(fix, "author", {"src/admin": "port 8080\n"})
+        site.review(fix)
+        expected |= dict.fromkeys([*stranded, fix], "Merged")
+        settle()
+
+        assert [site.own_commits(number) for number in stranded] == [["Merge", "Merge"]] * 2
+        assert [number for number in stranded if "repair" in describe(number).lower()] == []
+        assert sorted(site.merged()) == [number for number in expected if expected[number] == "Merged"]
