@@ -218,7 +218,7 @@ async def call_everything(server: str, **options: Any) -> list[str]:
         "reviews": (12,),
         "pushes": (pull,),
         "retargetings": (12,),
-        "set_status": (HEAD, Check("rmctl", "pending", "is waiting", f"{SITE}/page")),
+        "set_status": (HEAD, Check("rmctl", "pending", "is waiting")),
         "rerun": (12,),
         "merge": (12, HEAD, "squash"),
     }
@@ -236,7 +236,7 @@ async def call_everything(server: str, **options: Any) -> list[str]:
         for call in calls:
             try:
                 await call()
-            except Exception as error:  # noqa: BLE001
+            except Exception as error:
                 errors.append(f"{call.func.__qualname__}, given {server}: {error!r}")
     return errors
 

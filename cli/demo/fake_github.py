@@ -84,7 +84,6 @@ class Pull:
     """Jobs that are queued and have no check run, as at the start of a workflow run or of a rerun."""
     descriptions: dict[str, str] = field(default_factory=dict)
     """The description of each commit status."""
-    target_urls: dict[str, str | None] = field(default_factory=dict)
     events: list[Document] = field(default_factory=list)
     activity: list[Document] = field(default_factory=list)
     """The pushes to its branch, oldest first."""
@@ -288,7 +287,6 @@ class FakeGitHub:
             return self._error_response(422, "Validation Failed")
         pull.statuses = {**(pull.statuses or {}), status["context"]: status["state"]}
         pull.descriptions[status["context"]] = status["description"]
-        pull.target_urls[status["context"]] = status.get("target_url")
         return self._respond(request, status, 201)
 
     async def open_pulls(self, request: Request) -> Response:
@@ -348,12 +346,7 @@ class FakeGitHub:
         if pull is None or pull.statuses is None:
             return self._error_response(403, "Resource not accessible by integration")
         statuses = [
-            {
-                "context": context,
-                "state": state,
-                "description": pull.descriptions.get(context),
-                "target_url": pull.target_urls.get(context),
-            }
+            {"context": context, "state": state, "description": pull.descriptions.get(context)}
             for context, state in pull.statuses.items()
         ]
         return self._respond_with_page(request, statuses, "statuses")

@@ -123,6 +123,11 @@ class WorkflowRun:
         return self.attempt > 1 and not self.is_finished
 
     @property
+    def may_add_jobs(self) -> bool:
+        """GitHub reports a run as finished while it is waiting for a maintainer's permission to start."""
+        return not self.is_finished or self.state == "action_required"
+
+    @property
     def description(self) -> str:
         return f"workflow {self.name} ({self.state})"
 
@@ -155,7 +160,7 @@ class CheckResults:
         GitHub lists a job only once it can start, so any unfinished run may add one that matches a pattern. During a
         rerun, a failed job is briefly unlisted, and another of the same name could pass for it.
         """
-        return [run for run in self.runs if run.is_rerunning or (has_patterns and not run.is_finished)]
+        return [run for run in self.runs if run.is_rerunning or (has_patterns and run.may_add_jobs)]
 
 
 @dataclass(frozen=True)
@@ -243,10 +248,7 @@ def describe_approvals(count: int) -> tuple[str, ...]:
 
 
 def status_request(status: Check) -> dict[str, str]:
-    request = {"context": status.name, "state": STATUS_STATES[status.state], "description": status.summary}
-    if status.url:
-        request["target_url"] = status.url
-    return request
+    return {"context": status.name, "state": STATUS_STATES[status.state], "description": status.summary}
 
 
 def account_of(user: Mapping[str, Any] | None) -> str:

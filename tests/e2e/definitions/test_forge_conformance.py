@@ -133,10 +133,9 @@ def test_checks_are_read_from_every_page_and_the_branch_can_require_one(forge):
         forge.site.set_status(head, f"check {number}", "success")
     forge.site.set_status(head, "last", "error")
     forge.set_status(head, Check("rmctl", "failed", "before"))
-    own = Check("rmctl", "pending", "after", "https://rmctl.example/")
-    forge.set_status(head, own)
+    forge.set_status(head, Check("rmctl", "pending", "after"))
     unpassed = {check for check in forge.checks(head).checks if check.state != "passed"}
-    assert unpassed == {Check("first", "failed"), Check("last", "failed"), own}
+    assert unpassed == {Check("first", "failed"), Check("last", "failed"), Check("rmctl", "pending", "after")}
     forge.site.require("first")
     assert forge.branch("main").required_checks == ("first",)
     assert isinstance(forge.merge_eventually(head), Rejected)

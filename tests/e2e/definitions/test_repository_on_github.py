@@ -22,10 +22,10 @@ from tests.support.simulated_forge import SPEC
 
 
 @contextmanager
-def a_trial(serving, **secret):
+def a_trial(serving, required="test", **secret):
     serving.pull.labels = ("merge",)
     serving.forge.is_enterprise = True
-    spec = {**SPEC, "url": f"{serving.url}/{SITE}", "forge": "github", "requireChecks": ["test"]}
+    spec = {**SPEC, "url": f"{serving.url}/{SITE}", "forge": "github", "requireChecks": [required]}
     with RepositoryTrial(spec, **secret) as trial:
         serving.forge.now = trial.clock.now
         yield trial
@@ -41,6 +41,37 @@ def test_a_required_check_is_rerun_once_despite_a_crash_and_then_repaired(servin
         trial.run_for(60)
     assert (serving.pull.reruns, serving.pull.descriptions) == (1, {"rmctl": "test failed; repair 1 of 3"})
     assert [path.read_text() for path in tmp_path.glob("*/failed-checks/*")] == ["test\n\n\njob 12000 failed\n"]
+
+
+@pytest.mark.parametrize(
+    ("state", "message"),
+    [
+        (
+            {"checks": {"test-unit": "success", "test-e2e": ""}, "unlisted": ("test-e2e",)},
+            "waiting for workflow CI (in_progress)",
+        ),
+        (
+            {
+                "checks": {"test-unit": "success"},
+                "earlier_checks": {"gate": "success"},
+                "earlier_run": {"workflow_id": 2, "conclusion": "action_required"},
+            },
+            "waiting for workflow CI (action_required)",
+        ),
+        (
+            {"checks": {"test-unit": ""}, "unlisted": ("test-unit",), "earlier_checks": {"test-unit": "cancelled"}},
+            "waiting for test-unit",
+        ),
+        ({"checks": {"build": "failure", "test-unit": "skipped"}, "reruns": 1}, "a failed run skipped test-unit"),
+    ],
+    ids=["late job", "run awaiting permission", "superseded run", "skip after a failure"],
+)
+def test_an_outdated_or_incomplete_run_is_neither_merged_nor_rerun(serving, state, message):
+    vars(serving.pull).update(state)
+    with a_trial(serving, "test-*", token="a-token") as trial:
+        trial.run_for(60)
+        assert trial.message(12).startswith(message)
+    assert (serving.pull.merges, serving.pull.reruns) == ([], state.get("reruns", 0))
 
 
 def read_rules(serving, method="squash"):
