@@ -13,6 +13,7 @@ from rmctl.resources.durations import format_age
 from rmctl.resources.instants import timestamp
 from rmctl.resources.kinds.custom import Defined
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.records.exits import exit_status
 from rmctl.resources.records.workflow_run import RunRecord
 from rmctl.store import resources, workflow_runs, workflow_steps
 from rmctl.store.db.transaction import Tx
@@ -92,7 +93,7 @@ class PullRequestPresenter(Presenter[Defined]):
     def details(self, tx: Tx, /) -> Iterable[Section]:
         status = self.resource.status.own
         if {"story", "commits", "reviewed"} <= status.keys():
-            yield Section("story", "History", tuple(self._tell_story(tx, status["story"])))
+            yield Section("story", "Timeline", tuple(self._tell_story(tx, status["story"])))
         if "policy" in self.resource.document and {"headSha", "commits", "reviewed"} <= status.keys():
             yield Section("commits", "Commits", tuple(_chain(status)))
 
@@ -104,6 +105,8 @@ class PullRequestPresenter(Presenter[Defined]):
             run = workflow_runs.find(tx, self.resource.uid, milestone["run"]) if "run" in milestone else None
             for job in _jobs_that_ran(tx, run):
                 yield from (("", f"| {line}") for line in last_output(tx, job).rows[-OUTPUT_LINES:])
+                if (ended := job.status.last_exit) and ended.code != 0:
+                    yield "", joined(exit_status(ended.code, ended.signal), ended.reason, separator=": ")
                 yield "", Link(job.ref, command("logs", Name(job.ref), project=job.project))
 
     def explain(self, tx: Tx, sources: Sources, /) -> Findings:

@@ -301,7 +301,7 @@ def test_the_page_tells_the_story_with_links_to_the_forge_and_without_the_queues
         "reran the failed jobs",
         f"lint failed on {first:.12}",
         "javascript:alert(1)",
-        "repair with fix failed: exit 127",
+        "repair with fix produced no commit: its job failed",
         f"repair with fix pushed {repaired:.12}",
         f"{commit}/{repaired}",
         f"updated with main to {updated:.12}",

@@ -94,10 +94,10 @@ class Steps:
                 return status
             case repairs.InputLost():
                 return self._tell_repair(updated(status, intent=None), intent, "lost its input in a server restart")
-            case repairs.Interrupted(error) if status.failure and status.failure.interruptions < MAX_INTERRUPTIONS:
+            case repairs.Interrupted() if status.failure and status.failure.interruptions < MAX_INTERRUPTIONS:
                 failure = updated(status.failure, interruptions=status.failure.interruptions + 1)
                 status = updated(status, intent=None, failure=failure)
-                return self._tell_repair(status, intent, f"was interrupted, which does not count: {error}")
+                return self._tell_repair(status, intent, "lost its node, which does not count")
             case repairs.Failed(error) | repairs.Interrupted(error):
                 return self._repair_failed(status, intent, "its job failed", error)
             case bytes(patch):
@@ -133,7 +133,7 @@ class Steps:
             spent = (rule.digest,) if is_final or rule.formatter else ()
             failure = updated(failure, repair_problem=problem, spent_rules=(*failure.spent_rules, *spent))
         status = updated(status, intent=None, repairs=status.repairs + 1, repair_error=error, failure=failure)
-        return self._tell_repair(status, intent, f"failed: {error}")
+        return self._tell_repair(status, intent, f"produced no commit: {error if is_final else problem}")
 
     def _tell_repair(self, status: PullRequestStatus, intent: Intent, outcome: str, url: str = "") -> PullRequestStatus:
         """Name the rule by its command, unless the rule has been edited since."""
