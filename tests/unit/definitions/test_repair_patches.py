@@ -1,4 +1,4 @@
-"""A repair's script, and the commits that real Git builds from its patch."""
+"""The commits that real Git builds from a repair's patch."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def remote(site):
 
 def repair(site, remote, head, command):
     directory = site.origin.with_name("job")
-    repairs._write_directory(directory, {"repair.sh": repairs.SCRIPT.encode(), "head": f"{head}\n".encode()})
+    repairs._write_directory(directory, {"repair.sh": repairs.script_of(RULE).encode(), "head": f"{head}\n".encode()})
     remote.export(head, directory)
     subprocess.run(["sh", "repair.sh", "sh", "-c", f"mkdir -p src; {command}"], cwd=directory, check=True)
     return Recipe(head, "Repair", 1_800_000_000, patch=(directory / "patch").read_bytes())
@@ -34,7 +34,7 @@ def repair(site, remote, head, command):
     ("command", "objection"),
     [
         (r"mkdir src/a; printf '\0' >'src/a/b c'; echo >README.md", None),
-        ("mv page.txt src/", '"page.txt", which is outside paths'),
+        ("mv page.txt src/", 'outside paths: "page.txt"'),
         ("mkdir docs; echo >docs/a.md", "outside paths"),
         ("ln -s ../page.txt src/link", "a symlink or a submodule"),
         ("mkdir .GitHub; echo >.GitHub/ci.yml", "configures the forge"),
@@ -44,7 +44,7 @@ def repair(site, remote, head, command):
 )
 def test_a_patch_is_judged_by_the_tree_that_it_produces(site, remote, command, objection):
     found = repairs.find_objection(RULE, remote.build(repair(site, remote, site.push(1, "text"), command)))
-    assert found is None if objection is None else objection in found
+    assert found is None if objection is None else objection in str(found)
 
 
 @pytest.mark.parametrize("path", ["../escape", ".git/config"])

@@ -90,9 +90,9 @@ def test_a_failure_from_testing_a_merge_with_the_red_base_is_remembered_as_the_b
     ("result", "outcome"), [("failed", "BaseFailing"), ("passed", "Repairing"), (None, "Repairing")]
 )
 def test_a_failure_waits_up_to_an_hour_for_the_bases_result(forge, result, outcome):
-    forge.push_to_base("test", result="pending")
-    open_approved(forge)
-    settle(forge)
+    forge.push_to_base(result="pending")
+    forge.report(open_approved(forge), lint="passed", test="failed")
+    forge.poll()
     assert forge.trial.message(1) == "test failed; waiting to see whether main fails too"
     if result:
         forge.test_base(result)
