@@ -161,6 +161,22 @@ def test_of_two_that_pass_alone_and_fail_together_only_one_is_merged(site, trial
 
 
 @pytest.mark.night
+def test_a_pull_request_that_a_red_base_has_stranded_is_merged_after_the_fix(site, trial):
+    site.protect(
+        enable_push=True, enable_status_check=True, status_check_contexts=["test"], block_on_outdated_branch=True
+    )
+    stranded = site.open()
+    site.push_to_base({"src/admin": "port 80\nport 80\n"})
+    settle(site, trial, {stranded: "BaseFailing"})
+    assert "main is failing test" in trial.message("site")
+    fix = site.open(approved=False)
+    site.force_push(fix, "author", {"src/admin": "port 8080\n"})
+    site.review(fix)
+    settle(site, trial, {stranded: "Merged", fix: "Merged"})
+    assert (site.own_commits(stranded), trial.runs(stranded)) == (["Merge", "Merge"], ())
+
+
+@pytest.mark.night
 def test_trust_follows_the_account_that_pushed_and_not_the_name_on_a_commit(site, trial):
     site.open({"first": "commit\n", "second": "commit\n"}, "bot", approved=False)
     for _ in range(2):
