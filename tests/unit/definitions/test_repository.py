@@ -104,6 +104,14 @@ def test_the_turn_is_not_passed_on_while_the_outcome_of_a_merge_is_unknown():
     assert merge_queue.advance(expired, children, 4000) == merge_queue.RepositoryStatus(queue=(2, 1))
 
 
+def test_neither_the_authors_approval_nor_a_bots_push_on_top_of_a_strangers_authorizes(forge):
+    forge.review(forge.open("author"), "author")
+    forge.push_as(forge.open("bot"), "author")
+    forge.push_as(2, "bot")
+    forge.run_ci()
+    assert forge.poll() == {1: "AwaitingApproval", 2: "AwaitingApproval"}
+
+
 def test_an_approval_stays_with_its_commit_when_the_forge_moves_it(forge):
     forge.review(forge.open())
     forge.poll()

@@ -493,7 +493,11 @@ def test_a_repository_merges_its_waiting_pull_request_once_it_is_approved(
     pull = forge.pulls["acme/site", 12]
     (child,) = children_of(upgraded, REPOSITORY).values()
     assert set(definitions.run_for(10)) == {REPOSITORY, child.ref}
-    assert children_of(upgraded, REPOSITORY) == {"acme/site#12": child}
+    (waiting,) = children_of(upgraded, REPOSITORY).values()
+    assert (waiting.uid, waiting.generation, waiting.document) == (child.uid, child.generation, child.document)
+    assert waiting.status.conditions == child.status.conditions
+    changed = {name for name, value in waiting.status.own.items() if value != child.status.own.get(name)}
+    assert changed == {"url", "story", "trustedHeads", "changedAt"}
     assert (ready_reason(child), pull.merges) == ("AwaitingApproval", [])
 
     pull.approvals = ("ada", "bob")
