@@ -103,7 +103,7 @@ GROUPS: dict[str, dict[str, Verb]] = {
         ),
         "runs": Verb("rmctl.cli.commands.records", "runs_app", "list workflow runs; resume, cancel or fork one"),
         "audit": Verb("rmctl.cli.commands.audit", "audit", "check stored state for consistency"),
-        "backup": Verb("rmctl.cli.commands.backup", "backup", "write a verified backup of a running server"),
+        "backup": Verb("rmctl.cli.commands.backup", "backup", "back up a running server now"),
         "restore": Verb("rmctl.cli.commands.backup", "restore", "restore a data directory from a backup"),
         "doctor": Verb("rmctl.cli.commands.audit", "doctor", "check the health of the server, database and host"),
         "repair": Verb("rmctl.cli.commands.audit", "app", "rebuild the work queue"),

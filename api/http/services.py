@@ -29,6 +29,7 @@ from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.capacity.capacity_audit import CapacityFinding
 from rmctl.store.db.transaction import Tx
+from rmctl.store.maintenance.scheduled_backups import TakenBackup
 from rmctl.store.store import Store
 
 if TYPE_CHECKING:  # the cryptography library is slow to import, and only needed for TLS
@@ -152,6 +153,8 @@ class Services:
     """Queries the machine providers and returns their discrepancies with the store."""
     settle_machines: Callable[[], Sequence[CapacityFinding]] = tuple
     """Like `compare_machines`, but also adopts machines that have no node."""
+    back_up: Callable[[], TakenBackup] | None = None
+    """Takes the scheduled backup now, and blocks until it is done. Raises Refused. None if this server takes none."""
     preview_catalogs: Callable[[Pool], Mapping[str, TierCatalog]] | None = None
     """Fetches the catalogs that a pool would get, by tier. None if the server has no cloud provider."""
     secrets: SecretFiles | None = None

@@ -41,6 +41,7 @@ RESOLVE = f"{ROOT}/effects/resolve"
 REBUILD = f"{ROOT}/queue/rebuild"
 BACKUP = f"{ROOT}/backup"
 RETAINED_BACKUPS = f"{ROOT}/backup/kept"
+SCHEDULED_BACKUP = f"{ROOT}/backup/scheduled"
 METRICS = "/metrics"
 VERSION = "/version"
 

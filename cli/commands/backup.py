@@ -15,6 +15,7 @@ import typer
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.transport.address import ServerAddress, data_directory, default_address, find_installed_server
+from rmctl.cli.client.transport.http import LONG_RESPONSE_TIMEOUT_SECONDS
 from rmctl.cli.errors import BadEnvironment, UsageError
 from rmctl.cli.output.formats import emit_json
 from rmctl.cli.output.terminal import out, print_info, safe, warn
@@ -27,14 +28,22 @@ BACKUP_MODE = 0o600
 
 def backup(
     context: typer.Context,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="file to write")],
+    file: Annotated[Path | None, typer.Argument(metavar="[FILE]", help="file to copy only the database to")] = None,
     replace: Annotated[bool, typer.Option("--replace", help="overwrite FILE if it exists")] = False,
     store: Annotated[str | None, typer.Option(metavar="URL", help=f"{STORE_HELP} to read without a server")] = None,
 ) -> int:
-    """Write a verified backup of a running server. Back up DIR/secrets too; secrets cannot be restored without it."""
+    """Take the server's scheduled backup now and wait for it, or write a verified copy of its database to FILE.
+
+    With FILE, back up DIR/secrets too; secrets cannot be restored without it.
+    """
     session: Session = context.obj
     output_format = session.output("json")
     _check_store(store)
+    if file is None:
+        if replace or store is not None:
+            raise UsageError("--replace and --store need a FILE")
+        _take_scheduled_backup(session, as_json=bool(output_format))
+        return 0
     if file.is_dir():
         raise UsageError(f"{file} is a directory")
     if file.exists() and not replace:
@@ -67,6 +76,15 @@ def backup(
         "include it: docs/upgrading.md#scheduled-backups"
     )
     return 0
+
+
+def _take_scheduled_backup(session: Session, *, as_json: bool) -> None:
+    taken = session.client.send("POST", paths.SCHEDULED_BACKUP, {}, timeout_seconds=LONG_RESPONSE_TIMEOUT_SECONDS)
+    if as_json:
+        emit_json({key: taken[key] for key in ("to", "revision", "resources")})
+        return
+    stored = f"{taken['resources']} resource{'s' if taken['resources'] != 1 else ''}"
+    out(safe(f"server backed up to {taken['to']}: {stored}, revision {taken['revision']}"))
 
 
 def _check_store(url: str | None) -> None:

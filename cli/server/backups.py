@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import socket
+import threading
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -16,6 +17,7 @@ from rmctl.cli.server.restic import Inaccessible, Repository, host_of
 from rmctl.cli.server.settings import Backup, user_directory
 from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.resources.backups import Keep
+from rmctl.resources.commands import quoted
 from rmctl.resources.installation import DEFINITION_DIRECTORIES, DEFINITIONS, IN_BACKUP, SETTINGS_HEADER
 from rmctl.resources.records import retention
 from rmctl.resources.records.copies import GOOD_TAG, describe_missing_config
@@ -25,7 +27,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
 from rmctl.store.errors import Refused, StoreError
 from rmctl.store.maintenance import backups, epochs, scheduled_backups
-from rmctl.store.maintenance.scheduled_backups import ScheduledBackups
+from rmctl.store.maintenance.scheduled_backups import ScheduledBackups, TakenBackup
 from rmctl.store.store import Store
 
 log = structlog.get_logger("rmctl.backups")
@@ -34,7 +36,7 @@ RETRY_SECONDS = 600.0
 
 
 class ServerBackups:
-    """Takes the first backup immediately. Only one server takes backups, and never while effects are paused."""
+    """Takes the first backup immediately. Only one server takes backups, and while paused, only on request."""
 
     def __init__(
         self, store: Store, environment: Environment, directory: Path, settings: Backup, config: Path | None = None
@@ -44,6 +46,7 @@ class ServerBackups:
         self._directory = directory
         self._settings = settings
         self._repository = Repository(settings.to, Path(settings.password_file), settings.keys_file)
+        self._lock = threading.Lock()
         self._task = PeriodicTask(environment, "backups", self.back_up_if_due, POLL_SECONDS)
 
     def start(self) -> None:
@@ -54,22 +57,45 @@ class ServerBackups:
         self._task.stop()
 
     def back_up_if_due(self) -> float | None:
-        settings = self._settings
-        with self._store.read() as tx:
-            stored, now, epoch = scheduled_backups.find(tx), tx.now, epochs.get(tx)
-            may_run = roster.has_duty(tx, roster.BACKUP) and pauses.find_hold(tx) is None
-        state = stored if stored and stored.to == settings.to else ScheduledBackups(settings.to, 0, now)
-        state = state._replace(max_age_hours=settings.max_age_hours)
-        if stored is None or (may_run and state != stored):
-            self._record(state)
-        # A backup in the future was taken before the clock was set back.
-        is_due = (
-            state.error
-            or state.good_at is None
-            or not state.good_at <= now < settings.schedule.next_after(state.good_at)
-        )
-        if not (may_run and is_due):
+        with self._lock:
+            with self._store.read() as tx:
+                stored, state, now = scheduled_backups.find(tx), self._get_state(tx), tx.now
+                may_run = roster.has_duty(tx, roster.BACKUP) and pauses.find_hold(tx) is None
+            if stored is None or (may_run and state != stored):
+                self._record(state)
+            # A backup in the future was taken before the clock was set back.
+            is_due = (
+                state.error
+                or state.good_at is None
+                or not state.good_at <= now < self._settings.schedule.next_after(state.good_at)
+            )
+            if not (may_run and is_due):
+                return None
+            try:
+                self._back_up(self._settings.keep)
+            except Refused:
+                return RETRY_SECONDS
             return None
+
+    def back_up_now(self) -> TakenBackup:
+        """Take a backup that starts after this call, and remove no older one. Raises Refused."""
+        with self._lock:
+            with self._store.read() as tx:
+                obstacle = _find_obstacle(tx)
+            if obstacle:
+                raise Refused(obstacle)
+            return self._back_up(keep=None)
+
+    def _get_state(self, tx: Tx) -> ScheduledBackups:
+        stored, to = scheduled_backups.find(tx), self._settings.to
+        state = stored if stored and stored.to == to else ScheduledBackups(to, 0, tx.now)
+        return state._replace(max_age_hours=self._settings.max_age_hours)
+
+    def _back_up(self, keep: Keep | None) -> TakenBackup:
+        """Record the outcome. Raises Refused."""
+        to = self._settings.to
+        with self._store.read() as tx:
+            state, now, epoch = self._get_state(tx), tx.now, epochs.get(tx)
         try:
             host = socket.gethostname()
             # Only one server takes backups, so a server whose backup has never ended is lost.
@@ -77,20 +103,20 @@ class ServerBackups:
             self._change_password(lost_hosts)
             self._open(epoch, lost_hosts, may_create=state.good_at is None)
             verified = self._save(host_of(epoch))
-            self._store.write(partial(backups.record_backup, verified=verified, where=settings.to))
+            self._store.write(partial(backups.record_backup, verified=verified, where=to))
             state = state._replace(good_at=now, error="")
             with self._store.read() as tx:
                 is_clock_trusted = clock_jumps.find_in_doubt(tx) is None
-            if settings.keep and is_clock_trusted:
-                self._remove_expired(settings.keep, host_of(epoch))
+            if keep and is_clock_trusted:
+                self._remove_expired(keep, host_of(epoch))
         except (StoreError, OSError) as error:
             log.warning("cannot back up the server", error=str(error))
             self._record(state._replace(error=str(error)))
-            return RETRY_SECONDS
-        log.info("backed up the server", to=settings.to, revision=verified.revision)
+            raise Refused(f"the backup failed: {error}") from error
+        log.info("backed up the server", to=to, revision=verified.revision)
         self._store.write(scheduled_backups.clear_lock_holders)
         self._record(state)
-        return None
+        return TakenBackup(to, verified)
 
     def _remove_expired(self, keep: Keep, host: str) -> None:
         """`host` limits retention to the backups since the last restore."""
@@ -152,6 +178,16 @@ class ServerBackups:
         self._repository.run("check", "--read-data-subset=10%")
         self._repository.run("tag", f"--add={GOOD_TAG}", json.loads(output.splitlines()[-1])["snapshot_id"])
         return verified
+
+
+def _find_obstacle(tx: Tx) -> str | None:
+    if pauses.find_restore_time(tx) is not None:
+        # The restore may be a trial, whose snapshot would become the latest, and lock the real server out.
+        return f"a restored server takes no backups until it is resumed; run {quoted('resume server')} first"
+    if not roster.has_duty(tx, roster.BACKUP):
+        names = [member.name for member in roster.list_running(tx) if roster.BACKUP in member.duties]
+        return f"the backups are taken by {names[0] if names else 'another server'}; connect to it with --server"
+    return None
 
 
 def _stage_installation(config: Path | None, target: Path) -> None:

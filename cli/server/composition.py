@@ -433,6 +433,7 @@ class Server:
             strays=self._agents.strays,
             compare_machines=self._audit.compare,
             settle_machines=self._audit.settle,
+            back_up=self._backups.back_up_now if self._backups else None,
             preview_catalogs=self._catalogs.preview if self._manager.fleet.scheduling.catalogs else None,
         )
 

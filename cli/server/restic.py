@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from rmctl.agent.volumes import lost_config
 from rmctl.resources.records import locks, restic_errors
-from rmctl.resources.records.copies import GOOD_TAG
+from rmctl.resources.records.copies import GOOD_TAG, describe_missing_config
 from rmctl.resources.records.messages import join_clauses
 from rmctl.store.errors import Refused
 from rmctl.store.maintenance.epochs import Epoch
@@ -31,11 +31,17 @@ READ_REMEDIES = {
     "prune": "set backup.to to a new location",
 }
 """The commands that read the data of a repository which an earlier command has opened."""
+NO_CONFIG_FILE = re.compile(r"/config: no such file or directory|Lstat: file does not exist")
+"""How restic reports a directory without a repository, locally and over SFTP."""
 S3_KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 
 
 class Inaccessible(Refused):
-    """An S3 repository cannot be opened, for another reason than that it is missing."""
+    """A repository cannot be opened, for another reason than that it is missing."""
+
+
+class NoRepository(Refused):
+    pass
 
 
 class Snapshot(NamedTuple):
@@ -112,6 +118,14 @@ class Repository:
             return False
         return True
 
+    def check_access(self) -> None:
+        """Change nothing. A location without a repository passes, because the first backup creates one."""
+        try:
+            self._probe(self._password_file)
+        except NoRepository:
+            if self.has_lost_config():
+                raise Refused(describe_missing_config(self.url)) from None
+
     def _probe(self, password_file: Path) -> None:
         """Open the repository, without waiting for all of restic's retries."""
         with self._start("cat", ("config", "--no-lock"), None, password_file) as process:
@@ -126,7 +140,9 @@ class Repository:
             process.kill()
         if process.returncode:
             cause = restic_errors.find_cause(errors) or "its server does not respond"
-            error = Refused if restic_errors.MISSING.search(cause) else Inaccessible
+            error = (
+                NoRepository if restic_errors.MISSING.search(cause) or NO_CONFIG_FILE.search(cause) else Inaccessible
+            )
             raise error(f"cannot open {self.url}: {cause}")
 
     def change_password(self, old_file: Path) -> None:

@@ -280,7 +280,8 @@ def _membership(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
     elif node.is_launched:
         yield f"{ref} is a cloud instance, which its tier installs and replaces; leave it out"
     elif node.machine_id != host.facts.machine_id:
-        yield f"{ref} is another machine; rename this host, or if that machine is gone, run {quoted('delete', ref)}"
+        removal = quoted("delete", ref) if agent or host.facts.server else quoted("setup --remove", host.target)
+        yield f"{ref} is another machine; rename this host, or if that machine is gone, run {removal}"
     elif not (agent and agent.has_credential):
         yield f"{ref} exists, but rmctl-agent.service does not have its credential; {rejoin}"
 

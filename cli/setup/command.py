@@ -18,7 +18,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.commands.config import read_contexts
 from rmctl.cli.errors import CliError, UsageError
 from rmctl.cli.output.terminal import flush_every_line, out, out_lines, print_info, safe, warn
-from rmctl.resources.commands import command_line
+from rmctl.resources.commands import command, command_line
 from rmctl.resources.names import label_problem
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ def setup(
         _check_removal(context, remove)
         from rmctl.cli.setup.removal import remove_node
 
-        remove_node(context, _check_target(remove[0]), lambda: not dry_run and (yes or _confirm()))
+        remove_node(context, _check_target(remove[0]), None if dry_run else _confirm, yes=yes)
         return 0
     if server is None:
         raise UsageError("missing argument SERVER", hint="rmctl setup --help")
@@ -131,10 +131,10 @@ def _install(request: SetupRequest, targets: list[str], wheels: Path | None, *, 
     from rmctl.cli.setup.survey import connect, survey
 
     with ExitStack() as cleanup:
-        connections, problems = connect(targets, cleanup)
+        connections, errors = connect(targets, cleanup)
         if connections:
             request = replace(request, public_name=resolve_host_name(targets[0]))
-        plan = survey(request, connections, "nothing was changed", problems)
+        plan = survey(request, connections, "nothing was changed", [error.message for error in errors])
         out_lines(describe_plan(plan))
         for host in plan.hosts:
             for warning in list_warnings(request, host):
@@ -196,12 +196,17 @@ def _confirm() -> Literal[True]:
 
 
 def _print_next_steps(plan: SetupPlan, context: str) -> None:
+    from rmctl.cli.setup.lost_roles import list_missing_flags
+
     is_selected = read_contexts().get("current-context") == context and not os.environ.get("RMCTL_SERVER")
     flags = () if is_selected else ("--context", context)
     if plan.request.edges and not (plan.fleet and plan.fleet.edge):
         patch = command_line(flags, "patch", ("edge/edge", "--patch", ACME_PATCH))
         print_info(safe(f"For automatic HTTPS certificates, accept Let's Encrypt's terms: {patch}"))
-    if plan.request.restore and plan.fleet and plan.fleet.is_paused:
+    if "--edge" in (missing := list_missing_flags(plan)):
+        print_info(safe(f"Next: {command('setup', plan.head.target, *missing)}"))
+        return
+    if plan.fleet and plan.fleet.is_paused:
         verb = "resume server"
     elif plan.request.settings or any("upgrade" in (host.server, host.agent) for host in plan.hosts):
         verb = "doctor"

@@ -88,6 +88,10 @@ class HostError(CliError):
         self.target, self.problem = target, problem
 
 
+class SshFailed(HostError):
+    """ssh could not reach the host, or was not let in."""
+
+
 class SudoPasswords:
     """Tries the previous host's password first. Without a terminal, passwords are lines of the standard input."""
 
@@ -132,7 +136,8 @@ class Connection:
             chunk = self._receive(LOGIN_TIMEOUT_SECONDS)
             if not chunk:
                 refusal = f"cannot become root: {_last_line(output)}; allow the user to run sudo, or connect as root"
-                raise HostError(self.target, LOGIN_PROBLEMS.get(self._ssh.wait(), refusal))
+                error = SshFailed if self._ssh.wait() == SSH_FAILED else HostError
+                raise error(self.target, LOGIN_PROBLEMS.get(self._ssh.wait(), refusal))
             output += chunk
             if PASSWORD_PROMPT in output:
                 if (password := next(attempts, None)) is None:

@@ -24,7 +24,7 @@ from rmctl.resources.installation import RELEASES, SERVER_DATA, is_private
 from rmctl.resources.kinds.edge import EdgeSpec
 from rmctl.resources.kinds.pool import Disconnect
 from rmctl.resources.records.proxies import PROGRAMS
-from rmctl.store.capacity.offline_facts import Database
+from rmctl.store.capacity.offline_facts import Database, Roles
 
 API_PORT, AGENT_PORT = 7443, 7444
 WILDCARDS = ("0.0.0.0", "::")  # noqa: S104
@@ -78,6 +78,7 @@ class StoredFacts:
 
     database: Database | None = None
     definitions: dict[str, str] = field(default_factory=dict)
+    roles: Roles = field(default_factory=Roles)
 
 
 @dataclass(frozen=True, kw_only=True)

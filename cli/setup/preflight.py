@@ -23,7 +23,7 @@ from rmctl.resources.validation import Invalid
 from rmctl.store.errors import Refused
 
 
-def list_problems(env: str, *, has_definitions: bool) -> Iterator[str]:
+def list_problems(env: str, *, has_definitions: bool, opens_repository: bool) -> Iterator[str]:
     config = last_flag(list_flags(env, "server"), "--config")
     flags = {"data": SERVER_DATA, **read_setting_flags(env)}
     try:
@@ -36,16 +36,22 @@ def list_problems(env: str, *, has_definitions: bool) -> Iterator[str]:
         yield from map(str, invalid.errors)
         return
     if settings.backup:
-        yield from _backup_problems(settings.backup)
+        yield from _backup_problems(settings.backup, opens_repository=opens_repository)
     if has_definitions:
         yield from _definition_problems(settings.definitions)
 
 
-def _backup_problems(backup: server_settings.Backup) -> Iterator[str]:
+def _backup_problems(backup: server_settings.Backup, *, opens_repository: bool) -> Iterator[str]:
     try:
         if not Path(backup.password_file).read_bytes().strip():
             yield "settings.backup.passwordFile: the file is empty"
-        Repository(backup.to, Path(backup.password_file), backup.keys_file).read_environment()
+        repository = Repository(backup.to, Path(backup.password_file), backup.keys_file)
+        repository.read_environment()
+        # The next backup replaces the old password.
+        if opens_repository and not (
+            backup.old_password_file and repository.opens_with(Path(backup.old_password_file))
+        ):
+            repository.check_access()
     except OSError as error:
         yield f"settings.backup: the server cannot read {error.filename}: {error.strerror}"
     except Refused as refused:

@@ -15,7 +15,7 @@ from rmctl.cli.server.settings import flatten, merge, variable_name
 from rmctl.cli.setup.host import env_files
 from rmctl.cli.setup.host.facts import BACKUP_DROP_IN, Server, digest
 from rmctl.cli.setup.host.system import env_file
-from rmctl.cli.setup.inputs import UserSettings
+from rmctl.cli.setup.inputs import KEYS_FILE, PASSWORD_FILE, UserSettings
 from rmctl.resources.documents.toml import NotToml, toml_value
 from rmctl.resources.installation import SENT_FILES, SETTINGS, SETTINGS_HEADER
 
@@ -42,6 +42,12 @@ class SettingsPlan:
     def extras(self) -> set[str]:
         clouds = {name.partition(".")[0] for name in self.after} & {"aws", "oci"}
         return clouds | {"workflows"} if self.after.get("workflows.engine") == "dbos" else clouds
+
+    @property
+    def changes_backup_access(self) -> bool:
+        has_new_credentials = PASSWORD_FILE in self.files or KEYS_FILE in self.files
+        has_new_settings = any(self.changes(f"backup.{key}") for key in ("to", "passwordFile", "keysFile"))
+        return "backup.to" in self.after and (has_new_credentials or has_new_settings)
 
     @property
     def backup_directory(self) -> str | None:

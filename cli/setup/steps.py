@@ -33,6 +33,7 @@ from rmctl.cli.setup.host import (
     services,
     system,
 )
+from rmctl.cli.setup.lost_roles import describe_losses
 from rmctl.cli.setup.plan import EDGE_LABEL, RESTART_TIMEOUT_SECONDS, HostPlan, SetupPlan
 from rmctl.cli.setup.restoring import unpack_backup
 from rmctl.cli.setup.summary import describe_configuration
@@ -58,6 +59,7 @@ def carry_out(plan: SetupPlan, connections: Mapping[str, Connection], wheels: Pa
         plan = survey(request, connections, NOT_RESTORED)
         if (completed := list(describe_configuration(plan))) != shown:
             out_lines(map(safe, completed))
+        out_lines(map(safe, describe_losses(plan)))
         installer = replace(installer, plan=plan)
         installer.stage()
     installer.update_server()
@@ -134,6 +136,11 @@ class Installer:
                 raise SetupRefused(problems, hint=NOT_CONFIGURED)
             if settings.files and settings.backup_directory:
                 connection.call(configuration.prepare_repository, settings.backup_directory)
+            if not settings.changes_backup_access:
+                return
+            if problem := connection.call(configuration.try_backup_repository, host.release, settings.files):
+                remedy = "correct [backup] and repeat this command, or check it with `rmctl backup` once it is up"
+                warn(safe(f"{host.target}: backups will fail: {problem}; {remedy}"))
 
     def _start_server(self, host: HostPlan) -> None:
         source = self.plan.request.restore if host.server == "install" else None

@@ -9,6 +9,7 @@ from pathlib import PurePath
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import safe
 from rmctl.cli.setup.checks import DISABLE_SERVER
+from rmctl.cli.setup.lost_roles import describe_losses
 from rmctl.cli.setup.plan import API_PORT, HostPlan, SetupPlan
 from rmctl.cli.setup.settings import describe_difference
 from rmctl.resources.installation import RELEASES, SETTINGS, is_public
@@ -20,6 +21,7 @@ MAX_NAMED = 10
 def describe_plan(plan: SetupPlan) -> list[str]:
     rows = [(host.target, host.address or "-", "; ".join(_changes(plan, host))) for host in plan.hosts]
     notes = [*describe_configuration(plan), *_exposure_notes(plan), *_node_notes(plan), *_fleet_notes(plan)]
+    notes += describe_losses(plan)
     return [*table_lines([("HOST", "ADDRESS", "PLAN"), *rows]), *(["", *map(safe, notes)] if notes else [])]
 
 
@@ -105,6 +107,7 @@ def _fleet_notes(plan: SetupPlan) -> Iterator[str]:
     if source := plan.request.restore:
         if plan.head.server == "install":
             yield f"The server is restored from {source.file or source.name}, and starts paused. Jobs keep running."
+            yield "Once it has read the backup, setup lists the roles and volumes of the nodes that you have not named."
         else:
             yield "An earlier run has restored this server, and its database stays as it is."
         yield "The old server is not answering, but may only be cut off. Two servers would run jobs twice:"

@@ -19,9 +19,9 @@ from rmctl.store.capacity import offline_facts
 LOCK_TIMEOUT_SECONDS = 300
 
 
-def connect(targets: Sequence[str], cleanup: ExitStack) -> tuple[dict[str, Connection], list[str]]:
-    """Return the hosts that could be locked, which lasts until `cleanup` exits, and the problems of the others."""
-    connections, problems = {}, []
+def connect(targets: Sequence[str], cleanup: ExitStack) -> tuple[dict[str, Connection], list[HostError]]:
+    """Return the hosts that could be locked, which lasts until `cleanup` exits, and the errors of the others."""
+    connections, errors = {}, []
     passwords, run_id = SudoPasswords(), secrets.token_hex(8)
     for target in targets:  # one at a time, because ssh and sudo may ask questions
         connection = cleanup.enter_context(closing(Connection(target)))
@@ -30,10 +30,10 @@ def connect(targets: Sequence[str], cleanup: ExitStack) -> tuple[dict[str, Conne
             _lock(connection, run_id)
             connections[target] = connection
         except HostError as error:
-            problems.append(error.message)
+            errors.append(error)
     if targets[0] not in connections:
-        return {}, problems
-    return connections, problems
+        return {}, errors
+    return connections, errors
 
 
 def survey(
@@ -83,11 +83,14 @@ def _find_fleet(connection: Connection, head: facts.HostFacts) -> server_api.Fle
 def _read_stored(request: SetupRequest, connection: Connection, server: facts.Server | None) -> StoredFacts:
     if server is None or not server.database_bytes:
         unpacked = request.restore.unpacked if request.restore else None
-        return StoredFacts(unpacked.database, unpacked.definitions) if unpacked else StoredFacts()
+        return StoredFacts(unpacked.database, unpacked.definitions, unpacked.roles) if unpacked else StoredFacts()
     if server.running and request.restore is None and request.definitions is None:
         return StoredFacts()
     definitions = {} if request.definitions is None else connection.call(configuration.read_installed_definitions)
-    return StoredFacts(connection.call(offline_facts.read_database, server.data), definitions)
+    database = connection.call(offline_facts.read_database, server.data)
+    if request.restore is None:
+        return StoredFacts(database, definitions)
+    return StoredFacts(database, definitions, connection.call(offline_facts.read_roles, server.data))
 
 
 def _test_groups(plan: SetupPlan, connections: Mapping[str, Connection]) -> Iterator[str]:
@@ -117,7 +120,11 @@ def _find_other_servers(plan: SetupPlan, connections: Mapping[str, Connection]) 
     ]
     if plan.fleet is None and not answering:
         answering += list_answering_contexts(authorities - {""})
-    remedy = f"to replace it, run {DISABLE_SERVER} on its machine" if source else "name that server first"
+    remedy = "name that server first"
+    if source:
+        backup = "`rmctl backup FILE`" if source.file else "`rmctl backup`"
+        steps = f"run {backup}, and then {DISABLE_SERVER} on its machine"
+        remedy = f"to replace it, {steps}; see docs/upgrading.md#move-the-server"
     return [f"the fleet's server is answering at {address}; {remedy}" for address in answering]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 
-from rmctl.controllers.fleet import refused_agents, survivors
+from rmctl.controllers.fleet import refused_agents, route_audit, survivors
 from rmctl.controllers.messages import counted
 from rmctl.controllers.workloads.rollout.inputs import is_survivor_version
 from rmctl.resources.commands import Name, quoted
@@ -39,14 +39,9 @@ def audit(tx: Tx, strays: Sequence[Instance] = ()) -> tuple[CapacityFinding, ...
     unconnected = {facts.node for facts in nodes.all_facts(tx) if facts.epoch != epoch}
     strays = list_running(tx, strays)
     starts = (*_starts(tx, since, unconnected), *_runs(tx, since))
-    return (
-        *_missing_nodes(tx),
-        *starts,
-        *_stops(tx, strays),
-        *_survivors(tx),
-        *_removals(tx, unconnected),
-        *_active_replicas(tx, since),
-    )
+    stops = (*_stops(tx, strays), *_survivors(tx), *_removals(tx, unconnected))
+    routes = route_audit.audit(tx, stops, strays, unconnected)
+    return (*_missing_nodes(tx), *starts, *stops, *routes, *_active_replicas(tx, since))
 
 
 def record_leftovers(tx: Tx, node: str, jobs: Sequence[tuple[str, str]]) -> None:
@@ -109,7 +104,7 @@ def _stops(tx: Tx, strays: Sequence[Instance]) -> Iterator[CapacityFinding]:
         if (job := resources.by_uid(tx, uid)) is not None:
             may_downgrade = (uid, node) in newer
             message = f"{_name(job.ref)} {problem}{advice if may_downgrade else ''}"
-            yield CapacityFinding("stop", node, message, downgrade=may_downgrade)
+            yield CapacityFinding("stop", node, message, downgrade=may_downgrade, stopped=job.ref)
 
 
 def _has_open_stop(tx: Tx, instance: Instance) -> bool:
@@ -136,7 +131,7 @@ def _survivors(tx: Tx) -> Iterator[CapacityFinding]:
             obstacle = "NewerSpec"
         if obstacle is not None:
             message = f"{_name(job.ref)} {survivors.describe(job, obstacle)}"
-            yield CapacityFinding("stop", instance.node, message, downgrade=obstacle == "NewerSpec")
+            yield CapacityFinding("stop", instance.node, message, downgrade=obstacle == "NewerSpec", stopped=job.ref)
 
 
 def _runs(tx: Tx, since: float) -> Iterator[CapacityFinding]:
@@ -170,7 +165,7 @@ def _removals(tx: Tx, unconnected: Collection[str]) -> Iterator[CapacityFinding]
             refs = (Ref("job", name, project) for project, name in leftovers.get(LEFTOVERS + node.name, ()))
             for ref in (ref for ref in refs if resource_rows.find_uid(tx, ref) is None):
                 message = f"{_name(ref)} is not in the backup; resuming stops it and removes its directory"
-                yield CapacityFinding("remove", node.name, message)
+                yield CapacityFinding("remove", node.name, message, stopped=ref)
         elif not node.status.given_up:
             message = "jobs created since the backup, if any, are removed with their directories once the node connects"
             yield CapacityFinding("remove", node.name, message)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from sqlalchemy import delete, select, update
 from sqlalchemy.dialects.sqlite import insert
 
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.names import display_ref
+from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.ports import find_overlap
 from rmctl.resources.records.agent_report import Instance
 from rmctl.store import nodes, resources
@@ -37,6 +37,7 @@ class CapacityFinding:
     - stop: after a restore, a running job will be stopped
     - remove: after a restore, a node will remove a job that is not in the backup
     - active: after a restore, a replica is active that may have been replaced since the backup
+    - route: after a restore, a route will go down, or stay down
     """
 
     kind: str
@@ -44,6 +45,8 @@ class CapacityFinding:
     message: str
     downgrade: bool = False
     """The job would, or may, start again with an older spec."""
+    stopped: Ref | None = field(default=None, compare=False)
+    """The job that resuming stops on the node."""
 
     def document(self) -> Document:
         document: Document = {"kind": self.kind, "node": self.node, "message": self.message}

@@ -10,6 +10,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.problem import ProblemCondition
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
+from rmctl.store.maintenance.backups import VerifiedBackup
 
 NAME = "scheduled-backup"
 LOCK_HOLDERS = "backup-lock-holders"
@@ -23,6 +24,11 @@ class ScheduledBackups(NamedTuple):
     since: float
     good_at: float | None = None
     error: str = ""
+
+
+class TakenBackup(NamedTuple):
+    to: str
+    database: VerifiedBackup
 
 
 def find(tx: Tx) -> ScheduledBackups | None:

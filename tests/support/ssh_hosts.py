@@ -7,6 +7,7 @@ out. The client `laptop` is only on the public network. The user ops has the sud
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sysconfig
 import tempfile
@@ -22,7 +23,7 @@ from tests.support.lab import EARLY, Lab
 from tests.support.waiting import until
 
 PASSWORD = "it's a $ecret"
-NUMBERS = {"a": 1, "b": 2, "c": 3, "d": 4, "laptop": 254}
+NUMBERS = {"a": 1, "b": 2, "c": 3, "d": 4, "e": 5, "laptop": 254}
 UNITS = lab.BASE_UNITS | {
     "multi-user.target": f"{EARLY}Wants=dbus.service systemd-journald.service sshd.service\n",
     "sysinit.target": f"{EARLY}After=systemd-journald.service\n",
@@ -144,6 +145,12 @@ class Site:
 
     def power_off(self, name: str) -> None:
         self._power[name].close()
+
+    def reinstall(self, name: str) -> None:
+        self.power_off(name)
+        shutil.rmtree(self._directory / name)
+        (self._directory / name).mkdir()
+        self.boot(name)
 
     def _namespace(self, name: str) -> str:
         return f"{self._directory.name}-{name}"

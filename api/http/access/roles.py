@@ -177,6 +177,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
     f"{ROOT}/server/resume": {"POST": Permission("admin", "resume effects")},
     f"{ROOT}/backup": {"GET": READ, "POST": Permission("admin", "create backups")},
     f"{ROOT}/backup/kept": {"POST": Permission("admin", "create backups")},
+    f"{ROOT}/backup/scheduled": {"POST": Permission("admin", "create backups")},
     SECRETS: {"GET": Permission("operator", "list secrets", Reach.PATH, oversees=True)},
     f"{SECRETS}/{{name}}": {
         "PATCH": Permission("operator", "set secrets", Reach.PATH),

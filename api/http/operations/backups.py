@@ -1,17 +1,20 @@
-"""`POST /backup` streams a verified copy of the store; `POST /backup/kept` confirms that the client saved it."""
+"""`POST /backup` streams a verified copy of the store; `POST /backup/kept` confirms that the client saved it.
+
+`POST /backup/scheduled` takes the scheduled backup now.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import Any, BinaryIO
 
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
-from rmctl.api.http import messages
+from rmctl.api.http import keepalive, messages
 from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.problems import Problem, bad_request
@@ -20,8 +23,10 @@ from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
 from rmctl.resources.instants import rfc3339
 from rmctl.store.db.transaction import Tx
+from rmctl.store.errors import Refused
 from rmctl.store.maintenance import backups
 from rmctl.store.maintenance.backups import VerifiedBackup
+from rmctl.store.maintenance.scheduled_backups import TakenBackup
 
 CHUNK_BYTES = 1024 * 1024
 SHA256 = re.compile(r"[0-9a-f]{64}")
@@ -36,6 +41,7 @@ class BackupRoutes(RouteGroup):
     def __init__(self, services: Services, threads: Threads) -> None:
         super().__init__(services, threads)
         self._lock = asyncio.Lock()
+        self._scheduled_lock = asyncio.Lock()
         self._unconfirmed: dict[str, VerifiedBackup] = {}
 
     def routes(self) -> list[Route]:
@@ -43,6 +49,7 @@ class BackupRoutes(RouteGroup):
             Route(f"{ROOT}/backup", self.last, methods=["GET"]),
             Route(f"{ROOT}/backup", self.create, methods=["POST"]),
             Route(f"{ROOT}/backup/kept", self.confirm, methods=["POST"]),
+            Route(f"{ROOT}/backup/scheduled", self.take_scheduled, methods=["POST"]),
         ]
 
     async def last(self, _request: Request) -> Response:
@@ -91,6 +98,26 @@ class BackupRoutes(RouteGroup):
 
         await self._threads.write(write)
         return messages.json_response({"kind": "Status", "apiVersion": "v1", "status": "Success"})
+
+    async def take_scheduled(self, request: Request) -> Response:
+        """Respond once the backup is in the repository, and has been checked."""
+        await messages.body(request)
+        interval, back_up = keepalive.requested_interval(request), self._services.back_up
+        if back_up is None:
+            remedy = "add [backup] to its settings, or copy only its database with `rmctl backup FILE`"
+            raise Problem(409, "Conflict", f"this server takes no scheduled backups; {remedy}")
+        by = messages.caller(request).name
+        await self._threads.write(lambda tx: audit.record_server_action(tx, "requested a backup", by=by))
+        return await keepalive.respond(self._await_backup(back_up), interval)
+
+    async def _await_backup(self, back_up: Callable[[], TakenBackup]) -> Response:
+        try:
+            async with self._scheduled_lock:  # requests that are waiting must not occupy threads
+                to, database = await asyncio.to_thread(back_up)
+        except Refused as refused:
+            raise Problem(409, "Conflict", str(refused)) from None
+        details = {"to": to, "revision": database.revision, "resources": database.rows["resources"]}
+        return messages.json_response({"kind": "Backup", "apiVersion": "rmctl/v1", **details})
 
     def _remember(self, verified: VerifiedBackup) -> None:
         self._unconfirmed[verified.sha256] = verified

@@ -13,7 +13,7 @@ from pathlib import Path
 from rmctl.cli.setup.host.configuration import read_definitions
 from rmctl.cli.setup.host.system import read, run
 from rmctl.resources.installation import IN_BACKUP, SERVER_DATA
-from rmctl.store.capacity.offline_facts import Database, read_database
+from rmctl.store.capacity.offline_facts import Database, Roles, read_database, read_roles
 
 UNPACKED = Path(SERVER_DATA, "unpacked")
 RECEIVED = UNPACKED / "backup.db"
@@ -25,6 +25,7 @@ class Unpacked:
 
     description: str
     database: Database
+    roles: Roles
     authority: str = ""
     settings: str = ""
     definitions: dict[str, str]
@@ -59,6 +60,7 @@ def _unpack(release: str, source: list[str], keys: dict[str, str]) -> Unpacked:
     return Unpacked(
         description=result["file"],
         database=read_database(str(UNPACKED)),
+        roles=read_roles(str(UNPACKED)),
         authority=read(UNPACKED / "tls/ca.pem").strip(),
         settings=read(UNPACKED / IN_BACKUP / "server.toml"),
         definitions=read_definitions(UNPACKED / IN_BACKUP),

@@ -32,7 +32,19 @@ mv -T "$2.new" "$2"
 
 
 def check(release: str, files: dict[str, str], definitions: dict[str, str] | None) -> list[str]:
-    """Return what is wrong with a change. The release judges a copy of /etc/rmctl that is mounted in its place."""
+    """Return what is wrong with a change."""
+    return _run_preflight(release, files, definitions, opens_repository=False)
+
+
+def try_backup_repository(release: str, files: dict[str, str]) -> str | None:
+    """Return why the server could not open its backup repository after a change."""
+    return next(iter(_run_preflight(release, files, None, opens_repository=True)), None)
+
+
+def _run_preflight(
+    release: str, files: dict[str, str], definitions: dict[str, str] | None, *, opens_repository: bool
+) -> list[str]:
+    """The release judges a copy of /etc/rmctl that is mounted in its place."""
     run_step(ADD_SERVER_USER)
     with tempfile.TemporaryDirectory(dir="/run") as scratch:
         candidate = Path(scratch + CONFIGURATION)
@@ -49,7 +61,11 @@ def check(release: str, files: dict[str, str], definitions: dict[str, str] | Non
             f"EnvironmentFile=-{scratch}{env_file('server')}",
         )
         sandbox = ("systemd-run", "--quiet", "--wait", "--pipe", "--collect", *(f"-p{each}" for each in properties))
-        arguments = {"env": read(candidate / "server.env"), "has_definitions": definitions is not None}
+        arguments = {
+            "env": read(candidate / "server.env"),
+            "has_definitions": definitions is not None,
+            "opens_repository": opens_repository,
+        }
         program = (f"{release}/bin/python", "-I", "-m", "rmctl.cli.setup.preflight")
         problems: list[str] = json.loads(run(*sandbox, *program, stdin=json.dumps(arguments)).splitlines()[-1])
         return problems

@@ -12,6 +12,7 @@ from rmctl.resources.version import VERSION
 from tests.compatibility.releases import unpack
 from tests.support.setup_clients import install_client, offer_wheels, write_installation
 from tests.support.setup_runs import (
+    SETUP,
     SLEEPER,
     deploy,
     interrupt,
@@ -97,7 +98,9 @@ def test_a_fleet_from_the_previous_setup_keeps_its_jobs_and_its_effective_settin
 
     site["laptop"].write("ops", "keys", KEYS)
     backup = '[backup]\nto = "/srv/my backups"\npasswordFile = "keys"'
-    assert "swordfish" not in configure(site, f'{AWS}endpoint = "http://127.0.0.1:9"\n{backup}')
+    output = configure(site, f'{AWS}endpoint = "http://127.0.0.1:9"\n{backup}')
+    assert "swordfish" not in output
+    assert "backups will fail" not in output
     assert "tls://0.0.0.0:7444" in site["laptop"].ok("ops", "rmctl server status")
     site["a"].ok("root", f"{running_release(site, 'a', 'server')}/bin/python -c 'import cloud_sdk'")
     assert site["a"].run("ops", "cat /etc/rmctl/files/aws.credentials").code == 1
@@ -169,3 +172,18 @@ def test_an_edge_node_is_removed_despite_interruptions_and_returns_as_an_owner_n
     assert "the agent will run as root" in set_up(site, "a b --members ops --yes").out
     assert site["a"].ok("ops", "rmctl login >&2 && srun sh -c 'id -un; hostname'").split() == ["ops", "b"]
     assert set_up(site, "a b").out.count("unchanged") == 2
+
+
+@pytest.mark.night
+def test_a_reinstalled_machine_joins_again_once_its_lost_node_has_been_removed_on_a_terminal(site: Site) -> None:
+    laptop = site["laptop"]
+    set_up(site, "root@a root@b --yes")
+    site.reinstall("b")
+    assert "run `rmctl setup --remove root@b`" in set_up(site, "root@a root@b --yes", code=3).err
+    laptop.ok("ops", "rmctl wait node/b --for 'jsonpath={.status.phase}=lost' --timeout 300s", timeout=330)
+    assert "in a terminal" in set_up(site, "--remove root@b --yes", code=3).err
+
+    on_terminal = f"script -qec '{SETUP} --remove root@b --yes' /dev/null"
+    assert "cancelled" in laptop.run("ops", on_terminal, "n\n").out
+    assert "node/b deleted" in laptop.ok("ops", on_terminal, "y\n")
+    assert "agent ready as node/b" in set_up(site, "root@a root@b --yes").out

@@ -11,6 +11,8 @@ from pathlib import Path
 import boto3
 import pytest
 
+from rmctl.api.http.services import Caller
+from rmctl.cli.main import main
 from rmctl.cli.server.backups import RETRY_SECONDS, ServerBackups
 from rmctl.cli.server.restic import Repository, host_of
 from rmctl.cli.server.settings import Backup, read
@@ -22,6 +24,7 @@ from rmctl.store import events, pauses
 from rmctl.store.db import meta
 from rmctl.store.errors import Refused
 from rmctl.store.maintenance import backups, epochs, scheduled_backups
+from tests.support.http_serving import serving
 from tests.support.restic import PASSWORD, add_lock, add_snapshot, an_s3_server, create_repository, snapshots_in
 from tests.support.stores import open_store
 
@@ -41,7 +44,7 @@ class Site(Threads):
         settings = {"to": to or str(self.repository), "passwordFile": str(self.password), "keep": {"last": 1}}
         self.old_password = directory / "old-password"
         settings["oldPasswordFile"] = str(self.old_password)
-        self._backups = ServerBackups(self.store, self, self.data, parse(Backup, settings))
+        self.backups = ServerBackups(self.store, self, self.data, parse(Backup, settings))
 
     def now(self) -> float:
         return self.time
@@ -49,7 +52,7 @@ class Site(Threads):
     def at(self, hours: float) -> tuple[float | None, str]:
         """Poll, and return the hour of the last good backup and the latest error."""
         self.time = MIDNIGHT + hours * HOUR
-        delay = self._backups.back_up_if_due()
+        delay = self.backups.back_up_if_due()
         state = self.store.write(scheduled_backups.find)
         assert delay == (RETRY_SECONDS if state.error else None)
         return state.good_at and (state.good_at - MIDNIGHT) / HOUR, state.error
@@ -199,3 +202,87 @@ def test_a_missing_bucket_or_a_wrong_key_gets_one_plain_error(
             Repository(to, site.password).snapshots()
         assert str(refused.value) == f"cannot open {to}: {cause}"
         assert site.at(0) == ((0, "") if key == "key" else (None, str(refused.value)))
+
+
+@pytest.mark.needs("restic")
+def test_an_admin_takes_the_backup_now_even_while_paused_and_no_older_one_is_removed(
+    site: Site, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = host_of(site.store.write(epochs.get))
+    old = add_snapshot(site.repository, datetime(2021, 1, 1, tzinfo=UTC), host, "good")
+    site.store.write(lambda tx: pauses.hold_effects(tx, "moving", "ada"))
+    tokens = {role: Caller(role, role) for role in ("admin", "operator")}
+    with serving(store=site.store, tokens=tokens, back_up=site.backups.back_up_now) as served:
+
+        def back_up(token: str) -> tuple[int, str]:
+            monkeypatch.setenv("RMCTL_TOKEN", token)
+            return main(["--server", f"http://127.0.0.1:{served.port}", "backup"]), "".join(capsys.readouterr())
+
+        assert back_up("operator")[0] == 3
+        code, output = back_up("admin")
+        assert code == 0
+        assert f"server backed up to {site.repository}: 0 resources, revision " in output
+        first, new = snapshots_in(site.repository)
+        assert (first["short_id"], new["tags"]) == (old, ["good"])
+
+        site.password.write_text("wrong")
+        code, output = back_up("admin")
+        assert code == 3
+        assert "the backup failed: " in output
+        assert "wrong password" in site.store.write(scheduled_backups.find).error
+
+
+def test_a_restored_server_takes_no_backup_on_request_until_it_is_resumed(site: Site) -> None:
+    site.store.write(lambda tx: (pauses.hold_effects(tx, "", "ada"), meta.put(tx, pauses.RESTORED, {"at": tx.now})))
+    with pytest.raises(Refused, match="run `rmctl resume server` first"):
+        site.backups.back_up_now()
+    assert list(site.repository.glob("snapshots/*")) == []
+
+
+@pytest.mark.parametrize(
+    ("flags", "code", "error"),
+    [
+        ([], 3, "this server takes no scheduled backups"),
+        (["--replace"], 2, "need a FILE"),
+        (["--store", "postgresql://127.0.0.1/absent"], 2, "need a FILE"),
+    ],
+)
+def test_a_backup_without_a_file_needs_a_schedule(
+    flags: list[str], code: int, error: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with serving() as served:
+        assert main(["--server", f"unix:{served.socket}", "backup", *flags]) == code
+    assert error in capsys.readouterr().err
+
+
+@pytest.mark.needs("restic")
+def test_a_target_is_accessible_if_it_opens_or_has_no_repository_yet(site: Site, tmp_path: Path) -> None:
+    repository = Repository(str(site.repository), site.password)
+    repository.check_access()
+    Repository(str(tmp_path / "new"), site.password).check_access()
+    assert not (tmp_path / "new").exists()
+    site.password.write_text("wrong")
+    with pytest.raises(Refused, match="wrong password"):
+        repository.check_access()
+    (site.repository / "config").unlink()
+    with pytest.raises(Refused, match="config is missing"):
+        repository.check_access()
+
+
+@pytest.mark.night
+@pytest.mark.needs("restic")
+def test_an_s3_target_is_accessible_unless_its_key_or_its_port_is_wrong(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "key")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
+    with an_s3_server() as url:
+        repository = Repository(f"s3:{url}/accessible/server", site.password)
+        repository.check_access()
+        boto3.client("s3", endpoint_url=url, region_name="us-east-1").create_bucket(Bucket="accessible")
+        repository.check_access()
+        monkeypatch.setenv("AWS_ACCESS_KEY_ID", "wrong")
+        with pytest.raises(Refused, match="The access key is unknown"):
+            repository.check_access()
+    with pytest.raises(Refused, match=r"connection refused|does not respond"):
+        repository.check_access()

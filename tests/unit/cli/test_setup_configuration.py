@@ -144,3 +144,17 @@ def test_flags_are_replaced_whole_and_stay_text(old):
 @pytest.mark.parametrize("text", ["AWS_A=b/c+", '\ufeffexport AWS_A="b/c+"\r\n', "#AWS_B=1\nPATH=x\nAWS_A = 'b/c+'"])
 def test_storage_keys_are_read_as_people_write_them(text):
     assert parse_keys(text) == {"AWS_A": "b/c+"}
+
+
+@pytest.mark.parametrize(
+    ("change", "password", "is_opened"),
+    [({"maxAgeHours": 50}, "old", False), ({"to": "/mnt/new"}, "old", True), ({}, "new", True)],
+)
+def test_the_backup_target_is_tried_only_if_it_or_its_credentials_change(change, password, is_opened):
+    def sending(server, backup, password):
+        values = {"backup": {"to": "/mnt/old", "passwordFile": inputs.PASSWORD_FILE, **backup}}
+        return plan_settings(server, UserSettings(values, {inputs.PASSWORD_FILE: password}), "", DEFAULTS)
+
+    first = sending(None, {}, "old")
+    assert first.changes_backup_access
+    assert sending(applied(first), change, password).changes_backup_access == is_opened

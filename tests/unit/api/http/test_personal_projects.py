@@ -151,7 +151,8 @@ ROUTES = {
         POST:/{plural}/{name}/switch POST:/{plural}/{name}/renew
     """,
     "admin": """
-        POST:/backup POST:/backup/kept POST:/definitions/workbench GET:/diagnosis POST:/effects/resolve
+        POST:/backup POST:/backup/kept POST:/backup/scheduled
+        POST:/definitions/workbench GET:/diagnosis POST:/effects/resolve
         POST:/namespaces/{project}/{plural}/{name}/exec POST:/namespaces/{project}/{plural}/{name}/removal
         POST:/server/authority/extend
         POST:/queue/rebuild POST:/runs/control POST:/server/hold POST:/server/resume POST:/server/stop POST:/tokens
