@@ -139,7 +139,7 @@ class Installer:
             if not settings.changes_backup_access:
                 return
             if problem := connection.call(configuration.try_backup_repository, host.release, settings.files):
-                remedy = "correct [backup] and repeat this command, or check it with `rmctl backup` once it is up"
+                remedy = "fix that, and test it with `rmctl backup`"
                 warn(safe(f"{host.target}: backups will fail: {problem}; {remedy}"))
 
     def _start_server(self, host: HostPlan) -> None:

@@ -121,11 +121,12 @@ def replace_first_machine(journey: Journey) -> None:
     assert "the backup has no" not in output
     assert "not named: a (edge, container engine)" in output
     assert "the clients of app.example.com reach d (203.0.113.4) instead of a" in output
-    assert "volume/shop/data was on a. Its last recorded backup" in output
+    assert "volume/shop/primary/data was on a. Its last recorded backup" in output
     assert "resuming does not bring back app.example.com" in output
     assert "Next: rmctl setup root@d --edge root@d --docker" in output
 
     journey.run("rmctl wait bundle/shop bundle/sleeper route/app.example.com note/one; rmctl doctor")
+    assert journey.run("rmctl get nodes -l edge=yes,rmctl/driver.container -o name").out.split() == ["node/a", "node/d"]
     until(lambda: site["d"].read("/var/lib/rmctl/one.txt") == "hello")
     assert "keepDays = 90" in site["d"].read("/etc/rmctl/server.toml")
     assert site["d"].ok("root", "grep -rl swordfish /var/lib/rmctl/secrets")

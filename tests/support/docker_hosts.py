@@ -13,8 +13,9 @@ from tests.support.ssh_hosts import Site
 PACKAGES = ("docker.io", "containerd", "tini")
 REGISTRY = "203.0.113.254:5000"
 IMAGE = f"{REGISTRY}/busybox:1"
-# The engine stays disabled until `rmctl setup --docker` enables it.
+# The engine stays disabled until `rmctl setup --docker` enables it, which it does not do on a node that has Podman.
 UNPACK = f"""set -e
+rm -f /usr/bin/podman
 ln -sf /srv/shared/docker/usr/*bin/* /usr/local/bin
 ln -sf tini-static /usr/local/bin/docker-init
 groupadd --system --force docker
