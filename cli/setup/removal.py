@@ -32,6 +32,7 @@ from rmctl.resources.names import display_ref
 from rmctl.resources.records.messages import abridged
 
 DELETION_TIMEOUT_SECONDS = 600
+RELEASE_TIMEOUT_SECONDS = 60
 GONE_HINT = "if the machine is gone, see docs/nodes.md#change-or-remove-a-node"
 
 
@@ -127,12 +128,15 @@ def remove_lost_node(session: Session, node: Document, problem: str, confirm: Ca
 
     annotations = {LOST: rfc3339(session.now()), LOST_REASON: "removed with rmctl setup"}
     patch_checked(session, ref, fetch(session, ref), {"metadata": {"annotations": annotations}}, check_again)
-    await_goal(session, [ref], parse_goal("jsonpath={.status.givenUp}=true"), DELETION_TIMEOUT_SECONDS)
+    for goal in ("jsonpath={.status.givenUp}=true", "jsonpath={.status.jobs[*]}="):
+        await_goal(session, [ref], parse_goal(goal), RELEASE_TIMEOUT_SECONDS)
     _delete(session, ref)
 
 
 def _list_lost_obstacles(session: Session, name: str) -> Iterator[str]:
-    yield from _list_server_obstacles(session, name, "restore the data elsewhere, or delete it")
+    deletion = quoted("delete", f"node/{name}", "--abandon-volumes")
+    remedy = f"see docs/volumes.md#recover-from-a-lost-node, and then run {deletion}"
+    yield from _list_server_obstacles(session, name, remedy)
     for job in fetch_all(session, JOB, {"fieldSelector": f"status.node={name}"}, ALL_PROJECTS).items:
         has_ended = status(job).get("phase") in ("completed", "dropped", "dormant")
         if job["spec"].get("onDisconnect") == "hold" and not has_ended:
@@ -142,6 +146,7 @@ def _list_lost_obstacles(session: Session, name: str) -> Iterator[str]:
 def _describe_lost_removal(session: Session, node: Document) -> Iterator[str]:
     ref = f"node/{metadata(node)['name']}"
     yield f"{ref} has been lost since {status(node).get('lostAt')}: declare it lost for good, and delete it"
+    yield from (f"  job/{job} is no longer waited for" for job in status(node).get("jobs", ()))
     if metadata(node)["name"] in _list_edge_nodes(session):
         yield "It is an edge node. Take its address out of DNS."
     yield "Nothing is uninstalled. Continue only if the machine is gone, or its jobs may go on running there."

@@ -84,7 +84,7 @@ def remove_a(session, monkeypatch, confirm=lambda: None, *, is_terminal=True):
 
 @pytest.mark.parametrize("has_spare", [True, False])
 def test_a_lost_node_is_deleted_once_the_user_has_agreed(fleet, monkeypatch, has_spare):
-    deploy(fleet, service("web"), network=None)
+    deploy(fleet, service("web"), service("batch", runToCompletion=True), network=None)
     if has_spare:
         fleet.join("b")
     lose_a(fleet)
@@ -95,7 +95,7 @@ def test_a_lost_node_is_deleted_once_the_user_has_agreed(fleet, monkeypatch, has
         removal.result()
     assert questions == ["asked"]
     assert [node.name for node in fleet.list("node")] == (["b"] if has_spare else [])
-    assert running(fleet) == ({"b": ["web"]} if has_spare else {})
+    assert running(fleet) == ({"b": ["batch", "web"]} if has_spare else {})
 
 
 @pytest.mark.parametrize(
