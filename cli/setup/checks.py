@@ -12,6 +12,7 @@ from rmctl.cli.errors import REFUSED, CliError
 from rmctl.cli.setup.host.facts import REHEARSAL_PARENT
 from rmctl.cli.setup.host.releases import requirement_names
 from rmctl.cli.setup.host.server_api import FleetFacts
+from rmctl.cli.setup.inputs import BackupSource
 from rmctl.cli.setup.plan import AGENT_PORT, WILDCARDS, HostPlan, SetupPlan, list_candidate_addresses, parse_endpoints
 from rmctl.cli.setup.wheels import list_missing_wheels
 from rmctl.controllers.definitions.files.discovery import DIRECTORY
@@ -139,7 +140,9 @@ def _installation(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
 def _server(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
     server = host.facts.server
     if host is not plan.head:
-        if server and (server.running or not server.is_disabled or host.agent is None):
+        if server and server.running and plan.request.restore:
+            yield f"its server is running; {advise_on_live_server(plan.request.restore)}"
+        elif server and (server.running or not server.is_disabled or host.agent is None):
             remedy = f"name it first, or leave it out, or if it has been replaced, run {DISABLE_SERVER} there"
             yield f"it has a server; {remedy}"
     elif server is None:
@@ -153,6 +156,12 @@ def _server(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
         if old := [name for name, node in nodes if node.version and is_older(node.version, _previous_version(own))]:
             remedy = "name them too, or replace them if they are cloud instances"
             yield f"these nodes would fall two versions behind the server: {abridged(old, MAX_NAMED)}; {remedy}"
+
+
+def advise_on_live_server(source: BackupSource) -> str:
+    backup = quoted("backup", "FILE" if source.file else "")
+    steps = f"run {backup}, and then {DISABLE_SERVER} on its machine"
+    return f"to replace it, {steps}; see docs/upgrading.md#move-the-server"
 
 
 def _previous_version(version: str) -> str:

@@ -15,7 +15,7 @@ from rmctl.cli.client.kinds import JOB, NODE
 from rmctl.cli.client.patching import patch_checked
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target
-from rmctl.cli.client.waiting import await_goal, parse_goal
+from rmctl.cli.client.waiting import JsonPathGoal, await_goal, parse_goal
 from rmctl.cli.commands.config import fetch_authority
 from rmctl.cli.commands.drain import drain
 from rmctl.cli.commands.node import LOST, LOST_REASON
@@ -34,6 +34,18 @@ from rmctl.resources.records.messages import abridged
 DELETION_TIMEOUT_SECONDS = 600
 RELEASE_TIMEOUT_SECONDS = 60
 GONE_HINT = "if the machine is gone, see docs/nodes.md#change-or-remove-a-node"
+
+
+class Vacated(JsonPathGoal):
+    """A lost node has been given up, and no job holds capacity on it, which would block its deletion."""
+
+    @property
+    def outcome(self) -> str:
+        return "declared lost"
+
+    @property
+    def missed(self) -> str:
+        return "still has jobs"
 
 
 def remove_node(context: typer.Context, target: str, confirm: Callable[[], object] | None, *, yes: bool) -> None:
@@ -128,8 +140,7 @@ def remove_lost_node(session: Session, node: Document, problem: str, confirm: Ca
 
     annotations = {LOST: rfc3339(session.now()), LOST_REASON: "removed with rmctl setup"}
     patch_checked(session, ref, fetch(session, ref), {"metadata": {"annotations": annotations}}, check_again)
-    for goal in ("jsonpath={.status.givenUp}=true", "jsonpath={.status.jobs[*]}="):
-        await_goal(session, [ref], parse_goal(goal), RELEASE_TIMEOUT_SECONDS)
+    await_goal(session, [ref], Vacated("{.status.givenUp}{.status.jobs[*]}", "true"), RELEASE_TIMEOUT_SECONDS)
     _delete(session, ref)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 
 from rmctl.cli.output.terminal import print_info, safe
-from rmctl.cli.setup.checks import DISABLE_SERVER, OLDEST_ADOPTED_VERSION, SetupRefused, list_problems
+from rmctl.cli.setup.checks import OLDEST_ADOPTED_VERSION, SetupRefused, advise_on_live_server, list_problems
 from rmctl.cli.setup.connection import Connection, HostError, SudoPasswords
 from rmctl.cli.setup.context import list_answering_contexts
 from rmctl.cli.setup.host import configuration, facts, server_api, system
@@ -120,11 +120,7 @@ def _find_other_servers(plan: SetupPlan, connections: Mapping[str, Connection]) 
     ]
     if plan.fleet is None and not answering:
         answering += list_answering_contexts(authorities - {""})
-    remedy = "name that server first"
-    if source:
-        backup = "`rmctl backup FILE`" if source.file else "`rmctl backup`"
-        steps = f"run {backup}, and then {DISABLE_SERVER} on its machine"
-        remedy = f"to replace it, {steps}; see docs/upgrading.md#move-the-server"
+    remedy = advise_on_live_server(source) if source else "name that server first"
     return [f"the fleet's server is answering at {address}; {remedy}" for address in answering]
 
 

@@ -127,7 +127,8 @@ def test_a_server_is_repaired_and_then_restored_from_a_file_despite_interruption
     site.add("c")
     laptop.ok("ops", "rmctl backup monday.db")
     restore = "c b --restore monday.db"
-    assert "is answering at 10.77.0.1:7444" in set_up(site, f"{restore} --yes", code=3).err
+    refusal = "is answering at 10.77.0.1:7444; to replace it, run `rmctl backup FILE`"
+    assert refusal in set_up(site, f"{restore} --yes", code=3).err
     site["a"].ok("root", "systemctl stop rmctl-server")
     interrupt(site, restore, after="read monday.db")
     interrupt(site, restore, after="server ready")

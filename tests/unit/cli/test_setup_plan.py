@@ -191,6 +191,9 @@ REFUSALS = {
     "b: it has the same host name": installing(empty("a"), empty("b", name="a")),
     "b: it has the same machine ID": installing(empty("a"), empty("b", machine_id="a")),
     "b: it has a server": installing(empty("a"), empty("b", server=SERVER)),
+    "b: its server is running; to replace it, run `rmctl backup`, and then": installing(
+        empty("a"), empty("b", server=SERVER, agent=AGENT), restore=BackupSource("/backups")
+    ),
     "b: a loopback network": installing(empty("a"), empty("b"), network=IPv4Network("127.0.0.0/8")),
     "a: the disk of": upgrading({"server": replace(SERVER, database_bytes=GIB)}),
     "a: the server is stopped": upgrading({"server": replace(SERVER, running=None)}, fleet=None),
