@@ -17,7 +17,6 @@ from rmctl.cli.server.restic import Inaccessible, Repository, host_of
 from rmctl.cli.server.settings import Backup, user_directory
 from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.resources.backups import Keep
-from rmctl.resources.commands import quoted
 from rmctl.resources.installation import DEFINITION_DIRECTORIES, DEFINITIONS, IN_BACKUP, SETTINGS_HEADER
 from rmctl.resources.records import retention
 from rmctl.resources.records.copies import GOOD_TAG, describe_missing_config
@@ -81,7 +80,7 @@ class ServerBackups:
         """Take a backup that starts after this call, and remove no older one. Raises Refused."""
         with self._lock:
             with self._store.read() as tx:
-                obstacle = _find_obstacle(tx)
+                obstacle = scheduled_backups.find_obstacle(tx)
             if obstacle:
                 raise Refused(obstacle)
             return self._back_up(keep=None)
@@ -178,16 +177,6 @@ class ServerBackups:
         self._repository.run("check", "--read-data-subset=10%")
         self._repository.run("tag", f"--add={GOOD_TAG}", json.loads(output.splitlines()[-1])["snapshot_id"])
         return verified
-
-
-def _find_obstacle(tx: Tx) -> str | None:
-    if pauses.find_restore_time(tx) is not None:
-        # The restore may be a trial, whose snapshot would become the latest, and lock the real server out.
-        return f"a restored server takes no backups until it is resumed; run {quoted('resume server')} first"
-    if not roster.has_duty(tx, roster.BACKUP):
-        names = [member.name for member in roster.list_running(tx) if roster.BACKUP in member.duties]
-        return f"the backups are taken by {names[0] if names else 'another server'}; connect to it with --server"
-    return None
 
 
 def _stage_installation(config: Path | None, target: Path) -> None:

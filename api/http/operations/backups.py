@@ -24,13 +24,17 @@ from rmctl.api.http.threads import Threads
 from rmctl.resources.instants import rfc3339
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Refused
-from rmctl.store.maintenance import backups
+from rmctl.store.maintenance import backups, scheduled_backups
 from rmctl.store.maintenance.backups import VerifiedBackup
 from rmctl.store.maintenance.scheduled_backups import TakenBackup
 
 CHUNK_BYTES = 1024 * 1024
 SHA256 = re.compile(r"[0-9a-f]{64}")
 MAX_FILE_NAME = 1024
+NO_SCHEDULE = (
+    "this server takes no scheduled backups; add [backup] to its settings, "
+    "or copy only its database with `rmctl backup FILE`"
+)
 MAX_UNCONFIRMED = 8
 """Maximum number of backup digests retained while awaiting the client's confirmation."""
 
@@ -104,8 +108,8 @@ class BackupRoutes(RouteGroup):
         await messages.body(request)
         interval, back_up = keepalive.requested_interval(request), self._services.back_up
         if back_up is None:
-            remedy = "add [backup] to its settings, or copy only its database with `rmctl backup FILE`"
-            raise Problem(409, "Conflict", f"this server takes no scheduled backups; {remedy}")
+            obstacle = await self._threads.read(scheduled_backups.find_obstacle)
+            raise Problem(409, "Conflict", obstacle or NO_SCHEDULE)
         by = messages.caller(request).name
         await self._threads.write(lambda tx: audit.record_server_action(tx, "requested a backup", by=by))
         return await keepalive.respond(self._await_backup(back_up), interval)

@@ -153,6 +153,8 @@ def test_backups_and_mail_go_to_the_server_that_is_configured_for_them(servers: 
         servers.start("a")
         servers.start("b", *servers.configure("b", backup + mail))
         until(lambda: [snapshot.get("tags") for snapshot in snapshots_in(repository)] == [["good"]])
+        assert "server b takes the backups" in a.rmctl("backup").err
+        assert "server backed up to" in run(servers.fleets["b"], "backup")
         run(a, "server", "stop")
         servers.start("a")
         apply_alert(a, to=[{"mail": "ops@example.org"}])
