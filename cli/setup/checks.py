@@ -284,7 +284,8 @@ def _membership(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
         remedy = "name that server first, or add --restore"
         yield f"its agent belongs to a server that is not on {plan.head.target}; {remedy}"
     elif node is None:
-        if agent and agent.has_jobs:
+        # A removed node keeps its jobs' directories, and `setup` configures its agent again before it joins.
+        if agent and agent.has_jobs and (agent.has_credential or agent.store_id or agent.is_adopted):
             yield f"the server has no {ref}, so joining would remove the jobs that are left on this host; {rejoin}"
     elif node.is_launched:
         yield f"{ref} is a cloud instance, which its tier installs and replaces; leave it out"

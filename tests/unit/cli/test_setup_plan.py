@@ -155,6 +155,11 @@ def test_a_rebuilt_server_does_not_take_over_its_predecessors_node() -> None:
     assert "--node a-2 " in plan.head.agent_files["/etc/rmctl/agent.env"]
 
 
+def test_a_removed_machine_that_has_been_configured_again_may_join_despite_its_old_directories() -> None:
+    agent = Agent(running=None, address="10.0.0.2", has_jobs=True)
+    assert list_problems(upgrading(b={"agent": agent}, fleet=replace(FLEET, nodes={}))) == []
+
+
 STOPPED = {"server": replace(SERVER, running=None), "versions": {OLD: WHEEL.version}}
 REFUSALS = {
     "a: the server is stopped and disabled": upgrading(
