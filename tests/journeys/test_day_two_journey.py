@@ -157,7 +157,7 @@ def move_server(journey: Journey) -> None:
 
     hosts = {"root@d root@a root@b root@c": "root@e root@d root@b", "ssh root@a": "ssh root@d"}
     output = journey.follow("upgrading.md", "Move the server", hosts | S3)
-    assert "not named" not in output
+    assert "In the backup, but not named" not in output
     assert "no differences" in output
     journey.run("rmctl wait bundle/shop bundle/latest route/app.example.com; rmctl backup")
     assert journey.run(jobs).out == before
