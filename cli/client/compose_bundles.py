@@ -60,8 +60,9 @@ class ServerDeployment:
         live = self._find(Target(BUNDLE, bundle)) or {}
         images = {job["jobName"]: job.get("image") or "" for job in spec(live).get("jobs", ())}
         try:
-            built_from = dict(json.loads(metadata(live)["annotations"][BUILT_FROM_ANNOTATION]))
-        except (KeyError, TypeError, ValueError):
+            record = json.loads(metadata(live)["annotations"][BUILT_FROM_ANNOTATION])
+            built_from = {job: list(map(str, values)) for job, values in record.items()}
+        except (AttributeError, KeyError, TypeError, ValueError):  # it is missing, or has been edited
             built_from = {}
         return DeployedImages(images, built_from)
 

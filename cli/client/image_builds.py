@@ -26,7 +26,7 @@ from rmctl.cli.errors import CliError, UsageError
 from rmctl.cli.manifests.manifest import Manifest
 from rmctl.cli.output.terminal import print_info, safe, warn
 from rmctl.cli.views.wire import metadata, spec
-from rmctl.resources.records.images import ARCHITECTURE_DRIVER, SHORT_DIGEST, name_of, registry_of
+from rmctl.resources.records.images import ARCHITECTURE_DRIVER, SHORT_DIGEST, name_of, registry_of, short_reference
 
 OWN_TAG_PREFIX = "rmctl-%Y%m%d-%H%M%S-"
 """Registries' cleanup rules, such as the example's `prune.sh`, rely on this format."""
@@ -46,31 +46,33 @@ class PushedImage(NamedTuple):
         return f"{self.repository}@{self.digest}"
 
 
-def build_and_push(session: Session, bundle: Manifest, registry: str) -> None:
-    """Add the pushed digests to the bundle's images. No existing tag moves unless every build has succeeded."""
+@contextmanager
+def building(session: Session, bundle: Manifest, registry: str, *, may_defer_tags: bool) -> Iterator[None]:
+    """Add the pushed digests to the bundle's images. No existing tag moves unless every build has succeeded.
+
+    With `may_defer_tags`, a tag that no job needs moves only if the block succeeds too, so that a later pull does not
+    bring back a release that was undone.
+    """
     if not bundle.builds:
         warn("--build has no effect, because no service has `build`")
+        yield
         return
     _confirm_destinations(bundle.builds, registry)
     engine = LocalEngine.find()
-    default_platform = "" if all(build.platform for build in bundle.builds) else _read_platform(session, bundle)
-    by_service: dict[str, PushedImage] = {}
-    by_image: dict[str, PushedImage] = {}
     with ExitStack() as cleanup:
-        for build in bundle.builds:
-            pushed = by_image.get(build.image) if build.is_deployed else None
-            if pushed is None:
-                complete = replace(build, platform=build.platform or default_platform)
-                bases = {name: by_service[service] for name, service in build.bases.items()}
-                pushed = _build_and_push(engine, bundle.name, complete, bases, cleanup)
-            by_service[build.service] = pushed
-            if build.is_deployed:
-                by_image[build.image] = pushed
-        for image, pushed in by_image.items():
-            _move_tag(engine, image, pushed)
-    for entry in spec(bundle.document)["jobs"]:
-        if entry.get("image") in by_image:
-            entry["image"] += f"@{by_image[entry['image']].digest}"
+        pushed = _push_all(session, engine, bundle, cleanup)
+        entries = spec(bundle.document)["jobs"]
+        for entry in entries:
+            if entry.get("image") in pushed:
+                entry["image"] += f"@{pushed[entry['image']].digest}"
+        needed = {short_reference(entry.get("image") or "") for entry in entries}
+        deferred = [image for image in pushed if may_defer_tags and short_reference(image) not in needed]
+        for image in pushed:
+            if image not in deferred:
+                _move_tag(engine, image, pushed[image])
+        yield
+        for image in deferred:
+            _move_tag(engine, image, pushed[image])
 
 
 def _confirm_destinations(builds: Sequence[ImageBuild], registry: str) -> None:
@@ -93,6 +95,23 @@ def _confirm_destinations(builds: Sequence[ImageBuild], registry: str) -> None:
         volumes.confirm(f"{message}.", yes=False)
     else:
         warn(message)
+
+
+def _push_all(session: Session, engine: LocalEngine, bundle: Manifest, cleanup: ExitStack) -> dict[str, PushedImage]:
+    """Build and push every image. Return those that jobs run, by name."""
+    default_platform = "" if all(build.platform for build in bundle.builds) else _read_platform(session, bundle)
+    by_service: dict[str, PushedImage] = {}
+    by_image: dict[str, PushedImage] = {}
+    for build in bundle.builds:
+        pushed = by_image.get(build.image) if build.is_deployed else None
+        if pushed is None:
+            complete = replace(build, platform=build.platform or default_platform)
+            bases = {name: by_service[service] for name, service in build.bases.items()}
+            pushed = _build_and_push(engine, bundle.name, complete, bases, cleanup)
+        by_service[build.service] = pushed
+        if build.is_deployed:
+            by_image[build.image] = pushed
+    return by_image
 
 
 def _read_platform(session: Session, bundle: Manifest) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from itertools import compress
 from typing import Annotated, Any
 from urllib.parse import urlencode
@@ -22,8 +23,8 @@ from rmctl.cli.client.compose_bundles import (
 )
 from rmctl.cli.client.deploy_report import DeployReport
 from rmctl.cli.client.fetching import fetch
-from rmctl.cli.client.ignored_limits import recording
-from rmctl.cli.client.kinds import POOL
+from rmctl.cli.client.ignored_limits import LimitRecord, recording
+from rmctl.cli.client.kinds import POOL, VOLUME
 from rmctl.cli.client.pruning import (
     NO_PRUNING,
     PruneFlag,
@@ -173,29 +174,22 @@ def apply(
             check_guessed_name(session, compose, may_ask=not dry_run)
             if not delete_volumes:
                 _refuse_removed_volumes(session, manifests, force=force_conflicts)
-            _prepare_images(session, compose, build=build, registry=registry)
-    if pull:
-        _pull_images(session, manifests, force=force_conflicts)
-    body = {"fieldManager": MANAGER, "dryRun": bool(dry_run), "force": force_conflicts}
+    body: Document = {"fieldManager": MANAGER, "dryRun": bool(dry_run), "force": force_conflicts}
     body |= pruning.request_fields(delete_volumes=delete_volumes)
-    response: Document
-    if dry_run == "client":
-        response = {"items": _check_offline(manifests)}
-    elif dry_run == "server":
-        response = _post(session, f"{paths.BATCH}?admission=true", body, manifests)
-    else:
-        undo = {"undoOnFailure": {"timeoutSeconds": timeout_seconds}} if undo_on_failure else {}
-        _upload_blobs(session, manifests, force=force_conflicts)
-        with recording(session, limit_record):
-            response = _post(session, paths.BATCH, body | undo, manifests)
-    items, admission = response.get("items", []), _admission(response)
-    if output_format in ("json", "yaml"):
-        emit({"items": items, **admission, **pruned_field(response)}, output_format)
-    else:
-        _print_changes(response, output_format, f" ({dry_run} dry run)" if dry_run else "")
-    _warn_of_capacity(session, response)
-    if wait and not dry_run:
-        _await_apply(session, response, timeout_seconds, compose, undo_on_failure=undo_on_failure)
+    if undo_on_failure:
+        body["undoOnFailure"] = {"timeoutSeconds": timeout_seconds}
+    with _preparing_images(session, manifests, registry, build=build, is_guarded=undo_on_failure):
+        if pull:
+            _pull_images(session, manifests, force=force_conflicts)
+        response = _submit(session, manifests, body, dry_run, limit_record)
+        items = response.get("items", [])
+        if output_format in ("json", "yaml"):
+            emit({"items": items, **_admission(response), **pruned_field(response)}, output_format)
+        else:
+            _print_changes(response, output_format, f" ({dry_run} dry run)" if dry_run else "")
+        _warn_of_capacity(session, response)
+        if wait and not dry_run:
+            _await_apply(session, response, timeout_seconds, compose, undo_on_failure=undo_on_failure)
     if output_format or dry_run:
         return 0
     if compose is not None:
@@ -226,13 +220,31 @@ def _refuse_removed_volumes(session: Session, manifests: Sequence[Manifest], *, 
     refuse_data_loss(planned, alternative="keep a service that mounts each volume")
 
 
-def _prepare_images(session: Session, compose: Manifest, *, build: bool, registry: str) -> None:
-    if build:
-        from rmctl.cli.client.image_builds import build_and_push
-
-        build_and_push(session, compose, registry)
-    for line in kept_image_lines(compose):
+def _preparing_images(
+    session: Session, manifests: Sequence[Manifest], registry: str, *, build: bool, is_guarded: bool
+) -> AbstractContextManager[None]:
+    compose = next((manifest for manifest in manifests if manifest.is_compose), None)
+    for line in kept_image_lines(compose) if compose else ():
         print_info(line)
+    if compose is None or not build:
+        return nullcontext()
+    from rmctl.cli.client.image_builds import building
+
+    # Another manifest may run a built image by its tag.
+    is_alone = all(manifest is compose or manifest.kind.lower() == VOLUME.name for manifest in manifests)
+    return building(session, compose, registry, may_defer_tags=is_guarded and is_alone)
+
+
+def _submit(
+    session: Session, manifests: Sequence[Manifest], body: Document, dry_run: str, limit_record: LimitRecord | None
+) -> Document:
+    if dry_run == "client":
+        return {"items": _check_offline(manifests)}
+    if dry_run == "server":
+        return _post(session, f"{paths.BATCH}?admission=true", body, manifests)
+    _upload_blobs(session, manifests, force=body["force"])
+    with recording(session, limit_record):
+        return _post(session, paths.BATCH, body, manifests)
 
 
 def _pull_images(session: Session, manifests: Sequence[Manifest], *, force: bool) -> None:

@@ -49,6 +49,13 @@ class Defaults:
                 entries[section] = Mapping(completed, declared.location)
         return Mapping(entries, document.location)
 
+    def complete_build_keys(self, service: Node) -> Mapping:
+        """Return only the keys that describe the service's image, with their defaults."""
+        entries = {key: node for key, node in entries_of(service).items() if key in ("image", "platform")}
+        if isinstance(build := find(service, "build"), Mapping):
+            entries["build"] = self._build(build)
+        return Mapping(entries, service.location)
+
     def fill_variables(self, node: Mapping, path: KeyPath = ()) -> Mapping:
         """Resolve the names of variables in an included document, whose variables the project does not have."""
         match path:

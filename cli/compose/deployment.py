@@ -9,6 +9,7 @@ from rmctl.resources.commands import command
 
 BUILT_FROM_ANNOTATION = "rmctl/built-from"
 """`DeployedImages.built_from`, as JSON."""
+MAX_BUILT_FROM = 10
 
 
 class MountPoint(NamedTuple):
@@ -21,8 +22,13 @@ class DeployedImages(NamedTuple):
     """Both are by job name."""
 
     images: Mapping[str, str]
-    built_from: Mapping[str, str]
-    """The service's `image` when `--build` last deployed it. A name from `--registry` does not show that."""
+    built_from: Mapping[str, list[str]]
+    """The values of `image` that `--build` has deployed, oldest first. A name from `--registry` does not show them."""
+
+    def record(self, job: str, image: str) -> list[str]:
+        """Return the job's `built_from` with this image. An undo can bring back the build of any of them."""
+        earlier = self.built_from.get(job, [])
+        return earlier if image in earlier else [*earlier, image][-MAX_BUILT_FROM:]
 
 
 class Deployment(Protocol):

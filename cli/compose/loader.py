@@ -177,14 +177,16 @@ def _build_project(inputs: _Inputs, sources: Sources, profiles: Sequence[str]) -
     services = find(merged, "services") or Mapping({}, start)
     _warn_of_unknown_profiles(services, profiles, start, report)
     # Compose treats an empty variable as the profile "", so `profiles: ["${PROFILE}"]` is active by default.
-    skipped = tuple(_skipped_services(services, profiles or _list(variables, "COMPOSE_PROFILES") or [""], report))
+    active_profiles = profiles or _list(variables, "COMPOSE_PROFILES") or [""]
+    defaults = Defaults(name, directory, variables, sources)
+    skipped = tuple(_skipped_services(services, active_profiles, defaults))
     skipped_names = {service.name for service in skipped}
     active = {key: service for key, service in entries_of(services).items() if key not in skipped_names}
     entries = entries_of(merged) | {
         "name": replace(inputs.name, location=(find(merged, "name") or merged).location),
         "services": Mapping(active, services.location),
     }
-    document = Defaults(name, directory, variables, sources).complete(Mapping(entries, start))
+    document = defaults.complete(Mapping(entries, start))
     check_consistency(document, skipped_names, report)
     env_files = list(_service_env_files(services, directory, sources))
     all_paths = dict.fromkeys([*inputs.env_files, *(env_file.file for env_file in (*env_files, *assembler.env_files))])
@@ -260,11 +262,11 @@ def _profiles(service: Node, report: ConversionReport) -> tuple[str, ...]:
     return tuple(report.key(item) for item in items_of(find(service, "profiles")) if isinstance(item, Scalar))
 
 
-def _skipped_services(services: Node, active: Sequence[str], report: ConversionReport) -> Iterator[SkippedService]:
+def _skipped_services(services: Node, active: Sequence[str], defaults: Defaults) -> Iterator[SkippedService]:
     for name, service in entries_of(services).items():
-        profiles = _profiles(service, report)
+        profiles = _profiles(service, defaults.sources.report)
         if profiles and "*" not in active and not set(profiles) & set(active):
-            yield SkippedService(name, profiles, service.location)
+            yield SkippedService(name, profiles, service.location, defaults.complete_build_keys(service))
 
 
 def _service_env_files(services: Node, directory: Path, sources: Sources) -> Iterator[EnvFile]:

@@ -16,6 +16,8 @@ class SkippedService:
     name: str
     profiles: tuple[str, ...]
     location: Location
+    build_keys: Mapping
+    """Its `image`, `platform` and `build`, since another service may be built from its image."""
 
 
 @dataclass(frozen=True)

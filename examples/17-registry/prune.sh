@@ -3,7 +3,8 @@
 #
 # It keeps every image that a job or a retained generation names, or that has a tag. The tag that `apply --build` gives
 # to a single build counts only for a day. It skips a repository of which no image is named, because its bundle may have
-# been deleted, and `rmctl undo` can bring that back.
+# been deleted, and `rmctl undo` can bring that back. A deleted bundle's images are not kept if another project's bundle
+# shares their repository: give each project its own `--registry HOST/PATH`.
 set -eu
 
 specs=$(rmctl get jobs -A -o json)

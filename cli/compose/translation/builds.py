@@ -72,7 +72,7 @@ def _add_build(bundle: BundleDraft, job: JobDraft, builds: dict[str, ImageBuild]
             raise SettingRejected(job.service["image"], problem)
     builds[build.service] = build
     set_built_image(bundle, job, build.image)
-    bundle.built_from[job.name] = job.service["image"].text
+    bundle.built_from[job.name] = bundle.deployed.record(job.name, job.service["image"].text)
 
 
 def _image_name(bundle: BundleDraft, job: JobDraft) -> str:
@@ -131,7 +131,7 @@ def _read_dockerfile(path: str) -> str:
 def _find_bases(bundle: BundleDraft, service: Setting, used: Iterable[str]) -> Iterator[tuple[str, str]]:
     """Yield each used image that another service builds, and that service. An image may extend its own namesake."""
     own = _local_names(bundle, service)
-    builders = [other for other in bundle.document["services"].children if other["build"].is_set]
+    builders = _builders(bundle).values()
     for image in used:
         name = _comparable(image)
         base = next((other for other in builders if name in _local_names(bundle, other) - own), None)
@@ -139,10 +139,17 @@ def _find_bases(bundle: BundleDraft, service: Setting, used: Iterable[str]) -> I
             continue
         try:
             check_keys(base["build"])
-        except SettingRejected:  # an error in its own right, unless the service has no replicas
+        except SettingRejected:  # an error in its own right, unless no job runs that service
             bundle.warn(service["build"], f'uses the existing "{image}", because --build cannot build "{base.key}"')
         else:
             yield image, base.key
+
+
+def _builders(bundle: BundleDraft) -> dict[str, Setting]:
+    """Return the services that have `build`. A base is often kept from running with a profile, or with `scale: 0`."""
+    skipped = (Setting(service.build_keys, ("services", service.name)) for service in bundle.project.skipped)
+    services = (*bundle.document["services"].children, *skipped)
+    return {service.key: service for service in services if service["build"].is_set}
 
 
 def _local_names(bundle: BundleDraft, service: Setting) -> set[str]:
@@ -161,21 +168,18 @@ def _named_service(bundle: BundleDraft, context: Setting) -> str:
     if not context.text.startswith(SERVICE_CONTEXT):
         raise SettingRejected(context, f"--build supports only {SERVICE_CONTEXT}NAME, got {context.quoted}")
     name = context.text.removeprefix(SERVICE_CONTEXT)
-    if any(skipped.name == name for skipped in bundle.project.skipped):
-        problem = f'"{name}" has no active profile; to build it without running it, replace `profiles` with `scale: 0`'
-        raise SettingRejected(context, problem)
-    if not bundle.document["services"][name]["build"].is_set:
+    if name not in _builders(bundle):
         raise SettingRejected(context, f"expected a service that has `build`, got {context.quoted}")
     return name
 
 
 def _add_skipped_bases(bundle: BundleDraft, build: ImageBuild, builds: dict[str, ImageBuild]) -> None:
-    """Add the bases that have no replicas."""
+    """Add the bases that no job runs."""
     for name in build.bases.values():
         if name in builds or name in bundle.jobs:
             continue
         with bundle.reporting():
-            service = bundle.document["services"][name]
+            service = _builders(bundle)[name]
             check_keys(service["build"])
             base = _read_build(bundle, service, build.image)
             builds[name] = replace(base, platform=base.platform or build.platform, is_deployed=False)
@@ -189,7 +193,7 @@ def _in_order(bundle: BundleDraft, builds: dict[str, ImageBuild]) -> list[ImageB
     except CycleError as cycle:
         chain = cycle.args[1][::-1]
         problem = f"is built from its own image: {' -> '.join(chain)}"
-        raise SettingRejected(bundle.document["services"][chain[0]]["build"], problem) from None
+        raise SettingRejected(_builders(bundle)[chain[0]]["build"], problem) from None
     ordered: dict[str, ImageBuild] = {}
 
     def visit(name: str) -> None:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from rmctl.cli.compose.deployment import Deployment
+from rmctl.cli.compose.deployment import DeployedImages, Deployment
 from rmctl.cli.compose.findings import Cause, ComposeFinding, warning
 from rmctl.cli.compose.former_values import Correction, FormerValue
 from rmctl.cli.compose.image_build import BuildMode, ImageBuild, SkippedBuild
@@ -78,7 +79,7 @@ class BundleDraft:
     builds: list[ImageBuild] = field(default_factory=list)
     """Each follows its bases."""
     skipped_builds: list[SkippedBuild] = field(default_factory=list)
-    built_from: dict[str, str] = field(default_factory=dict)
+    built_from: dict[str, list[str]] = field(default_factory=dict)
     """As in `DeployedImages`."""
     jobs: dict[str, JobDraft] = field(default_factory=dict)
     """By service name."""
@@ -99,6 +100,10 @@ class BundleDraft:
     @property
     def document(self) -> Setting:
         return Setting(self.project.document)
+
+    @cached_property
+    def deployed(self) -> DeployedImages:
+        return self.deployment.read_images(names.label(self.project.name))
 
     def has_custom_name(self, declaration: Setting) -> bool:
         """Whether a top-level network or volume sets `name`. An external one always has a name, and does not count."""

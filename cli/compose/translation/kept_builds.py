@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
-from rmctl.cli.compose.deployment import DeployedImages
 from rmctl.cli.compose.findings import Cause
 from rmctl.cli.compose.image_build import BuildMode, SkippedBuild
 from rmctl.cli.compose.translation import builds, names
@@ -25,22 +24,20 @@ def keep_built_images(bundle: BundleDraft) -> None:
     jobs = [job for job in bundle.jobs.values() if job.service["build"].is_set]
     if bundle.build_mode is BuildMode.BUILD or not jobs:
         return
-    deployed = bundle.deployment.read_images(names.label(bundle.project.name))
-    # The record outlives a change of `image`, which may be undone.
-    bundle.built_from = {job.name: deployed.built_from[job.name] for job in jobs if job.name in deployed.built_from}
+    bundle.built_from = dict(bundle.deployed.built_from)  # it outlives a change of `image`, which may be undone
     for job in jobs:
         with bundle.reporting():
-            bundle.skipped_builds.append(_choose_image(bundle, job, deployed))
+            bundle.skipped_builds.append(_choose_image(bundle, job))
 
 
-def _choose_image(bundle: BundleDraft, job: JobDraft, deployed: DeployedImages) -> SkippedBuild:
+def _choose_image(bundle: BundleDraft, job: JobDraft) -> SkippedBuild:
     image, build = job.service["image"], job.service["build"]
     skipped = SkippedBuild(job.name, build["context"].text)
     wants_tag = bundle.build_mode is BuildMode.PULL or job.service["pull_policy"].text == "always"
-    if not (image.text and wants_tag) and (kept := _find_built_image(bundle, job, deployed)):
+    if not (image.text and wants_tag) and (kept := _find_built_image(bundle, job)):
         builds.set_built_image(bundle, job, kept)
-        if deployed.built_from:  # otherwise, an unchanged file from 0.6.0 would count as a change
-            bundle.built_from[job.name] = image.text
+        if bundle.built_from:  # otherwise, an unchanged file from 0.6.0 would count as a change
+            bundle.built_from[job.name] = bundle.deployed.record(job.name, image.text)
         return replace(skipped, kept_digest=digest_of(kept))
     if image.text:
         bundle.warn(build, NOT_BUILT.format(image.quoted), Cause(NOT_BUILT, image.quoted))
@@ -52,16 +49,17 @@ def _choose_image(bundle: BundleDraft, job: JobDraft, deployed: DeployedImages) 
     return replace(skipped, lacks_image=True)
 
 
-def _find_built_image(bundle: BundleDraft, job: JobDraft, deployed: DeployedImages) -> str | None:
+def _find_built_image(bundle: BundleDraft, job: JobDraft) -> str | None:
     """Return what `--build` has deployed for the service's `image`, to this job or else to another."""
     written = job.service["image"].text
+    deployed = bundle.deployed
     named_by_flag = re.compile(rf".+/{names.label(bundle.project.name)}[/-][^/]+")
     for name in (job.name, *deployed.images) if written else (job.name,):
         repository, _, digest = deployed.images.get(name, "").partition("@")
         if names_registry(written):
             is_built = repository == written
         elif name in deployed.built_from:
-            is_built = deployed.built_from[name] == written and bool(named_by_flag.fullmatch(repository))
+            is_built = written in deployed.built_from[name] and bool(named_by_flag.fullmatch(repository))
         else:  # 0.6.0 kept no record
             is_built = name == job.name and bool(named_by_flag.fullmatch(repository))
         if is_built and digest:

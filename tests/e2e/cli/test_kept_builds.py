@@ -9,7 +9,7 @@ from tests.support.compose_project import write
 
 DIGEST = "sha256:" + "ab" * 32
 # The images' content does not matter here. test_apply_build.py has the real engines.
-ENGINE = f'#!/bin/sh\n[ "$1" != push ] || echo "tag: digest: {DIGEST} size: 1"\n'
+ENGINE = f'#!/bin/sh\necho "$@" >>"$0.log"\n[ "$1" != push ] || echo "tag: digest: {DIGEST} size: 1"\n'
 BUILT = f"a.invalid/shop/web@{DIGEST}"
 
 
@@ -77,6 +77,34 @@ def test_a_changed_image_or_a_pull_policy_deploys_the_tag_also_after_an_undo(sho
         assert images(shop) == [image]
         assert shop.rmctl("undo bundle/shop --to 1").code == 0
         assert images(shop) == built
+
+
+def test_an_image_name_that_was_built_never_goes_to_docker_hub_after_an_undo(shop, build):
+    write_project("image: 'me/app:1'")
+    first = build()
+    write_project("image: 'me/app:2'")
+    build("b.invalid")
+    assert shop.rmctl("undo bundle/shop --to 1").code == 0
+    for version in (2, 1):
+        write_project(f"image: 'me/app:{version}'")
+        assert shop.rmctl("apply -f compose.yaml").out == "bundle/shop unchanged\n"
+        assert images(shop) == first
+
+
+@pytest.mark.parametrize(
+    ("flags", "others", "moves"),
+    [
+        ("--undo-on-failure", "", False),
+        ("--undo-on-failure", "worker: {image: 'a.invalid/app:latest'}", True),
+        ("", "", True),
+    ],
+)
+def test_a_release_that_is_undone_does_not_become_latest(shop, build, tmp_path, flags, others, moves):
+    """No controller is running, so the wait times out."""
+    write_project("image: a.invalid/app", others=others)
+    result = shop.rmctl(f"apply -f compose.yaml --build --wait --timeout 1s {flags}")
+    assert result.code in (7, 8)
+    assert ("push a.invalid/app" in (tmp_path / "docker.log").read_text().splitlines()) == moves
 
 
 def test_pull_deploys_the_tag_of_each_service_that_has_one(shop, build):

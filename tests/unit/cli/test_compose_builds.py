@@ -51,8 +51,9 @@ def test_a_base_is_built_first_under_each_of_its_names(builds, name):
     ]
 
 
-def test_a_service_without_replicas_is_built_only_as_a_base_and_needs_no_repository(builds):
-    skipped = {"base": ("scale: 0, image: base", "FROM scratch"), "unused": ("scale: 0", "FROM scratch")}
+@pytest.mark.parametrize("keys", ["scale: 0", "deploy: {replicas: 0}", "profiles: [build]"])
+def test_a_skipped_service_is_built_only_as_a_base_and_needs_no_repository(builds, keys):
+    skipped = {"base": (f"{keys}, image: base", "FROM scratch"), "unused": (keys, "FROM scratch")}
     assert builds(web=("", "FROM base"), **skipped) == [
         ("base", "a.invalid/shop/web", {}),
         ("web", "a.invalid/shop/web", {"base": "base"}),
