@@ -25,7 +25,8 @@ from rmctl.cli.output.terminal import out, out_lines, safe
 from rmctl.cli.views.summary import Summary, first_line
 from rmctl.cli.views.wire import Document, ReferenceClock, conditions, metadata, ready, status, title
 from rmctl.resources.durations import format_duration
-from rmctl.resources.records.event import LIFECYCLE_EVENTS
+from rmctl.resources.names import display_ref
+from rmctl.resources.records.event import AUDIT, LIFECYCLE_EVENTS
 from rmctl.resources.records.messages import shortened
 
 MAX_EVENTS = 20
@@ -172,9 +173,7 @@ def _print_resource(session: Session, target: Target, summary: Summary, report: 
         _print_sections(session, [section for section in details if section["id"] == "children"])
         if meta.get("finalizers"):
             out(safe(f"Finalizers  {', '.join(meta['finalizers'])}"))
-    recent = [
-        event for event in fetch_events(session, target, 2 * MAX_EVENTS) if event.get("type") not in LIFECYCLE_EVENTS
-    ]
+    recent = _without_routine(fetch_events(session, target, 2 * MAX_EVENTS), meta.get("ownerReferences") or ())
     _section("Events (newest first)", _abbreviate(event_lines(recent[:MAX_EVENTS], clock, session.scope_message)))
     if effective:
         from rmctl.cli.effective import effective_lines
@@ -253,3 +252,10 @@ def _deletion_steps(session: Session, document: Document) -> list[str]:
     if ready(document).stalled and find_kind(document["kind"]) is None:
         return [f"{session.command('delete', name)}   to retry the cleanup; or, to skip it, {force}"]
     return [f"{session.command('why', name)}   or, to skip the cleanup, {force}"]
+
+
+def _without_routine(events: Sequence[Document], owners: Sequence[Document]) -> list[Document]:
+    """Leave out the lifecycle events, and all but the newest of an owner's writes, which can be frequent."""
+    names = {display_ref(owner["kind"].lower(), owner["name"]) for owner in owners}
+    writes = [each for each in events if each.get("type") == AUDIT and (each.get("payload") or {}).get("by") in names]
+    return [each for each in events if each.get("type") not in LIFECYCLE_EVENTS and each not in writes[1:]]

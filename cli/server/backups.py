@@ -21,7 +21,7 @@ from rmctl.resources.installation import DEFINITION_DIRECTORIES, DEFINITIONS, IN
 from rmctl.resources.records import retention
 from rmctl.resources.records.copies import GOOD_TAG, describe_missing_config
 from rmctl.store import clock_jumps, events, pauses
-from rmctl.store.cluster import roster
+from rmctl.store.cluster import backup_duty, roster
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
 from rmctl.store.errors import Refused, StoreError
@@ -80,7 +80,7 @@ class ServerBackups:
         """Take a backup that starts after this call, and remove no older one. Raises Refused."""
         with self._lock:
             with self._store.read() as tx:
-                obstacle = scheduled_backups.find_obstacle(tx)
+                obstacle = backup_duty.find_obstacle(tx)
             if obstacle:
                 raise Refused(obstacle)
             return self._back_up(keep=None)

@@ -5,12 +5,9 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from rmctl.resources.backups import OVERDUE
-from rmctl.resources.commands import quoted
 from rmctl.resources.durations import HOUR, format_duration
 from rmctl.resources.names import Ref
 from rmctl.resources.records.problem import ProblemCondition
-from rmctl.store import pauses
-from rmctl.store.cluster import roster
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
 from rmctl.store.maintenance.backups import VerifiedBackup
@@ -56,18 +53,6 @@ def add_lock_holder(tx: Tx, host: str) -> set[str]:
 
 def clear_lock_holders(tx: Tx) -> None:
     meta.remove(tx, LOCK_HOLDERS)
-
-
-def find_obstacle(tx: Tx) -> str | None:
-    """Return why this server must not take a backup on request."""
-    if pauses.find_restore_time(tx) is not None:
-        # The restore may be a trial, whose snapshot would become the latest, and lock the real server out.
-        return f"a restored server takes no backups until it is resumed; run {quoted('resume server')} first"
-    if roster.has_duty(tx, roster.BACKUP):
-        return None
-    if names := [member.name for member in roster.list_running(tx) if roster.BACKUP in member.duties]:
-        return f"server {names[0]} takes the backups; connect to it with --server"
-    return "no running server has [backup] settings"
 
 
 def find_overdue(tx: Tx) -> ProblemCondition | None:

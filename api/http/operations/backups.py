@@ -22,9 +22,10 @@ from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
 from rmctl.resources.instants import rfc3339
+from rmctl.store.cluster import backup_duty
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Refused
-from rmctl.store.maintenance import backups, scheduled_backups
+from rmctl.store.maintenance import backups
 from rmctl.store.maintenance.backups import VerifiedBackup
 from rmctl.store.maintenance.scheduled_backups import TakenBackup
 
@@ -108,7 +109,7 @@ class BackupRoutes(RouteGroup):
         await messages.body(request)
         interval, back_up = keepalive.requested_interval(request), self._services.back_up
         if back_up is None:
-            obstacle = await self._threads.read(scheduled_backups.find_obstacle)
+            obstacle = await self._threads.read(backup_duty.find_obstacle)
             raise Problem(409, "Conflict", obstacle or NO_SCHEDULE)
         by = messages.caller(request).name
         await self._threads.write(lambda tx: audit.record_server_action(tx, "requested a backup", by=by))

@@ -109,6 +109,7 @@ def test_pull_requests_are_repaired_updated_and_merged_once(site, variant, reque
 
         assert (site.merged(), site.own_commits(untidy), moments) == ([plain, untidy], ["Repair", "Merge"], [])
         described = fleet.rmctl("describe", f"pr/{site.name}#{untidy}").out
+        assert described.count("AuditAppended") == 1
         assert re.search(r"approved by reviewer\n.*Repair lint +inherits.*\n.*Merge main into .* inherits", described)
         for path in (*fleet.directory.glob("*.db*"), *fleet.directory.glob("*.log")):
             assert site.token.encode() not in path.read_bytes()
