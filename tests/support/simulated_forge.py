@@ -67,6 +67,7 @@ class SimulatedForge:
         self._ids = count(1)
         self.main = self._new_sha()
         self._base_flaws: dict[str, tuple[str, ...]] = {self.main: ()}
+        self._removed: set[str] = set()
         self._workflows: dict[str, Workflow] = defaultdict(Workflow)
         self._repaired: list[str] = []
         self._commits: dict[str, Commit] = {}
@@ -106,6 +107,11 @@ class SimulatedForge:
         self._base_flaws[self.main] = flaws
         if result is not None:
             self.test_base(result)
+
+    def replace_base_head(self) -> None:
+        """Force-push, as after a secret has leaked."""
+        self._removed.add(self.main)
+        self.push_to_base()
 
     def test_base(self, result: Any = "") -> None:
         """Report on the base's head, and on the earlier commits whose checks are pending."""
@@ -173,6 +179,8 @@ class SimulatedForge:
         return self.branch_rules
 
     async def is_behind(self, commit, base):
+        if commit in self._base_flaws:
+            return base in self._removed
         while commit:
             if base in (commit, self._commits[commit].base):
                 return False

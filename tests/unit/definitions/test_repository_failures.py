@@ -252,10 +252,31 @@ def test_a_blocked_merge_names_the_forges_rules(forge):
     assert forge.trial.message(1) == "the forge is blocking the merge: main requires 1 approval, resolved conversations"
 
 
+def test_a_commit_that_was_removed_from_the_base_does_not_return_with_an_update(forge):
+    forge.review(forge.open())
+    forge.run_ci()
+    forge.push_to_base()
+    leak = forge.main
+    forge.poll()
+    assert len(forge.pushed[1]) == 2
+    forge.replace_base_head()
+    assert settle(forge) == {1: "BaseRewritten"}
+    message = f"was updated with {leak:.12}, which main no longer has: rebase the branch"
+    assert forge.own_status(1) == ("failed", message)
+
+
+def test_a_push_that_rmctl_has_forgotten_does_not_turn_green_on_cancelling(forge):
+    forge.push_as(forge.open(), "merger")
+    forge.poll()
+    forge.edit(1, labels=set())
+    assert forge.poll() == {1: "Cancelled"}
+    assert forge.own_status(1) == ("pending", "is no longer selected for merging, and rmctl's commit needs a review")
+
+
 def test_a_label_holds_a_pull_request_that_its_author_selects(forge):
     forge.trial.apply("site", {**SPEC, "select": {"authors": ["bot"]}, "holdLabel": "do not merge"})
     for flaws in ((), ("lint",)):
-        forge.edit(forge.open("bot", flaws=flaws), labels={"merge", "do not merge"})
+        forge.edit(forge.open("bot", flaws=flaws), labels={"merge", "Do not merge" if flaws else "do not merge"})
     assert settle(forge) == {1: "Held", 2: "Held"}
     assert forge.own_status(1) == ("pending", 'is held by the label "do not merge"')
     forge.edit(1, labels={"merge"})

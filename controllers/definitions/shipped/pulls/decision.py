@@ -130,7 +130,7 @@ def await_expected_head(facts: Facts, status: PullRequestStatus) -> Decision | N
 
 
 def await_hold_label(facts: Facts, _: PullRequestStatus) -> Decision | None:
-    if facts.policy.hold_label in facts.pull.labels:
+    if any(map(facts.policy.is_hold_label, facts.pull.labels)):
         return Decision("waiting", "Held", f'is held by the label "{facts.policy.hold_label}"')
     return None
 
@@ -138,6 +138,9 @@ def await_hold_label(facts: Facts, _: PullRequestStatus) -> Decision | None:
 def report_obstacle(facts: Facts, status: PullRequestStatus) -> Decision | None:
     if not required_names(facts.policy, facts.base):
         return Decision("blocked", "NoChecks", NO_CHECKS)
+    if facts.removed_base:  # nobody has reviewed it as part of this pull request
+        problem = f"was updated with {facts.removed_base:.12}, which {facts.policy.base} no longer has"
+        return Decision("blocked", "BaseRewritten", f"{problem}: rebase the branch")
     if facts.pull.has_conflicts:
         return Decision("blocked", "Conflict", describe_conflict(facts))
     if status.refusal and facts.now < status.refusal.until:
@@ -250,7 +253,13 @@ def explain_cancellation(facts: Facts, status: PullRequestStatus) -> str | None:
     """Return why a cancelled pull request's commit status must stay pending. A green one would let it merge."""
     if OWN_STATUS in facts.base.required_checks:
         return f"{facts.pull.base} requires the status rmctl"
-    return "its repair needs a review" if has_unapproved_repair(facts, status) else None
+    if has_unapproved_repair(facts, status):
+        return "its repair needs a review"
+    # A resource that was deleted and created again has forgotten which of its commits were repairs.
+    is_own_push = any((push.account, push.head) == (facts.account, facts.pull.head) for push in facts.pushes)
+    if is_own_push and status.authorization is None and all(each.sha != facts.pull.head for each in status.commits):
+        return "rmctl's commit needs a review"
+    return None
 
 
 def has_unapproved_repair(facts: Facts, status: PullRequestStatus) -> bool:

@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from rmctl.controllers.definitions.shipped.pulls.connection import Connection
-from rmctl.controllers.definitions.shipped.pulls.models import PullRequestSpec, PullRequestStatus
+from rmctl.controllers.definitions.shipped.pulls.models import DerivedCommit, PullRequestSpec, PullRequestStatus
 from rmctl.controllers.definitions.shipped.pulls.policy import RepositorySpec, matches_check
 from rmctl.controllers.providers.forge import (
     OWN_STATUS,
@@ -46,6 +46,8 @@ class Facts:
     """Read only if the merge is blocked, or rmctl may have something to push."""
     contains_repair: bool = False
     """Whether the head contains a repair that inherits no authority."""
+    removed_base: str | None = None
+    """A commit that an update has brought into the head, and that a force-push has removed from the base since."""
 
     @property
     def required_checks(self) -> list[Check]:
@@ -85,6 +87,7 @@ async def observe(
     return replace(
         facts,
         contains_repair=contains_repair,
+        removed_base=await _find_removed_base(connection, pull, base, status),
         pushes=await forge.pushes(pull) if needs_pushes else (),
         # These come last, because a merge request can pin the head, but neither the reviews nor the base.
         reviews=await forge.reviews(pull.number),
@@ -93,15 +96,29 @@ async def observe(
 
 
 async def _contains_repair(connection: Connection, pull: Pull, status: PullRequestStatus) -> bool:
-    """Ask the forge, because someone may have pushed on top of the repair, or replaced it."""
     repairs = [commit for commit in status.commits if not commit.inherits]
-    if any(commit.sha == pull.head for commit in repairs):
-        return True
-    for commit in repairs:
+    return await _find_newest_in_head(connection, pull, repairs) is not None
+
+
+async def _find_removed_base(connection: Connection, pull: Pull, base: Branch, status: PullRequestStatus) -> str | None:
+    """The newest update suffices: the earlier ones passed this test before it was made."""
+    update = await _find_newest_in_head(connection, pull, [commit for commit in status.commits if commit.base])
+    if update is None or update.base is None or update.base == base.head:
+        return None
+    return update.base if await connection.forge.is_behind(base.head, update.base) else None
+
+
+async def _find_newest_in_head(
+    connection: Connection, pull: Pull, commits: Sequence[DerivedCommit]
+) -> DerivedCommit | None:
+    """Ask the forge, because someone may have pushed on top of a commit, or replaced it."""
+    for commit in reversed(commits):
+        if commit.sha == pull.head:
+            return commit
         with suppress(NotAuthorised):  # a 404: the forge has pruned the commit, so no branch contains it
             if commit.pushed_at is not None and not await connection.forge.is_behind(pull.head, commit.sha):
-                return True
-    return False
+                return commit
+    return None
 
 
 def required_names(policy: RepositorySpec, base: Branch) -> list[str]:

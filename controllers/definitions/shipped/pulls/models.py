@@ -116,6 +116,8 @@ class DerivedCommit(Status):
     """Its date."""
     inherits: bool
     """Whether it is authorized if its parent is."""
+    base: str | None = None
+    """For an update, the commit of the base that it merged."""
     pushed_at: Instant | None = None
     """When the forge accepted it."""
     is_retest: bool | None = None

@@ -118,7 +118,7 @@ class RepositorySpec(Spec):
     select: Selector = Selector(label="merge")
     """The pull requests to merge, by default those with the label `merge`. Either field is enough."""
     hold_label: Name | None = None
-    """A pull request with this label is not repaired, updated or merged, however it was selected."""
+    """A pull request with this label is not repaired, updated or merged, however it was selected. Case is ignored."""
     trusted: tuple[Account, ...] = ()
     """A pull request needs no approval if these accounts opened it and made every push, and it is not from a fork."""
     require_approvals: Annotated[int, Field(ge=1, le=100)] = 1
@@ -136,7 +136,7 @@ class RepositorySpec(Spec):
     def _is_consistent(self) -> Self:
         if self.forge is None and self.site != "https://github.com":
             raise InvalidField("forge", f"is required for {self.site}: expected github or gitea")
-        if self.hold_label is not None and self.hold_label == self.select.label:
+        if self.select.label is not None and self.is_hold_label(self.select.label):
             raise InvalidField("holdLabel", f'"{self.hold_label}" is also select.label: expected another label')
         secret = self.credential.secret
         for index, rule in enumerate(self.repairs):
@@ -148,6 +148,9 @@ class RepositorySpec(Spec):
     @property
     def repairs_digest(self) -> str:
         return fingerprint([rule.digest for rule in self.repairs])
+
+    def is_hold_label(self, label: str) -> bool:
+        return self.hold_label is not None and label.casefold() == self.hold_label.casefold()
 
     def commit_url(self, sha: str) -> str:
         return f"{self.url}/commit/{sha}"

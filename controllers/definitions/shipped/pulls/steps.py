@@ -147,8 +147,10 @@ class Steps:
         commit = DerivedCommit(
             sha=sha, parent=intent.step.head, subject=subject, date=int(self.facts.now), inherits=inherits
         )
-        if intent.step.action == "update" and self.facts.checks_that_are("failed"):
-            commit = updated(commit, is_retest=True)
+        if intent.step.action == "update":
+            commit = updated(commit, base=intent.step.using)
+            if self.facts.checks_that_are("failed"):
+                commit = updated(commit, is_retest=True)
         return updated(status, intent=updated(intent, commit=sha), commits=(*status.commits, commit)[-MAX_COMMITS:])
 
     def _observe(self, status: PullRequestStatus, intent: Intent) -> str | None:
