@@ -125,7 +125,15 @@ def check_guessed_name(session: Session, bundle: Manifest, *, may_ask: bool) -> 
         f"bundle/{bundle.name} has this directory's name, but none of its services. The file replaces "
         f"{', '.join(running)}, and takes over the volumes of the same names; for a separate project, pass --name"
     )
-    if may_ask and sys.stdin is not None and sys.stdin.isatty():
+    if may_ask:
+        ask_or_warn(message)
+    else:
+        warn(message)
+
+
+def ask_or_warn(message: str) -> None:
+    """Only a user at a terminal is asked, so that scripts keep working. Raises CliError if the user declines."""
+    if sys.stdin is not None and sys.stdin.isatty():
         volumes.confirm(f"{message}.", yes=False)
     else:
         warn(message)

@@ -8,15 +8,13 @@ the deployed image as untagged. The image's ID would not do: buildx reports a wr
 from __future__ import annotations
 
 import secrets
-import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import NamedTuple
 
-from rmctl.cli.client import volumes
-from rmctl.cli.client.compose_bundles import DEFAULT_POOL
+from rmctl.cli.client.compose_bundles import DEFAULT_POOL, ServerDeployment, ask_or_warn
 from rmctl.cli.client.fetching import fetch_all
 from rmctl.cli.client.kinds import NODE
 from rmctl.cli.client.local_engine import EngineFailed, LocalEngine
@@ -59,12 +57,14 @@ def building(session: Session, bundle: Manifest, registry: str, *, may_defer_tag
         return
     _confirm_destinations(bundle.builds, registry)
     engine = LocalEngine.find()
+    before = _read_deployed_images(session, bundle)
     with ExitStack() as cleanup:
         pushed = _push_all(session, engine, bundle, cleanup)
         entries = spec(bundle.document)["jobs"]
         for entry in entries:
             if entry.get("image") in pushed:
                 entry["image"] += f"@{pushed[entry['image']].digest}"
+        _confirm_replacement(bundle, before, _read_deployed_images(session, bundle))
         needed = {short_reference(entry.get("image") or "") for entry in entries}
         deferred = [image for image in pushed if may_defer_tags and short_reference(image) not in needed]
         for image in pushed:
@@ -87,14 +87,22 @@ def _confirm_destinations(builds: Sequence[ImageBuild], registry: str) -> None:
     ]
     if not elsewhere:
         return
-    message = (
-        f"--build pushes to {', '.join(dict.fromkeys(elsewhere))}, which `image` names; "
-        f"to push to {registry} instead, remove `image`"
-    )
-    if sys.stdin is not None and sys.stdin.isatty():
-        volumes.confirm(f"{message}.", yes=False)
-    else:
-        warn(message)
+    names = ", ".join(dict.fromkeys(elsewhere))
+    ask_or_warn(f"--build pushes to {names}, which `image` names; to push to {registry} instead, remove `image`")
+
+
+def _read_deployed_images(session: Session, bundle: Manifest) -> Mapping[str, str]:
+    return ServerDeployment(session).read_images(bundle.name).images
+
+
+def _confirm_replacement(bundle: Manifest, before: Mapping[str, str], now: Mapping[str, str]) -> None:
+    """A slow build can outlast the deploy of a later commit. Nothing here shows which of the two is newer."""
+    wanted = {entry["jobName"]: entry.get("image") for entry in spec(bundle.document)["jobs"]}
+    if replaced := [job for job, image in now.items() if image not in (before.get(job), wanted.get(job))]:
+        ask_or_warn(
+            f"another apply has deployed {', '.join(replaced)} to bundle/{bundle.name} during this build; "
+            "this apply replaces that, although it may be newer"
+        )
 
 
 def _push_all(session: Session, engine: LocalEngine, bundle: Manifest, cleanup: ExitStack) -> dict[str, PushedImage]:

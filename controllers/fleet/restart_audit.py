@@ -130,8 +130,17 @@ def _survivors(tx: Tx) -> Iterator[CapacityFinding]:
         if obstacle is None and not is_survivor_version(job, job.spec):
             obstacle = "NewerSpec"
         if obstacle is not None:
-            message = f"{_name(job.ref)} {survivors.describe(job, obstacle)}"
+            message = f"{_name(job.ref)} {survivors.describe(job, obstacle)}{_advise_on_image(job, instance)}"
             yield CapacityFinding("stop", instance.node, message, downgrade=obstacle == "NewerSpec", stopped=job.ref)
+
+
+def _advise_on_image(job: Job, instance: Instance) -> str:
+    """A compose file does not hold the digest that `--build` has deployed, so applying it keeps the backup's."""
+    name, _, digest = (job.spec.image or "").partition("@")
+    if not digest or instance.image_digest in (None, digest):
+        return ""
+    image = f"{name}@{instance.image_digest}"
+    return f". It is running {image}; if `apply --build` deployed that, build it again, or set `image` to it"
 
 
 def _runs(tx: Tx, since: float) -> Iterator[CapacityFinding]:

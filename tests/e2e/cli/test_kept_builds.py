@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 
 from tests.fixtures.compose_server import served_compose_project  # noqa: F401
@@ -105,6 +107,17 @@ def test_a_release_that_is_undone_does_not_become_latest(shop, build, tmp_path, 
     result = shop.rmctl(f"apply -f compose.yaml --build --wait --timeout 1s {flags}")
     assert result.code in (7, 8)
     assert ("push a.invalid/app" in (tmp_path / "docker.log").read_text().splitlines()) == moves
+
+
+def test_a_deploy_during_the_build_is_not_replaced_silently(shop, build, tmp_path):
+    write_project()
+    build()
+    apply = "apply -f compose.yaml --build --registry"
+    assert "warning" not in shop.rmctl(f"{apply} b.invalid").err
+    other = f"{sys.executable} -m rmctl --server http://127.0.0.1:{shop.server.port} {apply} c.invalid"
+    (tmp_path / "docker").write_text(f'{ENGINE}case "$*" in build*a.invalid*) {other} >&2;; esac\n')
+    assert "warning: another apply has deployed web to bundle/shop" in shop.rmctl(f"{apply} a.invalid").err
+    assert images(shop) == [BUILT]
 
 
 def test_pull_deploys_the_tag_of_each_service_that_has_one(shop, build):

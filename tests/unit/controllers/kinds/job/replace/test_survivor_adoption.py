@@ -388,3 +388,19 @@ def test_an_unconnected_node_counts_as_a_possible_downgrade_and_its_job_names_th
     assert fleet.condition(JOB)[1].endswith("unless you apply the manifest that it is running")
     apply(fleet, "2")
     assert_kept(fleet, before)
+
+
+def test_the_audit_names_the_image_that_was_built_since_the_backup(fleet, tmp_path):
+    old, new = (f"a.invalid/b/j@sha256:{digit * 64}" for digit in "12")
+    apply(fleet, image=old)
+    back_up(tmp_path)
+    apply(fleet, image=new)
+    fleet.advance(20, step=5)
+    fleet.agents["a"].report(fleet.get(JOB).status.instance_id, image_digest=new.partition("@")[2])
+    before = alive(fleet)
+    restore_server(fleet, tmp_path, resume=False)
+    fleet.advance(60, step=20)
+    advice = f"It is running {new}; if `apply --build` deployed that, build it again, or set `image` to it"
+    assert f"{DOWNGRADE}. {advice}" in [each.message for each in audit(fleet)]
+    apply(fleet, image=new)
+    assert_kept(fleet, before)
