@@ -25,11 +25,17 @@ def current_checks(check_runs: Sequence[Document], runs: Sequence[Document]) -> 
         if state == "passed" and any(run["status"] != "completed" for run in history):
             state = "pending"  # an earlier run may yet fail a job that this one has skipped
         checks += _settle_skips(jobs[latest["id"]], state, [jobs[run["id"]] for run in history[:-1]])
-        if latest["status"] != "completed":
-            # A job is listed only once it can start, but the workflow's other runs show what is to come.
-            known = {job.name for run in runs if run["workflow_id"] == latest["workflow_id"] for job in jobs[run["id"]]}
-            unlisted = known - {job.name for job in jobs[latest["id"]]}
-            checks += [Check(name, "pending", run=_parse_run(latest)) for name in sorted(unlisted)]
+    really_ran = {check.name for check in checks if not check.was_skipped}
+    for latest in (history[-1] for history in _histories(runs) if _outcome(history[-1]) != "passed"):
+        # A job is listed only once it can start, but the workflow's other runs show what is, or was, to come.
+        known = {job.name for run in runs if run["workflow_id"] == latest["workflow_id"] for job in jobs[run["id"]]}
+        unlisted = sorted(known - {job.name for job in jobs[latest["id"]]})
+        own = _parse_run(latest)
+        if not own.is_finished:
+            checks += [Check(name, "pending", run=own) for name in unlisted]
+        else:
+            state = "pending" if own.may_add_jobs else "failed"
+            checks += [settle_skip(Check(name, state, run=own), state) for name in unlisted if name not in really_ran]
     for suite in suites.values():
         others = [_parse_check(each, None) for each in suite]
         checks += _settle_skips(others, worst_state(check.state for check in others), [])

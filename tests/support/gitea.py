@@ -194,11 +194,18 @@ class GiteaRepository:
     def push_to_base(self, files: dict[str, str]) -> str:
         return self._push_with_git(OWNER, "main", files)
 
+    def drop_base_head(self) -> None:
+        with tempfile.TemporaryDirectory() as name:
+            git(Path(name), "clone", "--quiet", self._clone_url(OWNER), ".")
+            git(Path(name), "push", "--quiet", "--force", "origin", "HEAD~:main")
+
+    def _clone_url(self, account: str) -> str:
+        return f"{self.gitea.url.replace('//', f'//{account}:{PASSWORD}@')}/{self.name}.git"
+
     def _push_with_git(self, account: str, branch: str, files: dict[str, str]) -> str:
-        url = f"{self.gitea.url.replace('//', f'//{account}:{PASSWORD}@')}/{self.name}.git"
         with tempfile.TemporaryDirectory() as name:
             clone = Path(name)
-            git(clone, "clone", "--quiet", url, ".")
+            git(clone, "clone", "--quiet", self._clone_url(account), ".")
             for path, text in files.items():
                 (clone / path).parent.mkdir(exist_ok=True)
                 (clone / path).write_text(text)

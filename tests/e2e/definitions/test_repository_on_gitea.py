@@ -178,6 +178,20 @@ def test_a_pull_request_that_a_red_base_has_stranded_is_merged_after_the_fix(sit
 
 
 @pytest.mark.night
+def test_a_branch_is_not_merged_with_a_commit_that_was_removed_from_the_base(site, trial):
+    site.push_to_base({"leak": "secret\n"})
+    number = site.open(approved=False)
+    settle(site, trial, {number: "AwaitingApproval"})
+    site.review(number)
+    site.drop_base_head()
+    settle(site, trial, {number: "BaseRewritten"})
+    site.force_push(number, "author", {"src/new": "text\n"})
+    site.review(number)
+    settle(site, trial, {number: "Merged"})
+    assert "leak" not in site.git("ls-tree", "--name-only", "main")
+
+
+@pytest.mark.night
 def test_trust_follows_the_account_that_pushed_and_not_the_name_on_a_commit(site, trial):
     site.open({"first": "commit\n", "second": "commit\n"}, "bot", approved=False)
     for _ in range(2):

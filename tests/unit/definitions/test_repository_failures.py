@@ -252,17 +252,30 @@ def test_a_blocked_merge_names_the_forges_rules(forge):
     assert forge.trial.message(1) == "the forge is blocking the merge: main requires 1 approval, resolved conversations"
 
 
-def test_a_commit_that_was_removed_from_the_base_does_not_return_with_an_update(forge):
+@pytest.mark.parametrize("is_updated", [True, False], ids=["by an update", "by its author"])
+def test_a_commit_that_was_removed_from_the_base_does_not_return_in_a_branch(forge, is_updated):
     forge.review(forge.open())
-    forge.run_ci()
-    forge.push_to_base()
+    if is_updated:
+        forge.run_ci()
+        forge.push_to_base()
     leak = forge.main
     forge.poll()
-    assert len(forge.pushed[1]) == 2
+    assert len(forge.pushed[1]) == 1 + is_updated
     forge.replace_base_head()
     assert settle(forge) == {1: "BaseRewritten"}
-    message = f"was updated with {leak:.12}, which main no longer has: rebase the branch"
+    message = f"contains {leak:.12}, which main no longer has: rebase the branch, and drop that commit"
     assert forge.own_status(1) == ("failed", message)
+
+
+def test_cancelling_does_not_release_the_forges_auto_merge(forge):
+    forge.open()
+    forge.poll()
+    forge.edit(1, labels=set(), has_auto_merge=True)
+    forge.poll()
+    assert forge.own_status(1) == ("pending", "is no longer selected for merging, and the forge's auto-merge is on")
+    forge.edit(1, has_auto_merge=False)
+    forge.poll(3600)
+    assert forge.own_status(1) == ("passed", "is no longer selected for merging")
 
 
 def test_a_push_that_rmctl_has_forgotten_does_not_turn_green_on_cancelling(forge):

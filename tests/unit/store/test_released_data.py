@@ -497,7 +497,7 @@ def test_a_repository_merges_its_waiting_pull_request_once_it_is_approved(
     assert (waiting.uid, waiting.generation, waiting.document) == (child.uid, child.generation, child.document)
     assert waiting.status.conditions == child.status.conditions
     changed = {name for name, value in waiting.status.own.items() if value != child.status.own.get(name)}
-    assert changed == {"url", "story", "trustedHeads", "changedAt"}
+    assert changed == {"url", "story", "trustedHeads", "branchPoint", "changedAt"}
     assert (ready_reason(child), pull.merges) == ("AwaitingApproval", [])
 
     pull.approvals = ("ada", "bob")

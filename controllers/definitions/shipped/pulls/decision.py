@@ -55,6 +55,7 @@ def remember(facts: Facts, status: PullRequestStatus) -> PullRequestStatus:
     return updated(
         status,
         title=pull.title,
+        branch_point=facts.branch_point,
         url=pull.url or None,
         approvals=len(authority.approvals(facts, status)),
         authorization=authority.find_authorization(facts, status),
@@ -139,8 +140,8 @@ def report_obstacle(facts: Facts, status: PullRequestStatus) -> Decision | None:
     if not required_names(facts.policy, facts.base):
         return Decision("blocked", "NoChecks", NO_CHECKS)
     if facts.removed_base:  # nobody has reviewed it as part of this pull request
-        problem = f"was updated with {facts.removed_base:.12}, which {facts.policy.base} no longer has"
-        return Decision("blocked", "BaseRewritten", f"{problem}: rebase the branch")
+        problem = f"contains {facts.removed_base:.12}, which {facts.policy.base} no longer has"
+        return Decision("blocked", "BaseRewritten", f"{problem}: rebase the branch, and drop that commit")
     if facts.pull.has_conflicts:
         return Decision("blocked", "Conflict", describe_conflict(facts))
     if status.refusal and facts.now < status.refusal.until:
@@ -217,6 +218,8 @@ def await_checks(facts: Facts, _: PullRequestStatus) -> Decision | None:
     if not awaited:
         return None
     message = f"waiting for {', '.join(awaited)}"
+    if facts.missing_checks and (ended := [run.description for run in facts.results.runs if run.is_finished]):
+        message += f"; see {abridged(ended, MAX_NAMED_CHECKS)}"
     if facts.missing_checks and (others := _describe_other_checks(facts)):
         message += f"; the commit also has {others}"
     return Decision("waiting" if facts.spec.hold else "updating", "AwaitingChecks", message)
@@ -259,7 +262,7 @@ def explain_cancellation(facts: Facts, status: PullRequestStatus) -> str | None:
     is_own_push = any((push.account, push.head) == (facts.account, facts.pull.head) for push in facts.pushes)
     if is_own_push and status.authorization is None and all(each.sha != facts.pull.head for each in status.commits):
         return "rmctl's commit needs a review"
-    return None
+    return "the forge's auto-merge is on" if facts.pull.has_auto_merge else None
 
 
 def has_unapproved_repair(facts: Facts, status: PullRequestStatus) -> bool:

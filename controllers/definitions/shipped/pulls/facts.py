@@ -46,8 +46,10 @@ class Facts:
     """Read only if the merge is blocked, or rmctl may have something to push."""
     contains_repair: bool = False
     """Whether the head contains a repair that inherits no authority."""
+    branch_point: str | None = None
+    """As in the status."""
     removed_base: str | None = None
-    """A commit that an update has brought into the head, and that a force-push has removed from the base since."""
+    """A commit that the head has from the base, and that a force-push has removed there since."""
 
     @property
     def required_checks(self) -> list[Check]:
@@ -83,11 +85,13 @@ async def observe(
     contains_repair = await _contains_repair(connection, pull, status)
     if has_failed or facts.is_behind or pull.is_blocked or contains_repair:
         facts = replace(facts, rules=await forge.rules(pull.base, policy.merge_method))
+    facts = replace(facts, branch_point=await _find_branch_point(connection, facts, status))
+    if status.authorization is not None or not spec.hold:  # any other head is neither updated nor merged
+        facts = replace(facts, removed_base=await _find_removed_base(connection, facts, status))
     needs_pushes = not pull.is_fork and (pull.author in policy.trusted or policy.repairs)
     return replace(
         facts,
         contains_repair=contains_repair,
-        removed_base=await _find_removed_base(connection, pull, base, status),
         pushes=await forge.pushes(pull) if needs_pushes else (),
         # These come last, because a merge request can pin the head, but neither the reviews nor the base.
         reviews=await forge.reviews(pull.number),
@@ -100,12 +104,23 @@ async def _contains_repair(connection: Connection, pull: Pull, status: PullReque
     return await _find_newest_in_head(connection, pull, repairs) is not None
 
 
-async def _find_removed_base(connection: Connection, pull: Pull, base: Branch, status: PullRequestStatus) -> str | None:
-    """The newest update suffices: the earlier ones passed this test before it was made."""
-    update = await _find_newest_in_head(connection, pull, [commit for commit in status.commits if commit.base])
-    if update is None or update.base is None or update.base == base.head:
+async def _find_branch_point(connection: Connection, facts: Facts, status: PullRequestStatus) -> str | None:
+    pull = facts.pull
+    if pull.base != facts.policy.base:
         return None
-    return update.base if await connection.forge.is_behind(base.head, update.base) else None
+    is_pushed = pull.head != status.head_sha and all(commit.sha != pull.head for commit in status.commits)
+    if is_pushed or status.branch_point is None:
+        return await connection.forge.merge_base(pull, facts.base.head)
+    return status.branch_point
+
+
+async def _find_removed_base(connection: Connection, facts: Facts, status: PullRequestStatus) -> str | None:
+    """The newest update suffices: the commits before it passed this test before it was made."""
+    update = await _find_newest_in_head(connection, facts.pull, [commit for commit in status.commits if commit.base])
+    commit = update.base if update else facts.branch_point
+    if commit is None or commit == facts.base.head:
+        return None
+    return commit if await connection.forge.is_behind(facts.base.head, commit) else None
 
 
 async def _find_newest_in_head(

@@ -226,6 +226,8 @@ class PullRequestStatus(Occupied):
     """What is known about the head's failed checks."""
     authorization: Authorization | None = None
     """Why the head may be merged."""
+    branch_point: str | None = None
+    """The newest commit of the base that the last pushed head contained, when rmctl first saw that head."""
     trusted_heads: tuple[str, ...] = ()
     """The heads that only trusted accounts had pushed. Gitea forgets those pushes after a force-push."""
     commits: tuple[DerivedCommit, ...] = ()
