@@ -28,6 +28,8 @@ from rmctl.store.store import Store
 from tests.support.builders import a_bundle, a_pool
 from tests.support.stores import open_store
 
+RESPONSE_TIMEOUT_SECONDS = 180
+"""A preview can take several seconds of CPU time, and the workers share their cores."""
 API = "/apis/rmctl/v1"
 TOKEN = "a-token-of-the-tests"
 USER = pwd.getpwuid(os.getuid()).pw_name
@@ -105,7 +107,7 @@ def serving(**services: Any) -> Iterator[ApiServer]:
         thread.start()
         transport = httpx.HTTPTransport(uds=str(directory / "rmctl.sock"), verify=False)  # skip loading CA certs
         try:
-            with httpx.Client(transport=transport, base_url="http://rmctl", timeout=30) as client:
+            with httpx.Client(transport=transport, base_url="http://rmctl", timeout=RESPONSE_TIMEOUT_SECONDS) as client:
                 served = ApiServer(store, client, app, sockets[1].getsockname()[1])
                 served.stopped, served.socket = stopped, directory / "rmctl.sock"
                 yield served
