@@ -17,11 +17,9 @@ def kept_image_lines(bundle: Manifest) -> Iterator[str]:
 
 
 def would_build_lines(bundle: Manifest) -> Iterator[str]:
-    for build in bundle.skipped_builds:
-        line = f'{bundle.name}/{build.job}: `apply --build` would build "{build.context}"'
-        if build.kept_digest:
-            line += f"; without --build, it keeps {build.kept_digest[:SHORT_DIGEST]}, as shown here"
-        yield safe(line)
+    if builds := ", ".join(f'{build.job} from "{build.context}"' for build in bundle.skipped_builds):
+        yield safe(f"{bundle.name}: `apply --build` would build {builds}")
+    yield from kept_image_lines(bundle)
 
 
 def build_arguments(manifests: Sequence[Manifest]) -> list[str]:

@@ -113,7 +113,8 @@ def test_a_warning_is_printed_once_with_its_services(shop: Shop) -> None:
     keys = "image: {0}, build: ., logging: {{driver: a}}, volumes: ['/srv/{0}:/a', './{0}:/b', './data:/c']"
     write("compose.yaml", "services:\n" + "".join(f"  {name}: {{{keys.format(name)}}}\n" for name in "abc"))
     write("data/app.db", "rows")
-    lines = shop.rmctl("validate -f compose.yaml").err.splitlines()
+    *lines, builds = shop.rmctl("validate -f compose.yaml").err.splitlines()
+    assert builds == 'shop: `apply --build` would build a from ".", b from ".", c from "."'
     assert len(lines) == 5
     assert all("compose.yaml:2: services.{a,b,c}." in line for line in lines)
     assert any('"/srv/a", "/srv/b", "/srv/c"' in line for line in lines)

@@ -150,7 +150,7 @@ def test_a_preview_says_what_would_be_built(shop, verb, code):
     write_project()
     result = shop.rmctl(f"{verb} -f compose.yaml")
     assert result.code == code
-    assert 'shop/web: `apply --build` would build "."' in result.err
+    assert 'shop: `apply --build` would build web from "."' in result.err
     assert ("rmctl apply -f compose.yaml --build --registry HOST" in result.err) == (verb == "plan")
 
 

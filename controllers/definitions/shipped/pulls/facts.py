@@ -115,12 +115,12 @@ async def _find_branch_point(connection: Connection, facts: Facts, status: PullR
 
 
 async def _find_removed_base(connection: Connection, facts: Facts, status: PullRequestStatus) -> str | None:
-    """The newest update suffices: the commits before it passed this test before it was made."""
+    """Of the updates, the newest suffices: the others passed this test before it was made."""
     update = await _find_newest_in_head(connection, facts.pull, [commit for commit in status.commits if commit.base])
-    commit = update.base if update else facts.branch_point
-    if commit is None or commit == facts.base.head:
-        return None
-    return commit if await connection.forge.is_behind(facts.base.head, commit) else None
+    for commit in (update.base if update else None, facts.branch_point):
+        if commit and commit != facts.base.head and await connection.forge.is_behind(facts.base.head, commit):
+            return commit
+    return None
 
 
 async def _find_newest_in_head(
