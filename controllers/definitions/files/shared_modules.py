@@ -31,7 +31,7 @@ class SharedModules(MetaPathFinder):
     def install(self) -> None:
         """Install this finder, unloading the sibling modules of any previously loaded file."""
         sys.meta_path[:] = [finder for finder in sys.meta_path if not isinstance(finder, SharedModules)]
-        for name, module in tuple(sys.modules.items()):
+        for name, module in sys.modules.copy().items():  # only `copy` is safe while another thread imports
             if isinstance(getattr(module, "__loader__", None), _TextLoader):
                 del sys.modules[name]
         sys.meta_path.append(self)
