@@ -37,7 +37,7 @@ GONE_HINT = "if the machine is gone, see docs/nodes.md#change-or-remove-a-node"
 
 
 class Vacated(JsonPathGoal):
-    """A lost node has been given up, and no job holds capacity on it, which would block its deletion."""
+    """A node has been declared lost, and no job holds capacity on it, which would block its deletion."""
 
     @property
     def outcome(self) -> str:

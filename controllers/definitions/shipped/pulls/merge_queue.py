@@ -11,7 +11,7 @@ from rmctl.resources.model import Instant, updated
 
 MAX_CHILDREN = 200
 MAX_POSITION = 10
-"""Only this many children learn their place, because each of them reads the forge again whenever the queue moves."""
+"""The last queue position that a child is told. Each such child reads the forge again whenever the queue moves."""
 RETENTION_SECONDS = 7 * 86_400
 TURN_SECONDS = 3600
 

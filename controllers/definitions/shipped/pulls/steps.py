@@ -110,7 +110,7 @@ class Steps:
 
     async def _commit_patch(self, status: PullRequestStatus, intent: Intent, patch: bytes) -> PullRequestStatus:
         rule = repairs.get_rule(self.facts.policy, intent)
-        if not patch:  # that costs a formatter nothing, and means that any other rule has given up
+        if not patch:  # that costs a formatter nothing, and means that any other rule has no fix
             count = status.repairs if rule.formatter else MAX_REPAIRS
             return updated(self._repair_failed(status, intent, NO_CHANGE, NO_CHANGE), repairs=count)
         subject = f"Repair {names_of(blame.own_failures(self.facts, status))}"
