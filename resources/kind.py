@@ -74,8 +74,6 @@ class Kind:
     """
     caches_list: bool = False
     """Whether the writer caches the list of all its resources, which suits a small kind that is listed often."""
-    bulk_lane: bool = False
-    """Whether keys from a large apply go to the queue's bulk lane, behind work already in progress."""
     omits_final_revision: bool = False
     """Whether the status that drops the last finalizer appears only in the DELETED revision, which saves a write."""
     outlives_owner: bool = False

@@ -45,7 +45,6 @@ KINDS: tuple[Kind, ...] = (
         Bundle,
         BundleSpec,
         BundleStatus,
-        bulk_lane=True,
         omits_final_revision=True,
         references=template_references.of_bundle,
     ),

@@ -47,7 +47,8 @@ An enqueue never moves a custom kind's key to a lower number, so only a change t
 DEFINED_LANES = (CHANGED, DEFINED, RETRY)
 BULK_AFTER = 32
 """An apply is large once its transaction has written more resources than this."""
-BULK_KINDS = frozenset(kind.name for kind in KINDS if kind.bulk_lane)
+NEVER_BULK = {"node"} | {kind.name for kind in KINDS if not kind.applied or kind.one_shot or kind.head_start_seconds}
+"""Kinds that controllers write in order to recover, or to continue work in progress."""
 HEAD_STARTS = {kind.name: kind.head_start_seconds for kind in KINDS if kind.head_start_seconds}
 Backoff = Callable[[int], float]
 """Maps the number of consecutive errors to a delay in seconds."""
@@ -206,9 +207,11 @@ def enqueue(tx: Tx, ref: Ref, at: float | None = None, *, lane: int | None = Non
 
 
 def enqueue_applied(tx: Tx, ref: Ref) -> None:
-    """Enqueue a new or changed resource. In a large apply, kinds that set `bulk_lane` go to the bulk lane."""
-    is_bulk = ref.kind in BULK_KINDS and RESOURCES.count_writes(tx) > BULK_AFTER
-    enqueue(tx, ref, lane=BULK if is_bulk else lane_of_change(ref))
+    """Enqueue a new or changed resource. In a large apply, it goes behind the changes of small ones."""
+    if ref.kind in NEVER_BULK or RESOURCES.count_writes(tx) <= BULK_AFTER:
+        enqueue(tx, ref, lane=lane_of_change(ref))
+    else:
+        enqueue(tx, ref, lane=BULK if ref.kind in BUILT_IN else DEFINED)
 
 
 def lane_of(ref: Ref) -> int:
@@ -415,19 +418,20 @@ def is_due_by(tx: Tx, ref: Ref, at: float) -> bool:
 
 
 def count_bulk_with(tx: Tx, ref: Ref) -> int:
-    """Return the length of the bulk lane if this key is in it, otherwise 0."""
+    """Return how many keys of this kind are in the bulk lane if this one is, otherwise 0."""
     row = find(tx, ref)
     if row is None or row.lane != BULK:
         return 0
-    return int(tx.execute(select(func.count()).where(table.c.lane == BULK)).scalar_one())
+    return int(tx.execute(select(func.count()).where(table.c.lane == BULK, table.c.kind == ref.kind)).scalar_one())
 
 
-def any_in_bulk(tx: Tx, project: str | None) -> bool:
-    """Return True if the bulk lane has a key in this project, or in any project if `project` is None."""
+def any_in_bulk(tx: Tx, kind: str, project: str | None) -> bool:
+    """Return True if the bulk lane has a key of this kind in this project, or in any project if `project` is None."""
     if next_due(tx, BULK) is None:  # fast path for the common case
         return False
     within = () if project is None else (table.c.project == project,)
-    return tx.execute(select(table.c.name).where(table.c.lane == BULK, *within).limit(1)).first() is not None
+    keys = select(table.c.name).where(table.c.lane == BULK, table.c.kind == kind, *within)
+    return tx.execute(keys.limit(1)).first() is not None
 
 
 def list_all(tx: Tx) -> tuple[Row[Any], ...]:

@@ -13,6 +13,7 @@ from rmctl.resources.commands import quoted
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
+from rmctl.resources.registry import stored_kind
 from rmctl.store import pauses, queue
 from rmctl.store.cluster import roster, streams
 from rmctl.store.db.transaction import Tx
@@ -58,8 +59,10 @@ def worker_notice(tx: Tx, ref: Ref) -> str:
 def bulk_apply_notice(tx: Tx, ref: Ref) -> str:
     """Return a notice, without a final period, if the resource is queued in a large apply. Otherwise return ""."""
     remaining = queue.count_bulk_with(tx, ref)
-    bundles = counted(remaining, "bundle", "bundles")
-    return f"{ref} is queued in a large apply, with {bundles} still to start" if remaining else ""
+    if not remaining:
+        return ""
+    queued = counted(remaining, ref.kind, stored_kind(ref.kind).plural)
+    return f"{ref} is queued in a large apply, with {queued} still to start"
 
 
 def bulk_apply_warnings(tx: Tx, ref: Ref) -> tuple[str, ...]:
@@ -68,11 +71,12 @@ def bulk_apply_warnings(tx: Tx, ref: Ref) -> tuple[str, ...]:
 
 
 def list_warnings(tx: Tx, kind: str, project: str | None) -> tuple[str, ...]:
-    """Return warnings for bundle and job lists. They contain no count, so that clients can deduplicate them."""
-    if kind not in ("bundle", "job") or not queue.any_in_bulk(tx, project):
+    """Return warnings for a list. They contain no count, so that clients can deduplicate them."""
+    queued = stored_kind("bundle" if kind == "job" else kind)
+    if not queue.any_in_bulk(tx, queued.name, project):
         return ()
-    notice = "a large apply is in progress: bundles shown as Unknown are still queued"
-    return (f"{notice}; run `rmctl reconcile bundle/NAME` to start one now",)
+    notice = f"a large apply is in progress: {queued.plural} shown as Unknown are still queued"
+    return (f"{notice}; run `rmctl reconcile {queued.name}/NAME` to start one now",)
 
 
 def has_unreachable_server(tx: Tx) -> bool:

@@ -72,6 +72,7 @@ def ensure(tx: Tx, ref: Ref, status: VolumeStatus | None = None) -> None:
     if not resources.contains(tx, ref):
         labels = {BUNDLE_LABEL: ref.name.partition(".")[0]} if "." in ref.name else {}
         resources.create(tx, ref, {"implicit": True}, labels=labels, status=status)
+        queue.enqueue(tx, ref)  # its job has started, so it must not wait for the rest of a large apply
 
 
 def begin(

@@ -1,19 +1,23 @@
-"""A large apply starts its bundles in waves, without blocking other work."""
+"""A large apply starts its resources in waves, without blocking other work."""
 
 from __future__ import annotations
 
+import re
 from contextlib import closing
 
 import pytest
 
 from benchmarks.one_thread import SingleThreadedServer, SteppedEnvironment
 from rmctl.api.http.explain.why import build_report
+from rmctl.api.http.notices import list_warnings
 from rmctl.api.http.problems import translate
 from rmctl.controllers.fleet import domain
 from rmctl.controllers.fleet.domain import TOTALS_DEBOUNCE_SECONDS, FleetDomain
 from rmctl.controllers.fleet.view import Fleet
+from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.controllers.runtime.reconcile_loop import BULK_EVERY, CLAIM_BATCH_SIZE, GATHER_SECONDS, ReconcileLoop
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.store import queue, resources
 from rmctl.store.errors import NotFound
@@ -111,3 +115,54 @@ def test_a_large_fleet_refreshes_its_totals_less_often(tmp_path, monkeypatch, no
             with server.store.read() as tx:
                 claimed.append(resources.get(tx, Ref("pool", "default")).status.claimed_capacity)
     assert claimed == [0] * (delays - 1) + [0.1]
+
+
+def a_booking(number, now):
+    return {
+        "pool": "default",
+        "amounts": {"cores": 1},
+        "start": rfc3339(now + 600 * (number + 1)),
+        "durationSeconds": 300,
+    }
+
+
+def a_template(_number, _now):
+    return {"command": ["true"]}
+
+
+@pytest.mark.parametrize(("kind", "spec_of"), [("reservation", a_booking), ("template", a_template)])
+def test_a_burst_of_any_kind_yields_to_another_projects_bundle(tmp_path, kind, spec_of):
+    refs = [Ref(kind, f"r{number}", "lab") for number in range(BUNDLES)]
+    with closing(SingleThreadedServer(tmp_path, nodes=1, max_reconciles_per_tx=RECONCILES_PER_TX)) as server:
+        server.store.write(
+            lambda tx: [resources.create(tx, ref, spec_of(number, tx.now)) for number, ref in enumerate(refs)]
+        )
+        server.create(1)
+        assert jobs(server.store) == {"b0": "starting"}
+        with server.store.read() as tx:
+            last = build_report(tx, resources.get(tx, refs[-1]))
+            assert list_warnings(tx, "bundle", None) == ()
+            assert f"{kind}s shown as Unknown" in list_warnings(tx, kind, "lab")[0]
+    assert re.fullmatch(rf"{kind}/r191 is queued in a large apply, with \d+ {kind}s still to start\.", last.headline)
+
+
+def test_a_burst_of_a_custom_kind_yields_to_a_single_change(tmp_path):
+    late = Ref("cache", "late", "default")
+    with closing(SingleThreadedServer(tmp_path, nodes=1)) as server:
+        server.store.write(lambda tx: [resources.create(tx, Ref("cache", f"c{n}", "lab"), {}) for n in range(BUNDLES)])
+        server.store.write(lambda tx: resources.create(tx, late, {}))
+        claims = server.store.write(
+            lambda tx: list(queue.claim(tx, queue.DEFINED, BUNDLES + 1, float, lease=queue.Lease(tx.new_uuid)))
+        )
+    assert [claim.ref for claim in claims].index(late) == queue.BULK_AFTER
+
+
+def test_the_volumes_of_started_jobs_do_not_count_as_a_large_apply(server):
+    refs = [Ref("volume", f"b{number}.data", "default") for number in range(2 * queue.BULK_AFTER)]
+
+    def report_volumes(tx):
+        for ref in refs:
+            volume_requests.ensure(tx, ref)
+        return queue.any_in_bulk(tx, "volume", None)
+
+    assert not server.store.write(report_volumes)
