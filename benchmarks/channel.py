@@ -1,6 +1,6 @@
 """Counts the frames that a viewer of the example's live channel loses, and prints the table of docs/live-channel.md.
 
-Usage: ./dev frames [EVENT=COUNT]...    Requires root and `./dev setup`. Exits 1 if a frame is lost or repeated.
+Usage: ./dev frames [EVENT=COUNT]...    Requires root and `./dev setup`. Exits 1 if video or audio is lost or repeated.
 """
 
 from __future__ import annotations
@@ -98,7 +98,8 @@ def main(args: list[str]) -> int:
             print(f'frames: "{word}" is not EVENT=COUNT; the events are {", ".join(EVENTS)}', file=sys.stderr)
             return 2
         counts[name] = int(count)
-    print("| event | runs | frames lost | repeated | median stall | longest stall |\n|---|---|---|---|---|---|")
+    print("| event | runs | frames lost | repeated | audio faults | median stall | longest stall |")
+    print("|---|---|---|---|---|---|---|")
     with a_lan() as lan:
         channel = LiveChannel(lan)
         channel.start_source()
@@ -108,15 +109,16 @@ def main(args: list[str]) -> int:
 
 
 def _measure(channel: LiveChannel, event: Event, count: int) -> int:
-    """Print the event's row, and return the number of lost and repeated frames."""
+    """Print the event's row, and return the number of lost and repeated frames and audio packets."""
     viewers = [event.play(channel) for _ in range(count)]
     damages = [viewer.damage() for viewer in viewers]
     lost = sum(damage.lost for damage in damages)
     repeated = sum(damage.repeated for damage in damages)
+    audio = sum(damage.audio for damage in damages)
     stalls = [viewer.longest_stall_seconds() for viewer in viewers]
     times = f"{statistics.median(stalls):.1f} s | {max(stalls):.1f} s"
-    print(f"| {event.title} | {count} | {lost} | {repeated} | {times} |", flush=True)
-    return lost + repeated
+    print(f"| {event.title} | {count} | {lost} | {repeated} | {audio} | {times} |", flush=True)
+    return lost + repeated + audio
 
 
 if __name__ == "__main__":

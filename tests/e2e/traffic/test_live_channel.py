@@ -4,21 +4,34 @@ from __future__ import annotations
 
 import runpy
 import subprocess
+import threading
 from itertools import takewhile
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import httpx
 import pytest
 
 from tests.support.lan import a_lan
 from tests.support.live_channel import ROLES, LiveChannel
 from tests.support.traffic_clients import FLOATING
-from tests.support.video import EXAMPLE, Damage, damage_of, frame_numbers, source_command
+from tests.support.video import (
+    AUDIO_TRACKS,
+    EXAMPLE,
+    FRAME_RATE,
+    Damage,
+    audio_timestamps,
+    damage_of,
+    frame_numbers,
+    source_command,
+)
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.needs("ffmpeg")
 ON_A_LAN = pytest.mark.needs("root", "ip", "haproxy")
+PACKET_BYTES = 188
+NTSC_WITH_B_FRAMES = ("-vf", "settb=1/90000,setpts=N*3003", "-r", "30000/1001", "-bf", "2")
 encoder = SimpleNamespace(**runpy.run_path(str(EXAMPLE / "encoder.py")))
 
 
@@ -77,9 +90,19 @@ def test_a_pushed_srt_feed_reaches_both_replicas() -> None:
             viewer.watch(5)
 
 
-def recording(start: float, seconds: float) -> bytes:
-    command = source_command("-t", str(seconds), "-output_ts_offset", str(start), is_live=False)
+def recording(start: float, seconds: float, *options: str) -> bytes:
+    command = source_command("-t", str(seconds), "-output_ts_offset", str(start), *options, is_live=False)
     return subprocess.run(command, capture_output=True, check=True).stdout
+
+
+def tail(stream: bytes, skipped: float) -> bytes:
+    """Return a stream without the given fraction of its packets, as a client that connects late receives it."""
+    return stream[int(skipped * len(stream) / PACKET_BYTES) * PACKET_BYTES :]
+
+
+@pytest.fixture(scope="module")
+def feed() -> bytes:
+    return recording(500, 20)
 
 
 @pytest.fixture
@@ -96,31 +119,127 @@ def channel_of(segments: list[Any]) -> Any:
     channel = encoder.Channel()
     for segment in segments:
         channel.add(segment)
+    channel.publish()
     return channel
 
 
+def follow(channel: Any, on_air: Any) -> None:
+    channel.align(on_air.position)
+    channel.publish()
+
+
+def playlist_of(channel: Any) -> list[str]:
+    return channel.files["live.m3u8"].decode().splitlines()
+
+
+def listed(channel: Any) -> list[bytes]:
+    return [channel.files[line] for line in playlist_of(channel) if not line.startswith("#")]
+
+
+def test_extra_and_missing_key_frames_cost_no_frame_and_no_audio_track(encode: Any, feed: bytes) -> None:
+    channel = channel_of(encode(feed))
+    assert damage_of(listed(channel)) == Damage()
+    assert [line for line in playlist_of(channel)[5:] if line.startswith("#")] == ["#EXTINF:1.000,"] * 19
+
+
+@pytest.mark.parametrize("options", [(), NTSC_WITH_B_FRAMES])
+def test_a_viewer_can_alternate_between_two_instances(encode: Any, options: tuple[str, ...]) -> None:
+    stream = recording(500, 12, *options)
+    early = encode(stream)
+    late = encode(tail(stream, 0.3))
+    pairs = zip(early[-len(late) :], late, strict=True)
+    assert len(late) > 4
+    assert damage_of([pair[number % 2].data for number, pair in enumerate(pairs)]) == Damage()
+
+
 def test_the_timestamps_wrap_without_a_gap_and_an_instance_that_starts_later_agrees(encode: Any) -> None:
-    stream = recording(encoder.WRAP_SECONDS - 4, 10)
+    stream = recording(encoder.WRAP_SECONDS - 4, 12)
     early = channel_of(encode(stream))
-    late = channel_of(encode(stream[len(stream) // 376 * 188 :]))
-    late.newest = late.newest._replace(number=7)
-    late.align(early.newest)
-    assert frame_numbers(b"".join(early.segments)) == list(range(25, 250))
-    assert late.newest.timestamp < 10 < early.newest.timestamp
-    assert late.newest.number == early.newest.number
+    late = channel_of(encode(tail(stream, 0.4)))
+    follow(late, early)
+    assert damage_of(listed(early)) == Damage()
+    assert "#EXT-X-DISCONTINUITY" not in playlist_of(early)
+    assert late.position.timestamp < 12 < early.position.timestamp
+    assert late.position.number == early.position.number
+    assert frame_numbers(listed(late)[-1]) == frame_numbers(listed(early)[-1])
 
 
-def test_restarted_timestamps_are_a_discontinuity_with_rising_numbers(encode: Any) -> None:
-    segments = encode(recording(500, 3.5) + recording(0, 3))
-    channel = channel_of(segments[:2])
-    before = channel.newest
-    for segment in segments[2:]:
-        channel.add(segment)
-    assert frame_numbers(b"".join(channel.segments)) == list(range(75))
-    assert channel.newest.discontinuity == before.discontinuity + 1
-    assert channel.newest.number >= before.number + 3
+@pytest.mark.parametrize("resumed_at", [510, 0])
+def test_a_gap_or_a_restart_is_a_discontinuity_that_keeps_the_playlist(encode: Any, resumed_at: float) -> None:
+    channel = channel_of(encode(recording(500, 4) + recording(resumed_at, 4)))
+    playlist = playlist_of(channel)
+    assert playlist.count("#EXT-X-DISCONTINUITY") == 1
+    before = sum(line.endswith(".ts") for line in playlist[: playlist.index("#EXT-X-DISCONTINUITY")])
+    assert frame_numbers(b"".join(listed(channel)[:before]))[-75:] == list(range(25, 100))
+    assert frame_numbers(b"".join(listed(channel)[before:]))[:75] == list(range(75))
+    seconds = sum(float(line.removeprefix("#EXTINF:").rstrip(",")) for line in playlist if "EXTINF" in line)
+    assert round(seconds * FRAME_RATE) == len(frame_numbers(b"".join(listed(channel))))
 
 
-def test_the_viewer_counts_a_missing_and_a_repeated_segment(encode: Any) -> None:
-    first, _, third = (segment.data for segment in encode(recording(0, 4)))
-    assert damage_of(frame_numbers(first + third + third)) == Damage(lost=25, repeated=25)
+def test_a_splice_that_changes_the_picture_size_costs_no_frame(encode: Any) -> None:
+    channel = channel_of(encode(recording(500, 3) + recording(503, 3, "-s", "320x32") + recording(506, 3)))
+    assert frame_numbers(b"".join(listed(channel))) == [*range(15, 75), *range(75), *range(65)]
+    assert "#EXT-X-DISCONTINUITY" not in playlist_of(channel)
+
+
+def test_an_audio_track_without_data_is_named_and_stops_nothing(encode: Any, feed: bytes, capfd: Any) -> None:
+    packets = [feed[at : at + PACKET_BYTES] for at in range(0, len(feed), PACKET_BYTES)]
+    segments = encode(b"".join(packet for packet in packets if (packet[1] & 0x1F, packet[2]) != (0x01, 0x02)))
+    assert (len(segments), len(audio_timestamps(segments[0].data))) == (19, 1)
+    assert "Could not find codec parameters for stream 2 (Audio" in capfd.readouterr().err
+
+
+def test_a_small_step_back_at_a_splice_is_no_gap(encode: Any) -> None:
+    channel = channel_of(encode(recording(500, 4) + recording(503.9, 4)))
+    assert "#EXT-X-DISCONTINUITY" not in playlist_of(channel)
+    assert frame_numbers(b"".join(listed(channel)))[:150] == [*range(15, 100), *range(65)]
+    assert [len(audio_timestamps(segment)) for segment in listed(channel)] == [AUDIO_TRACKS] * 7
+
+
+def segments_at(*timestamps: float) -> list[Any]:
+    return [encoder.Segment(timestamp, 1.0, str(timestamp).encode()) for timestamp in timestamps]
+
+
+@pytest.mark.parametrize("lag", [-2, -1, 0, 1, 2])
+def test_a_standby_keeps_the_numbers_that_are_on_the_air_across_a_gap(lag: int) -> None:
+    segments = segments_at(*range(10), *range(15, 25))
+    active = channel_of(segments[: 5 + lag])
+    standby = channel_of(segments[1:5])
+    for at in range(5, 18):
+        for channel, segment in ((active, segments[at + lag]), (standby, segments[at])):
+            channel.add(segment)
+            follow(channel, active)
+        shared = [name for name in standby.files if name.endswith(".ts") and name in active.files]
+        assert shared
+        assert [standby.files[name] for name in shared] == [active.files[name] for name in shared]
+    assert len(listed(standby)) == 17
+    assert standby.position.discontinuity == active.position.discontinuity
+
+
+def test_a_discontinuity_that_leaves_the_playlist_is_counted_in_its_header() -> None:
+    playlist = playlist_of(channel_of(segments_at(0, *range(5, 5 + encoder.MAX_SEGMENTS))))
+    assert "#EXT-X-DISCONTINUITY-SEQUENCE:1" in playlist
+    assert "#EXT-X-DISCONTINUITY" not in playlist
+
+
+def test_ffmpeg_plays_the_channel_without_a_warning_and_any_origin_may_fetch_it(encode: Any, feed: bytes) -> None:
+    channel = channel_of(encode(feed))
+    with encoder.origin(channel, "127.0.0.1", 0) as origin:
+        threading.Thread(target=origin.serve_forever, args=(0.01,)).start()
+        try:
+            url = f"http://127.0.0.1:{origin.server_port}"
+            headers = [httpx.get(f"{url}/{name}").headers for name in ("live.m3u8", playlist_of(channel)[-1])]
+            command = f"ffmpeg -nostdin -v warning -live_start_index 0 -i {url}/live.m3u8 -map 0 -t 10 -f null -"
+            played = subprocess.run(command.split(), capture_output=True, text=True, check=True)
+        finally:
+            origin.shutdown()
+    assert played.stderr == ""
+    assert [each["Content-Type"] for each in headers] == ["application/vnd.apple.mpegurl", "video/mp2t"]
+    assert [each["Access-Control-Allow-Origin"] for each in headers] == ["*", "*"]
+
+
+def test_the_viewer_counts_a_missing_and_a_repeated_segment(encode: Any, feed: bytes) -> None:
+    first, _, third = (segment.data for segment in encode(feed)[:3])
+    damage = damage_of([first, third, third])
+    assert (damage.lost, damage.repeated) == (25, 25)
+    assert damage.audio in range(60, 65)
