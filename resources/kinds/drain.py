@@ -62,6 +62,8 @@ class DrainSpec(Spec):
     """The node to drain. Must equal `metadata.name`, so a node has at most one drain."""
     start_at: Timestamp | None = None
     """When to begin. Until then, the node takes no reservation or run-to-completion job that would last beyond it."""
+    end_at: Timestamp | None = None
+    """When the maintenance should be over, so that later reservations may use the node. It does not uncordon it."""
     timeout_ms: Count = DRAIN_TIMEOUT_MS
     """The time allowed for moving the jobs. Without `force`, any jobs that remain at the timeout keep running, and the
     drain ends as `partial`."""

@@ -248,6 +248,8 @@ class NodeStatus(Status):
     """The GPUs that the driver no longer lists, except for those in `retiredGpus`."""
     drain_at: Instant | None = None
     """When a scheduled drain begins."""
+    drain_until: Instant | None = None
+    """When the scheduled or current maintenance should be over. Unset if it has no end, or has overrun it."""
     ports: tuple[str, ...] = ()
     """The allocated host ports."""
     images: tuple[str, ...] = ()

@@ -51,6 +51,8 @@ class MemberReservations(Frozen):
     """How far ahead a reservation may start."""
     max_gpu_hours: Annotated[Number, Field(gt=0, le=1e9)]
     """The most GPU-hours that may remain in one member's reservations, including the pending ones."""
+    max_unused_seconds: Annotated[Int, Field(ge=1, le=365 * 86_400)] | None = None
+    """Release a member's active reservation once no job has used it for this long. If unset, none is released."""
 
 
 class QueuePolicy(Frozen):

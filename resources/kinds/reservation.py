@@ -144,6 +144,31 @@ class Held(Frozen):
     """The reserved CPU and memory."""
 
 
+class Fault(Frozen):
+    """Why a reservation's jobs cannot use all that is booked on one node."""
+
+    node: str
+    """The name of the node."""
+    message: str
+    """What has failed or is in the way, and what is still usable. It names no job or project."""
+    usable_gpus: int = 0
+    """How many of the GPUs that are booked on the node can still be used."""
+
+
+class Unused(Frozen):
+    """The time since a job last used a project's active reservation, not counting waiting jobs and outages."""
+
+    seconds: float = 0.0
+    """The time up to `countedAt`."""
+    counted_at: Instant | None = None
+    """When `seconds` was last updated. Unset while the time does not count."""
+    releases_at: Instant | None = None
+    """When the pool releases the reservation unless a job uses it. Set once the holder has been warned."""
+
+    def seconds_at(self, now: float) -> float:
+        return self.seconds + (0.0 if self.counted_at is None else max(now - self.counted_at, 0.0))
+
+
 class ReservationStatus(Status):
     """The observed state of a reservation."""
 
@@ -175,6 +200,10 @@ class ReservationStatus(Status):
     """Whether `preempts` covers preemptible jobs. False until a reservation from 0.4.0 or earlier is changed."""
     lends: bool | None = None
     """True while preemptible jobs may borrow what the project is not using."""
+    faults: tuple[Fault, ...] | None = None
+    """Set while the booking cannot be honored in full, and no other capacity fits."""
+    unused: Unused | None = None
+    """Set while no job is using a project's active reservation. Borrowers do not count."""
 
 
 def holder_of(project: str, spec: ReservationSpec) -> str | None:

@@ -36,7 +36,7 @@ SHARED_KINDS: Mapping[str, Fields] = {
         spec=_fields("pool tier zone region provider instanceType cordoned"),
         status=_fields(
             "observedGeneration phase zone instanceType capacity exclusive capabilities lastHeartbeat agentVersion "
-            "drainAt",
+            "drainAt drainUntil",
             noSchedule=_fields("reason since"),
             gpus=_fields("index model healthy reserved foreignUse"),
             conditions=_CONDITIONS,
