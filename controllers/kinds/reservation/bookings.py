@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
+from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.scheduling.placement_requests import policy_of, reservation_request
 from rmctl.controllers.scheduling.settings import Scheduling
@@ -186,3 +187,20 @@ def policy_for(pool: Pool, scheduling: Scheduling) -> PoolPolicy:
 def unschedulable_message(reason: str, policy: PoolPolicy) -> str:
     elastic = any(tier.elastic for tier in policy.tiers)
     return f"{reason}; reservations do not launch instances, but a spare-pool can provide nodes" if elastic else reason
+
+
+def node_names(allocations: Sequence[Allocation]) -> str:
+    return ", ".join(dict.fromkeys(allocation.node for allocation in allocations))
+
+
+def releases(allocations: Sequence[Allocation]) -> tuple[Release, ...]:
+    return tuple(Release(allocation.id) for allocation in allocations)
+
+
+def match_spec(resource: Reservation, allocations: Sequence[Allocation]) -> bool:
+    """Return True if the allocations were created for the current generation of the reservation's spec.
+
+    The status may not show this yet, because a batch placement can book a reservation during another one's reconcile.
+    """
+    prefix = f"{resource.uid}.{resource.generation}."
+    return bool(allocations) and all(allocation.id.startswith(prefix) for allocation in allocations)

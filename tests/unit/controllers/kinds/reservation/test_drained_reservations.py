@@ -6,7 +6,7 @@ from contextlib import closing
 from pathlib import Path
 
 from rmctl.controllers.fleet import drains
-from rmctl.controllers.kinds.reservation.controller import RETRY_SECONDS
+from rmctl.controllers.kinds.reservation.reports import RETRY_SECONDS
 from tests.support.reservation_world import ReservationWorld
 
 

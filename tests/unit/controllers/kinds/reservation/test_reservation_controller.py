@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 
 from rmctl.controllers.fleet.changes import Release, Reserve
-from rmctl.controllers.kinds.reservation.controller import ReservationController, ReservationView
+from rmctl.controllers.kinds.reservation.controller import ReservationController
 from rmctl.controllers.kinds.reservation.preemption import NOTHING_OCCUPIED, Occupied, Preemptible
+from rmctl.controllers.kinds.reservation.view import ReservationView
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.scheduling.conversions import claim_of
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling

@@ -1,0 +1,292 @@
+"""Builds the decisions that report a reservation as booked, waiting or expired."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from rmctl.controllers.kinds.reservation import (
+    availability,
+    bookings,
+    holders,
+    preemption,
+)
+from rmctl.controllers.kinds.reservation.preemption import (
+    Preemptible,
+    format_names,
+)
+from rmctl.controllers.kinds.reservation.view import ReservationView
+from rmctl.controllers.messages import counted
+from rmctl.controllers.runtime.decision import Decision
+from rmctl.controllers.scheduling.queue_messages import describe_limit, describe_queued
+from rmctl.controllers.scheduling.turn import TooLarge
+from rmctl.resources import conditions
+from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.instants import earliest, rfc3339
+from rmctl.resources.kinds.pool_queue import QueueStatus
+from rmctl.resources.kinds.reservation import (
+    RESERVATION_FINALIZER,
+    Reservation,
+    ReservationStatus,
+    name_within,
+)
+from rmctl.resources.model import updated
+from rmctl.resources.reasons import QUEUED, Reason
+from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.event import Event
+
+RETRY_SECONDS = 30.0
+"""Retry interval for an unschedulable reservation, in case no event enqueues it."""
+APART_RETRY_SECONDS = 10.0
+"""Retry interval while the holder claims capacity elsewhere. Freed capacity does not enqueue a booked reservation."""
+
+
+def report_booking(
+    resource: Reservation, view: ReservationView, allocations: Sequence[Allocation], now: float
+) -> Decision:
+    """Report that the reservation is booked or active.
+
+    Its jobs are enqueued when it becomes active, and again if it is rebooked after a spec change.
+    """
+    start, end = allocations[0].starts_at, allocations[0].ends_at
+    started = start is None or start <= now
+    nodes = bookings.node_names(allocations)
+    until = "" if end is None else f" until {rfc3339(end)}"
+    asked_by = tuple(view.preemption_requests) if allocations is view.allocations else ()
+    if asked_by:
+        until += f"{until and ', or'} until it yields to {format_names(asked_by)}"
+    if resource.awaits_jobs:
+        jobs = preemption.stopping_jobs(resource, allocations, view.fleet, now)
+        if jobs:
+            return report_stopping(resource, view, allocations, now, jobs, resource.status.victims)
+    drained = bookings.nodes_to_leave(allocations, view.fleet, now)
+    closures = (bookings.describe_closure(each, view.fleet.node(each.node)) for each in allocations)
+    staying = (each.allocation.node for each in view.holder.residents if not each.is_leaving)
+    if shared := sorted(set(staying).intersection(drained)):
+        until += f"; it stays on {', '.join(shared)} until its jobs can leave"
+    elif closure := next(filter(None, closures), None):
+        until += f"; no other node fits, and {closure}" if drained else f"; {closure}"
+    if apart := _describe_outsiders(resource, view, allocations, now):
+        why = "is kept for its jobs that have no node yet" if view.holder.is_waiting else "cannot be booked around it"
+        until += f"{apart}, which {why}"
+    if started:
+        ready = condition("Ready", True, "Active", f"is active on {nodes}{until}")
+    else:
+        assert start is not None
+        ready = condition("Ready", False, "NotYet", f"is booked on {nodes} from {rfc3339(start)}{until}")
+    status = _status(
+        resource,
+        ready,
+        condition("Booked", True, "Guaranteed", nodes),
+        condition("Unschedulable", False, "Placed", nodes),
+        phase="active" if started else "booked",
+        allocations=tuple(map(bookings.held_amounts, allocations)),
+        start=start,
+        end=end,
+        preempted_by=asked_by,
+        booked_generation=resource.generation,
+    )
+    next_change = end if started else start
+    is_apart = apart or any(each.is_leaving for each in view.holder.residents)  # a leaving job may stay after all
+    if drained or is_apart:  # capacity may become free elsewhere
+        next_change = earliest((next_change, now + (APART_RETRY_SECONDS if is_apart else RETRY_SECONDS)))
+    reported = resource.status.phase == "active" and resource.status.booked_generation == resource.generation
+    return Decision(
+        status,
+        enqueue=tuple(view.jobs) if started and not reported else (),
+        finalizers=tuple(dict.fromkeys((*resource.finalizers, RESERVATION_FINALIZER))),
+        requeue_after=None if next_change is None else max(next_change - now, 0.0),
+    )
+
+
+def report_stopping(
+    resource: Reservation,
+    view: ReservationView,
+    allocations: Sequence[Allocation],
+    now: float,
+    jobs: Sequence[str],
+    victims: Sequence[str],
+) -> Decision:
+    """Report that the reservation is booked, but is waiting for preempted jobs to stop.
+
+    The reservation is reconciled again when the last of those jobs has stopped. A project's reservation lends
+    from this commit on, so that a job that could borrow its capacity back renews its loan instead of stopping.
+    """
+    nodes = bookings.node_names(allocations)
+    end = allocations[0].ends_at
+    owners = f" of {format_names(victims)}" if victims else ""
+    stopping = f"{counted(len(jobs), 'job')}{owners} must stop"
+    details = preemption.stopping_clause(resource, jobs, view.fleet)
+    status = _status(
+        resource,
+        condition("Ready", False, "Preempting", f"is taking over capacity on {nodes}: {stopping} first{details}"),
+        condition("Booked", False, "Preempting", f"{stopping} on {nodes} first"),
+        phase="pending",
+        allocations=tuple(map(bookings.held_amounts, allocations)),
+        start=allocations[0].starts_at,
+        end=end,
+        victims=tuple(victims),
+        booked_generation=resource.generation,
+    )
+    decision = Decision(
+        status,
+        finalizers=tuple(dict.fromkeys((*resource.finalizers, RESERVATION_FINALIZER))),
+        requeue_after=RETRY_SECONDS if end is None else max(min(end - now, RETRY_SECONDS), 0.0),
+    )
+    return decision if victims else availability.lending(resource, decision)
+
+
+def wait(
+    resource: Reservation,
+    view: ReservationView,
+    now: float,
+    reason: Reason,
+    message: str,
+    victims: Sequence[Preemptible] = (),
+) -> Decision:
+    """Report that the reservation is waiting for capacity, and keep any booking that it already has.
+
+    `victims` are the reservations that it wants to preempt. Those that have not agreed yet are enqueued.
+    """
+    start, end = resource.window(now)
+    since = resource.status.waiting_since
+    newly_waiting = since is None
+    names = victim_names(resource, victims)
+    ready = False
+    if names:
+        message += f"; preempting {format_names(names)}"
+    preempted_by = name_preemptors(resource, view)
+    preempted = preempted_by and f"was preempted by {preempted_by} and "
+    ready_message = f"{preempted}is waiting for capacity: {message}"
+    nodes, booked_until = _current_booking(view)
+    intact = bool(view.allocations) and not bookings.is_damaged(view.allocations, view.fleet, view.lost)
+    if intact:
+        until = "" if booked_until is None else f" until {rfc3339(booked_until)}"
+        ready = bool(preempted_by) and resource.status.phase == "active"
+        if ready:
+            handover = f"then yields to {preempted_by}"
+            ready_message = f"is active on {nodes}{until}, {handover}; no other capacity is available yet: {message}"
+        else:
+            ready_message += f"; keeping its booking on {nodes}{until}"
+    status = _status(
+        resource,
+        condition(
+            "Ready",
+            ready,
+            "Active" if ready else "NoFit",
+            ready_message + _describe_outsiders(resource, view, view.allocations, now),
+        ),
+        condition("Booked", intact, "Guaranteed" if intact else "NoFit", nodes if intact else message),
+        condition("Unschedulable", True, reason, message),
+        *(
+            [condition("Preempted", True, "StrongerReservation", f"preempted by {preempted_by}")]
+            if preempted_by
+            else ()
+        ),
+        phase=_phase_while_booked(resource, now) if view.allocations else "pending",
+        allocations=tuple(map(bookings.held_amounts, view.allocations)),
+        start=resource.active_since,
+        end=resource.status.end if view.allocations else None,
+        victims=names,
+        preempted_by=_preemptors(resource, view),
+        starts_at=start if names else None,
+        booked_generation=resource.status.booked_generation,
+        waiting_since=now if newly_waiting else since,
+        priority=view.holder_priority,
+    )
+    payload = {"outcome": "unschedulable", "sentence": message}
+    event = Event("PlacementFailed", f"is unschedulable: {message}", "Warning", payload)
+    due = [now + RETRY_SECONDS, *(at for at in (end, booked_until) if at is not None)]
+    finalizers = (*resource.finalizers, RESERVATION_FINALIZER) if names else resource.finalizers
+    return Decision(
+        status,
+        events=(event,) if newly_waiting else (),
+        enqueue=tuple(victim.ref for victim in victims if not victim.agreed),
+        finalizers=tuple(dict.fromkeys(finalizers)),
+        requeue_after=max(min(due) - now, 0.0),
+    )
+
+
+def wait_in_queue(
+    resource: Reservation, view: ReservationView, now: float, verdict: QueueStatus | TooLarge, notes: str
+) -> Decision:
+    """Report that the reservation is queued, or is blocked by a limit. One that has a booking is never queued."""
+    turn = view.turn
+    assert turn is not None
+    if isinstance(verdict, TooLarge):
+        return wait(resource, view, now, "ProjectLimit", verdict.message)
+    if view.allocations and verdict.limit is not None:
+        message = describe_limit(turn.project, verdict.limit, turn.limits[verdict.limit])
+        return wait(resource, view, now, "ProjectLimit", message)
+    message = describe_queued(verdict, turn.project, turn.limits) + notes
+    waiting = wait(resource, view, now, "NoFit", message)
+    assert isinstance(waiting.status, ReservationStatus)
+    queued = (
+        condition(
+            "Ready", False, QUEUED, f"is queued: {message}{_describe_outsiders(resource, view, view.allocations, now)}"
+        ),
+        condition("Booked", False, QUEUED, message),
+        *filter(None, [conditions.find(waiting.status.conditions, "Preempted")]),
+    )
+    return replace(waiting, status=updated(waiting.status, conditions=queued, queue=verdict), events=())
+
+
+def expire(resource: Reservation, view: ReservationView, message: str, *, booked: bool = True) -> Decision:
+    status = _status(
+        resource,
+        condition("Ready", booked, "Expired", message),
+        condition("Booked", False, "NoFit", message),
+        phase="expired",
+        start=resource.status.start,
+        end=resource.status.end,
+        booked_generation=resource.generation,
+    )
+    finalizers = tuple(name for name in resource.finalizers if name != RESERVATION_FINALIZER)
+    return Decision(status, finalizers=finalizers, ledger_changes=bookings.releases(view.allocations))
+
+
+def _describe_outsiders(resource: Reservation, view: ReservationView, members: Sequence[Allocation], now: float) -> str:
+    outsiders = holders.describe_outsiders(resource, view.holder, members, now)
+    return "" if outsiders is None else f"; {outsiders}"
+
+
+def victim_names(resource: Reservation, victims: Sequence[Preemptible]) -> tuple[str, ...]:
+    return tuple(name_within(resource.project, victim.ref) for victim in victims)
+
+
+def _phase_while_booked(resource: Reservation, now: float) -> str:
+    if resource.status.phase != "pending":
+        return resource.status.phase
+    return "active" if (resource.status.start or now) <= now else "booked"
+
+
+def is_displaced(resource: Reservation, view: ReservationView) -> bool:
+    """Return True if the reservation has lost its booking, or will lose it before its end time."""
+    return not view.allocations or not bookings.has_full_duration(resource, view.allocations)
+
+
+def _preemptors(resource: Reservation, view: ReservationView) -> tuple[str, ...]:
+    """Return the names of the reservations that are asking to preempt this reservation.
+
+    Those that preempted it earlier are included too, until it is booked for its full duration again.
+    """
+    before = resource.status.preempted_by if is_displaced(resource, view) else ()
+    return tuple(dict.fromkeys((*before, *(view.preemption_requests if view.allocations else ()))))
+
+
+def name_preemptors(resource: Reservation, view: ReservationView) -> str:
+    """Format the names of the reservations that preempted this reservation. Returns "" if it was not preempted."""
+    preemptors = _preemptors(resource, view) if is_displaced(resource, view) else ()
+    return format_names(preemptors) if preemptors else ""
+
+
+def _current_booking(view: ReservationView) -> tuple[str, float | None]:
+    """Return the current booking's nodes and end time."""
+    return bookings.node_names(view.allocations), view.allocations[0].ends_at if view.allocations else None
+
+
+def _status(resource: Reservation, *conditions: Condition, **fields: Any) -> ReservationStatus:
+    return ReservationStatus(
+        observed_generation=resource.generation, conditions=conditions, preempts_jobs=resource.preempts_jobs, **fields
+    )
