@@ -120,6 +120,11 @@ class Request:
     """The names under which a reservation can be held for this job. See `Claim.holder`."""
     reservation: str | None = None
     """The uid of the only reservation that the job may use."""
+    avoids_cut: bool = False
+    """True if a reservation's end would be the job's end too, and the job has not accepted that by naming one. It then
+    enters a reservation that another project shares only if it can finish there, or keep its capacity afterwards."""
+    waited_in: float | None = None
+    """The same holds for its own project's reservations that began at this time or earlier."""
     lenders: Sequence[str] = ()
     """The uids of the reservations whose idle capacity the job may borrow."""
     takes_gpu_share: bool = False

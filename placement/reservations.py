@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
 from rmctl.placement.amounts import Amounts, total_of
 from rmctl.placement.claims import ReservationShare
+from rmctl.placement.deadline import deadline
 from rmctl.placement.filters import DEDICATED
 from rmctl.placement.fleet import FleetView
 from rmctl.placement.node import Claim, NodeView
 from rmctl.placement.request import Request, project_of
+from rmctl.resources.instants import whole_milliseconds
 from rmctl.resources.records.allocation import names_projects
 
 CORDONED = "cordoned"
@@ -31,16 +34,28 @@ def reserved_shares(request: Request, fleet: FleetView) -> Iterator[ReservedShar
     """
     for node, claims, inside in _own_bookings(request, fleet):
         if _is_active(claims[0], request.start) and not _is_last_resort(request, claims[0]):
-            yield ReservedShare(reserved_share(request, node, claims, inside), inside)
+            share = reserved_share(request, node, claims, inside)
+            if not _is_too_short(request, claims[0], inside):
+                yield ReservedShare(share, inside)
+                continue
+            yield from (ReservedShare(part, inside) for part in _lasting_parts(request, share, claims, fleet))
+            yield _outliving_share(request, node, claims, inside)
 
 
 def upcoming_shares(request: Request, fleet: FleetView) -> Iterator[ReservedShare]:
     """Yield the parts of nodes that are reserved for this job later on, as far as they are free from now on."""
     for node, claims, inside in _own_bookings(request, fleet):
         if not _is_active(claims[0], request.start) and not _is_last_resort(request, claims[0]):
-            adopted = inside._replace(end=None, tenant=None, adopted=True)
-            share = reserved_share(request, node, claims, adopted._replace(end=request.end))
-            yield ReservedShare(share.like(no_schedule=node.no_schedule), adopted)
+            yield _outliving_share(request, node, claims, inside)
+
+
+def _outliving_share(
+    request: Request, node: NodeView, claims: Sequence[Claim], inside: ReservationShare
+) -> ReservedShare:
+    """Return what the job could have of the reservation for its whole run, whenever the reservation ends."""
+    adopted = inside._replace(end=None, tenant=None, adopted=True)
+    share = reserved_share(request, node, claims, adopted._replace(end=request.end))
+    return ReservedShare(share.like(no_schedule=node.no_schedule), adopted)
 
 
 def unreserved_nodes(request: Request, fleet: FleetView) -> Iterator[ReservedShare]:
@@ -52,7 +67,49 @@ def unreserved_nodes(request: Request, fleet: FleetView) -> Iterator[ReservedSha
         vacant = node.with_claims({name: claim for name, claim in node.claims.items() if claim not in claims})
         for is_adopted, end in ((True, request.end), (False, inside.end)):
             view = vacant.over(replace(request, end=end)).like(claims=node.claims, timed=False, ending=False)
-            yield ReservedShare(view, inside._replace(end=None if is_adopted else end, tenant=None, adopted=is_adopted))
+            terms = inside._replace(end=None if is_adopted else end, tenant=None, adopted=is_adopted)
+            if is_adopted or not _is_too_short(request, claims[0], inside):
+                yield ReservedShare(view, terms)
+            else:
+                yield from (ReservedShare(part, terms) for part in _lasting_parts(request, view, claims, fleet))
+
+
+def list_short_bookings(request: Request, fleet: FleetView) -> list[Claim]:
+    """Return the bookings that end before the job would, and whose end it has not accepted."""
+    groups = _own_bookings(request, fleet)
+    return [claim for _, claims, inside in groups if _is_too_short(request, claims[0], inside) for claim in claims]
+
+
+def find_short_share(request: Request, fleet: FleetView) -> ReservationShare | None:
+    """Return an active reservation that the job stays out of because it could not finish there."""
+    for node, claims, inside in _own_bookings(request, fleet):
+        is_usable = _is_active(claims[0], request.start) and not _is_last_resort(request, claims[0])
+        is_short = is_usable and _is_too_short(request, claims[0], inside)
+        if is_short and next(_lasting_parts(request, node, claims, fleet), None) is None:
+            return inside
+    return None
+
+
+def _is_too_short(request: Request, booking: Claim, inside: ReservationShare) -> bool:
+    """Return True if the reservation ends before the job, and the job has not accepted that."""
+    if not (request.avoids_cut and names_projects(booking.holder)):
+        return False
+    has_waited = request.waited_in is not None and whole_milliseconds(booking.start or 0.0) <= request.waited_in
+    return (inside.shared or has_waited) and (inside.end or math.inf) < (request.end or math.inf)
+
+
+def _lasting_parts(request: Request, share: NodeView, claims: Sequence[Claim], fleet: FleetView) -> Iterator[NodeView]:
+    """Yield the parts of the share that abutting reservations hold for the job until it has finished."""
+    held = (booking for booking in fleet.held_for(request.holders) if booking.node == share.name)
+    later = [booking for booking in held if booking.overlaps(claims[0].end, request.end)]
+    booked = {device for claim in claims for device, _ in claim.devices} if request.want else set()
+    for devices in dict.fromkeys(tuple(each for each in other.devices if each[0] in booked) for other in later):
+        needs = claims[0]._replace(amounts=request.amounts, devices=devices)
+        if bool(devices) != bool(request.want) or (deadline(needs, later) or math.inf) < (request.end or math.inf):
+            continue
+        ids = () if share.board is None else share.board.ids
+        free = (min(units, dict(devices).get(name, 0)) for name, units in zip(ids, share.free_units, strict=True))
+        yield share.like(free_units=tuple(free))
 
 
 def _is_last_resort(request: Request, booking: Claim) -> bool:

@@ -246,6 +246,10 @@ def _reason_of(row: Row) -> str:
     """Return Slurm's name for the job's reason. One that Slurm does not have is shown unchanged."""
     if _is_held(row):
         return "JobHeldUser"
+    if row.get("closedBy") == "Maintenance":
+        return "ReqNodeNotAvail, Reserved for maintenance"
+    if row.get("closedBy") == "Reservation":
+        return "Reservation"
     if row["reason"] == NODE_UNAVAILABLE:
         return "ReqNodeNotAvail"
     return meaning_of("job", row["reason"]).slurm or row["reason"] or "None"
@@ -275,7 +279,7 @@ def _tasks_of(row: Row, array_state: str, reason: str, now: float) -> Iterator[S
         tasks = {ids[index - indexes[0]]: index}
         job = SlurmJob(row, state, [task["node"] or ""], started_at, elapsed, task["attempt"], task["exit"], tasks)
         yield job._replace(task_peak_bytes=task.get("peakMemoryBytes", 0))
-    if array["running"] and reason != "ProjectLimit" and not _is_held(row):
+    if array["running"] and reason != "ProjectLimit" and not (_is_held(row) or row.get("closedBy")):
         reason = "JobArrayTaskLimit" if array["running"] >= (array["concurrency"] or len(indexes)) else "Resources"
     for state in sorted(set(unstarted.values())):
         tasks = {ids[index - indexes[0]]: index for index in sorted(unstarted) if unstarted[index] == state}

@@ -38,7 +38,8 @@ def describe_position(backlog: Backlog, job: Job, request: Request, now: float) 
     nomination, fleet = turn.contender.nomination, backlog.view
     demand = turn.charges(fleet).expected([request] * (job.spec.gang_size or 1))
     obstacle = None if job.status.queue is None else job.status.queue.obstacle
-    resource = None if obstacle else turn.exceeded_limit(request, demand, fleet)
+    is_at_limit = job.status.queue is not None and job.status.queue.limit is not None
+    resource = None if obstacle and not is_at_limit else turn.exceeded_limit(request, demand, fleet)
     if resource:
         prospect = _describe_usage(turn, resource, demand[resource], request, fleet)
         prospect += turn.charges(fleet).explain(request)

@@ -494,6 +494,7 @@ def shape_of(
         state,
         (request.amounts, request.ports, request.devices, frozenset(request.labels.items()), request.pin),
         (request.selector, request.must_finish, job.spec.reservation),
+        bool(reservations) and (request.avoids_cut, job.spec.states_time_limit, status.waited_in_reservation),
         (job.spec.max_run_seconds, job.spec.stopped_by, job.spec.gang_size, job.spec.launch_tier),
         job.spec.preemptible and notice_seconds(job.spec),
         (request.exclusive, request.template, request.override_reservation, request.service, reservations),

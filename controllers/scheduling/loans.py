@@ -57,7 +57,10 @@ def list_loans(bookings: Iterable[Claim], fleet: FleetView) -> list[Claim]:
 
 def claim_inside(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy, turn: Turn | None) -> list[Claim]:
     """Return a job's claims if it could start in one of its reservations now, within its project's limits."""
-    members = place_all(requests, fleet, policy).members
+    # A job that could not finish in the reservation needs the node afterwards, when it may be held for another.
+    held = turn.held_claims() if turn is not None and requests[0].avoids_cut else []
+    with fleet.with_claims(held):
+        members = place_all(requests, fleet, policy).members
     if not members or (inside := members[0].inside) is None:
         return []
     if turn and turn.exceeded_limit(requests[0], turn.charges(fleet).expected(requests), fleet, inside=inside):

@@ -29,6 +29,7 @@ from rmctl.placement import (
     driver_label,
     permission_label,
 )
+from rmctl.placement.gang import member_request
 from rmctl.placement.request import ANY_VALUE, NO_FORBID, OWNER, SparePreference
 from rmctl.resources.agent_features import AGENT_FEATURES, BATCH, CONTAINER_OPTIONS, CONTROL, TRAFFIC
 from rmctl.resources.counted import counts_of
@@ -99,6 +100,7 @@ def request_for(
     second_chance: frozenset[str] = frozenset(),
     now: float | None = None,
     pin: str | None = None,
+    waited_in: float | None = None,
 ) -> Request:
     """Build the job's placement request, given the other jobs in both replicas of its bundle.
 
@@ -179,11 +181,28 @@ def request_for(
         service=spec.node_service,
         holders=names_as_holder(ref),
         reservation=named[0].reservation if named else None,
+        avoids_cut=spec.avoids_reservation_end,
+        waited_in=waited_in if spec.states_time_limit else None,
         must_finish=spec.runs_to_completion and not (spec.is_cron and spec.time_limit_seconds is None),
     )
     if fleet.proxy_targets and (stale := stale_ports.exclusions(request, fleet)):
         return replace(request, excluded={**request.excluded, **stale}, second_chance=second_chance.difference(stale))
     return request
+
+
+def requests_of(job: Job, fleet: FleetView, now: float) -> list[Request]:
+    """Build a waiting job's request without regard to its siblings, once for each member of its gang."""
+    status = job.status
+    refused = {refusal.node: refusal.reason for refusal in status.recent_refusals(now)}
+    waited_in = status.waited_in_reservation
+    request = request_for(
+        job.ref, job.spec, (), fleet, excluded=refused, now=now, pin=job.data_node, waited_in=waited_in
+    )
+    members = [member_request(request, number) for number in range(job.spec.gang_size or 1)]
+    if job.spec.gang_size is None or not request.separate:
+        return members
+    owners = frozenset(member.owner for member in members)
+    return [replace(member, separate=request.separate | owners) for member in members]
 
 
 def _split_by_role(siblings: Sequence[SiblingSpec], role: str) -> tuple[list[SiblingSpec], list[SiblingSpec]]:

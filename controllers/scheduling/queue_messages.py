@@ -21,7 +21,8 @@ def describe_queued(status: QueueStatus, project: str, limits: Mapping[str, floa
     The text is stored in a status, so it omits the position and the usage, which change whenever another job starts.
     """
     if status.limit is not None:
-        return describe_limit(project, status.limit, limits[status.limit])
+        limit = describe_limit(project, status.limit, limits[status.limit])
+        return limit if status.obstacle is None else f"{limit}; {status.obstacle}"
     notes = describe_victims(status) + describe_beyond_limit(status, project)
     if status.obstacle is not None:
         notes += f"; {status.obstacle}"

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rmctl.controllers.scheduling.backlog import Backlog
-from rmctl.controllers.scheduling.placement_requests import request_for, reservation_request
+from rmctl.controllers.scheduling.placement_requests import requests_of, reservation_request
 from rmctl.controllers.scheduling.turn import Turn
 from rmctl.placement import Claim, FleetView, PoolPolicy, Request, claim_for
 from rmctl.placement.filters import may_host_with_devices
@@ -25,28 +25,47 @@ class Rival(NamedTuple):
     requests: Sequence[Request]
     turn: Turn | None
     created_at: float
+    is_ahead: bool
+    """Whether it comes before the job in the queue."""
 
 
 def list_rivals(backlog: Backlog, job: Job, now: float) -> Iterator[Rival]:
     """Yield the entries that lack capacity, except the job's own reservations, and jobs that it would preempt."""
     preempts = backlog.policy is not None and backlog.policy.backfill
+    order = backlog.order(job, now)
     for other in backlog.list_unplaced(MAX_RIVALS_PER_SHAPE):
         if isinstance(other, Reservation):
             end = other.window(now)[1]
             if other.is_held_for(job.ref) or (end is not None and end <= now):
                 continue
-            request, size = reservation_request(other, now), other.spec.size
+            requests = [member_request(reservation_request(other, now), number) for number in range(other.spec.size)]
         elif other.uid == job.uid or (preempts and other.spec.preemptible and other.spec.priority < job.spec.priority):
             continue
         else:
-            refused = {refusal.node: refusal.reason for refusal in other.status.refusals}
-            request = request_for(
-                other.ref, other.spec, (), backlog.view, excluded=refused, now=now, pin=other.data_node
-            )
-            size = other.spec.gang_size or 1
-        yield Rival(
-            [member_request(request, number) for number in range(size)], backlog.turn(other, now), other.created_at
-        )
+            requests = requests_of(other, backlog.view, now)
+        is_ahead = backlog.order(other, now) < order
+        yield Rival(requests, backlog.turn(other, now), other.created_at, is_ahead)
+
+
+def claims_after(
+    bookings: Sequence[Claim], rivals: Sequence[Rival], fleet: FleetView, policy: PoolPolicy
+) -> list[Claim]:
+    """Return what the rivals ahead would take when these bookings end. With backfill, nominations hold that instead."""
+    ends = {booking.node: booking.end for booking in bookings if booking.end is not None}
+    claims: list[Claim] = []
+    with ExitStack() as stack:
+        nodes = filter(None, map(fleet.node, ends))
+        reservations = {booking.reservation for booking in bookings}
+        ending = (claim for node in nodes for claim in node.claims.values() if not claim.adopted)
+        stack.enter_context(fleet.without([claim.allocation for claim in ending if claim.reservation in reservations]))
+        for rival in (rival for rival in rivals if rival.is_ahead):
+            placed = _place(rival, fleet, policy)
+            stack.enter_context(fleet.with_claims(placed))
+            claims += (claim for claim in placed if claim.node in ends)
+    return [
+        claim._replace(start=ends[claim.node], end=None, reservation=None, inside=False, nominated=True)
+        for claim in claims
+    ]
 
 
 def would_take(rivals: Sequence[Rival], claim: Claim, fleet: FleetView, policy: PoolPolicy, now: float) -> bool:
@@ -73,7 +92,7 @@ def would_take(rivals: Sequence[Rival], claim: Claim, fleet: FleetView, policy: 
 
 
 def _place(rival: Rival, fleet: FleetView, policy: PoolPolicy) -> list[Claim]:
-    requests, turn, _ = rival
+    requests, turn, *_ = rival
     if turn is not None and turn.exceeded_limit(requests[0], turn.charges(fleet).expected(requests), fleet):
         return []
     members = zip(requests, place_all(requests, fleet, policy).members, strict=False)

@@ -167,4 +167,7 @@ def _may_host(request: Request, view: FleetView, name: str) -> bool:
 
 
 def _request_of(job: Job, view: FleetView, now: float) -> Request:
-    return request_for(job.ref, job.spec, (), view, now=now, pin=job.status.data_node)
+    status = job.status
+    return request_for(
+        job.ref, job.spec, (), view, now=now, pin=status.data_node, waited_in=status.waited_in_reservation
+    )

@@ -16,12 +16,12 @@ from rmctl.placement.node import Claim, NodeView
 from rmctl.placement.policy import PoolPolicy
 from rmctl.placement.provisioning import NoMachine, machine_for
 from rmctl.placement.request import Request, project_of, spoken
-from rmctl.placement.reservations import ReservedShare, reserved_shares
+from rmctl.placement.reservations import ReservedShare, find_short_share, reserved_shares
 from rmctl.placement.services import find_edge_port
 from rmctl.placement.wording import drained_at
 from rmctl.resources.instants import next_after, rfc3339
 from rmctl.resources.ports import find_overlap, is_range
-from rmctl.resources.records.allocation import holder_names
+from rmctl.resources.records.allocation import DRAINING, holder_names
 
 
 def launch_blocked_clause(request: Request, fleet: FleetView, policy: PoolPolicy) -> str:
@@ -68,6 +68,7 @@ class Gap(NamedTuple):
 
     end: float
     obstacle: str
+    is_drain: bool = False
 
 
 def find_gap(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> Gap | None:
@@ -79,7 +80,7 @@ def find_gap(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) 
         starts = {booking.start for booking in bookings_on(node) if booking.start is not None}
         candidates = [Gap(start, f"{node.name} is reserved from {rfc3339(start)}") for start in starts]
         if node.drain_at is not None:
-            candidates.append(Gap(node.drain_at, f"{node.name} {drained_at(node.drain_at)}"))
+            candidates.append(Gap(node.drain_at, f"{node.name} {drained_at(node.drain_at)}", is_drain=True))
         for gap in candidates:
             is_shorter = (first.start or math.inf) < gap.end < (first.end or math.inf)
             if is_shorter and may_host_with_devices(replace(first, end=gap.end), node):
@@ -90,11 +91,38 @@ def find_gap(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) 
     return None
 
 
-def describe_obstacle(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> str | None:
-    """Name the reservation or scheduled drain without which the job would fit."""
+class Obstacle(NamedTuple):
+    text: str
+    is_drain: bool = False
+
+
+def find_obstacle(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> Obstacle | None:
+    """Name the reservation that is too short for the job, or the reservation or drain without which it would fit."""
+    if short := describe_short_share(requests[0], fleet):
+        return Obstacle(short)
     if requests[0].must_finish and (gap := find_gap(requests, fleet, policy)):
-        return f"{gap.obstacle}, so it can start now only with a time limit that ends before then"
-    return _find_reserved_for_others(requests[0], fleet)
+        text = f"{gap.obstacle}, so it can start now only with a time limit that ends before then"
+        return Obstacle(text, gap.is_drain)
+    reserved = _find_reserved_for_others(requests[0], fleet)
+    return None if reserved is None else Obstacle(reserved)
+
+
+def describe_short_share(request: Request, fleet: FleetView) -> str | None:
+    share = find_short_share(request, fleet)
+    if share is None or share.end is None:
+        return None
+    owner = next(claim.owner for claim in fleet.held_for(request.holders) if claim.reservation == share.reservation)
+    name = owner if share.shared else share.name
+    return (
+        f"reservation {name} ends at {rfc3339(int(share.end))}, before the job's time is up; "
+        f"to use it even if the job is stopped then, submit the job with --reservation {name}"
+    )
+
+
+def is_closed_by_drain(request: Request, fleet: FleetView) -> bool:
+    """Return True if the job would fit on a node that is in maintenance."""
+    drained = (node for node in fleet.pool(request.pool) if DRAINING in node.no_schedule)
+    return any(may_host_with_devices(request, replace(node, no_schedule=(), drain_at=None)) for node in drained)
 
 
 def _find_reserved_for_others(request: Request, fleet: FleetView) -> str | None:
@@ -132,6 +160,8 @@ def reservation_clause(request: Request, fleet: FleetView, policy: PoolPolicy) -
 
     If neither applies, name a reservation that is in its way, if any.
     """
+    if short := describe_short_share(request, fleet):
+        return f"; {short}"
     for share in reserved_shares(request, fleet):
         rejection = rejection_in(share, request, fleet, policy)
         if rejection is not None:
@@ -140,8 +170,8 @@ def reservation_clause(request: Request, fleet: FleetView, policy: PoolPolicy) -
     claims = fleet.held_for(request.holders) if request.holders else ()
     upcoming = [(claim.start, claim.owner.rpartition("/")[2]) for claim in claims if claim.start and claim.start > now]
     if not upcoming:
-        obstacle = describe_obstacle([request], fleet, policy)
-        return "" if obstacle is None else f"; {obstacle}"
+        obstacle = find_obstacle([request], fleet, policy)
+        return "" if obstacle is None else f"; {obstacle.text}"
     start, name = min(upcoming)
     return f"; its reservation {name} starts at {rfc3339(start)}"
 

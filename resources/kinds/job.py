@@ -233,6 +233,17 @@ class JobSpec(EntryFields, Work, Spec):
         return self.requeue or self.preemptible
 
     @property
+    def avoids_reservation_end(self) -> bool:
+        """Whether a reservation's end would end the job for good, without its having named the reservation."""
+        is_final = self.runs_to_completion and self.requirements.on_runtime_failure == "drop" and not self.requeues
+        return is_final and self.reservation is None
+
+    @property
+    def states_time_limit(self) -> bool:
+        """Whether the job has a time limit that its owner has chosen, and which therefore says how long it needs."""
+        return self.time_limit_seconds not in (None, self.default_time_limit_seconds)
+
+    @property
     def shares_replica(self) -> bool:
         """Whether the job shares a network or a volume with its replica, and therefore runs on the replica's node."""
         return self.network is not None or bool(self.bundle_volumes)
@@ -466,6 +477,9 @@ class Launch(Frozen):
     """Whether the node was a hot spare, whose replacement is the launch."""
 
 
+ClosedBy = Literal["Reservation", "Maintenance"]
+
+
 class TakenFrom(Frozen):
     """The reservation that supplies a job's capacity."""
 
@@ -474,7 +488,8 @@ class TakenFrom(Frozen):
     uid: str
     """The UID of the reservation."""
     until: Instant | None = None
-    """When the reservation ends, and the job may have to leave. Unset if the job would have its capacity anyway."""
+    """When the job may have to leave: the end of the reservation, or of one that directly follows it with the same
+    devices. Unset if the job would have its capacity anyway."""
 
 
 class Run(Frozen):
@@ -873,6 +888,10 @@ class JobStatus(Status):
     """The sequence number of the latest move."""
     waiting_since: Instant | None = None
     """When the job started waiting for a node."""
+    waited_in_reservation: Instant | None = None
+    """The start of its project's latest reservation during which the job has had to wait."""
+    closed_by: ClosedBy | None = None
+    """What keeps a waiting job off a node, if that is not other jobs."""
     queue: QueueStatus | None = None
     """Set while the job is queued in a pool with `queue`, or is preempting jobs for its move or update."""
     preemption: PreemptionStatus | None = None

@@ -784,6 +784,8 @@ class EntryFields(Declared):
     reservation: Annotated[Text | None, Field(min_length=1), Use("nextStart", "revert")] = None
     """Wait for this reservation, and run on its nodes. It is NAME or PROJECT/NAME, and must be held for the job. Once
     it has ended, the job is placed like any other."""
+    default_time_limit_seconds: Annotated[TimeLimit | None, Use("live", "revert")] = None
+    """The pool's `maxTimeSeconds`, if the server filled it in as `timeLimitSeconds`. Set by the server."""
     pulled: Annotated[PulledImage | None, Use("restart", "revert")] = None
     """The digest that the entry's tag had moved to. A change rolls that digest out. Set by `rmctl apply --pull`, and
     kept by an apply that omits it."""

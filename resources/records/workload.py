@@ -72,6 +72,8 @@ class WorkloadRow(TypedDict):
     phase: str
     reason: str
     """The reason of the job's Ready condition, or the more specific `ProjectLimit` or `NodeUnavailable`."""
+    closedBy: NotRequired[str]
+    """`Reservation` or `Maintenance`, if that is what a waiting job is waiting for."""
     finite: bool
     """False for a service or a cron job."""
     verdict: str

@@ -166,7 +166,7 @@ def _row(tx: Tx, job: Job, submitter: Submitter, filters: Filters) -> WorkloadRo
         started_at, ended_at, node = last.at - last.ran_seconds, last.at, last.node
     elif has_ended:
         ended_at = (status.tasks and status.tasks.updated_at) or (ready and ready.last_transition_time) or None
-    return {
+    row: WorkloadRow = {
         "id": submitter.id,
         "project": "" if is_anonymous else job.project,
         "name": "" if is_anonymous else job.name,
@@ -196,6 +196,9 @@ def _row(tx: Tx, job: Job, submitter: Submitter, filters: Filters) -> WorkloadRo
         "tasks": _tasks(tx, job, submitter, filters),
         "details": _details(tx, job) if submitter.is_accessible else None,
     }
+    if status.closed_by is not None:
+        row["closedBy"] = status.closed_by
+    return row
 
 
 def _time_limit_seconds(job: Job) -> float | None:

@@ -36,7 +36,7 @@ def with_defaults(caller: Caller, ref: Ref, document: Document, spec: Spec | Non
 def _defaults(entry: JobEntry, given: Document, queue: QueuePolicy) -> Document:
     defaults: Document = {}
     if entry.time_limit_seconds is None and queue.max_time_seconds is not None:
-        defaults["timeLimitSeconds"] = queue.max_time_seconds
+        defaults["timeLimitSeconds"] = defaults["defaultTimeLimitSeconds"] = queue.max_time_seconds
     requested = entry.requirements
     if not (requested.required_memory_mib or entry.exclusive) and queue.memory_mib_per_vcpu is not None:
         vcpu = max(

@@ -12,10 +12,13 @@ from rmctl.api.http.services import Caller
 from rmctl.api.http.write_rules.references import References
 from rmctl.api.http.write_rules.selector_keys import warn_of_unknown_keys
 from rmctl.controllers.admission.gpu_selection import count_gpus
+from rmctl.controllers.scheduling.conversions import claim_of
+from rmctl.placement.deadline import deadline
 from rmctl.resources.durations import HOUR, format_duration
-from rmctl.resources.instants import rfc3339
+from rmctl.resources.instants import earliest, rfc3339
 from rmctl.resources.intervals import overlap
 from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.kinds.job_entry import JobEntry
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation, ReservationSpec, ReservationStatus, name_within, ref_within
 from rmctl.resources.names import JobKey, Ref
@@ -182,7 +185,10 @@ def _check_entry(tx: Tx, ref: Ref, spec: BundleSpec, index: int, live: ManagedRe
     held = [each for each in _list_current(tx, spec.pool) if any(map(each.is_held_for, jobs))]
     if entry.reservation is None:
         usable = [each for each in held if count_gpus(entry.requirements) or not each.spec.gpus]
-        usable = [each for each in usable if each.window(tx.now)[0] <= tx.now]
+        latest = tx.now + (entry.time_limit_seconds or 0.0)
+        usable = [each for each in usable if each.window(tx.now)[0] <= latest]
+        if _is_final(entry):  # it stays out of a colleague's reservation that would stop it
+            usable = [each for each in usable if each.project == ref.project]
     else:
         usable = [each for each in held if each.ref == ref_within(ref.project, entry.reservation)]
         was_named = live is not None and any(other.reservation == entry.reservation for other in live.spec.jobs)
@@ -190,12 +196,25 @@ def _check_entry(tx: Tx, ref: Ref, spec: BundleSpec, index: int, live: ManagedRe
             names = ", ".join(name_within(ref.project, each.ref) for each in held) or "none"
             problem = f'{quoted(entry.reservation)} is not held for this job in pool "{spec.pool}"; it can use {names}'
             raise invalid([FieldError(f"spec.jobs[{index}].reservation", problem)], ref)
+    if live is not None or not usable:
+        return []
     warnings = []
-    for reservation in usable if live is None else ():
+    bookings = [claim_of(booked) for each in held for booked in ledger.list_allocations(tx, uid=each.uid)]
+    for reservation in usable:
         start, end = reservation.window(tx.now)
-        if end is not None and end < max(start, tx.now) + (entry.time_limit_seconds or math.inf):
-            warnings.append(
-                f"{reservation.ref} ends at {rfc3339(int(end))}; if the job depends on it, and other work is booked or "
-                "waiting for the node, it is stopped then"
-            )
+        if own := [booking for booking in bookings if booking.reservation == reservation.uid]:
+            last = earliest(deadline(booking, bookings) for booking in own)
+        else:
+            last = end
+        if end is None or last is None or last >= max(start, tx.now) + (entry.time_limit_seconds or math.inf):
+            continue
+        subject = f"{reservation.ref} ends" if last <= end else f"{reservation.ref} and what directly follows it end"
+        warnings.append(
+            f"{subject} at {rfc3339(int(last))}; if the job depends on it, and other work is booked or "
+            "waiting for the node, it is stopped then"
+        )
     return warnings
+
+
+def _is_final(entry: JobEntry) -> bool:
+    return entry.requirements.on_runtime_failure == "drop" and not (entry.requeue or entry.preemptible)

@@ -20,7 +20,7 @@ from rmctl.controllers.kinds.job.gang import attempts as gang
 from rmctl.controllers.kinds.job.gate import flaps, permits
 from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.moves import progress as moves
-from rmctl.controllers.kinds.job.place import launches, member_turns, queueing, tenure
+from rmctl.controllers.kinds.job.place import launches, member_turns, queueing, reservation_waits, tenure
 from rmctl.controllers.kinds.job.replace import (
     adoption,
     control,
@@ -55,6 +55,7 @@ ACCEPT: Stage = (
     kept_spec.drop_if_unusable,
     # Before any step asks the gate.
     flaps.track,
+    reservation_waits.record_earlier_wait,
     # Before the exit is handled, because a request that was accepted overrides an exit that has been reported since.
     control.carry_out_requests,
     end_time.stop_when_reached,
@@ -168,6 +169,7 @@ SETTLE: Stage = (
     preemption.record_terms,
     preemption.report_loans,
     queueing.keep_nomination,
+    reservation_waits.report,
     # After the last step that changes the phase, because these compare the final status with the stored one.
     colocation.notify_partners,
     gang.notify_members,

@@ -18,12 +18,11 @@ from rmctl.controllers.runtime.decision import Decision
 from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.controllers.scheduling.conversions import claim_of
 from rmctl.controllers.scheduling.loans import claim_inside, list_loans
-from rmctl.controllers.scheduling.placement_requests import owner_of, request_for
+from rmctl.controllers.scheduling.placement_requests import owner_of, requests_of
 from rmctl.placement import FleetView, Request
 from rmctl.placement.explain.explanation import rejection_in
-from rmctl.placement.gang import member_request
 from rmctl.placement.rebooking import preempt
-from rmctl.placement.reservations import reserved_shares
+from rmctl.placement.reservations import find_short_share, reserved_shares
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.reservation import Reservation, ReservationStatus
 from rmctl.resources.model import updated
@@ -95,7 +94,7 @@ def _assess(
     fleet = context.fleet
     with fleet.without([loan.allocation.id for loan in loans]):
         admitted = _admit(resource, queued, context)
-        own = (each for each in queued if _requests(each.job, context)[0].reservation in (None, resource.uid))
+        own = (each for each in queued if _wants(resource, _requests(each.job, context)[0], fleet))
         misfit = None if admitted else next(own, None)
         problem = None if misfit is None else _describe_misfit(resource, misfit, context)
     needed = _find_needed(resource, admitted, loans, context) if admitted and loans else []
@@ -112,6 +111,11 @@ def _assess(
     return Availability(
         bool(admitted), tuple(Amend(each, changed(each, ends_at=context.now)) for each in recalled), problem
     )
+
+
+def _wants(resource: Reservation, request: Request, fleet: FleetView) -> bool:
+    """A job that stays out because it could not finish in time says so itself."""
+    return request.reservation in (None, resource.uid) and find_short_share(request, fleet) is None
 
 
 def _admit(resource: Reservation, queued: Sequence[WaitingJob], context: PlacerContext) -> list[WaitingJob]:
@@ -154,13 +158,7 @@ def _describe_misfit(resource: Reservation, waiting: WaitingJob, context: Placer
 
 
 def _requests(job: Job, context: PlacerContext) -> list[Request]:
-    refused = {refusal.node: refusal.reason for refusal in job.status.recent_refusals(context.now)}
-    request = request_for(job.ref, job.spec, (), context.fleet, excluded=refused, now=context.now, pin=job.data_node)
-    members = [member_request(request, number) for number in range(job.spec.gang_size or 1)]
-    if job.spec.gang_size is None or not request.separate:
-        return members
-    owners = frozenset(member.owner for member in members)
-    return [replace(member, separate=request.separate | owners) for member in members]
+    return requests_of(job, context.fleet, context.now)
 
 
 def _is_due(loan: Loan, now: float) -> bool:

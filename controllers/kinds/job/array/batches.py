@@ -8,13 +8,16 @@ from collections import deque
 from rmctl.controllers.fleet.changes import Prolong
 from rmctl.controllers.kinds.job.array.state import ArrayState
 from rmctl.controllers.kinds.job.array.view import MAX_BATCH_TASKS
-from rmctl.controllers.kinds.job.core.conversions import gpu_index_on
+from rmctl.controllers.kinds.job.core.conversions import deadline_of, gpu_index_on, placement_request
+from rmctl.controllers.kinds.job.place import reservation_waits
 from rmctl.controllers.kinds.job.start import addresses
 from rmctl.controllers.providers.slot_commands import SlotCommand
 from rmctl.controllers.scheduling import placement_requests
+from rmctl.placement.reservations import list_short_bookings
 from rmctl.resources.instants import is_new
 from rmctl.resources.kinds.job_fields.parameters import parameter_text
 from rmctl.resources.names import Ref
+from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.machine import are_planned
 from rmctl.resources.records.task_report import Task, TaskBatch
 from rmctl.resources.records.task_rows import MAX_STORED_OUTPUTS, Slot, TaskAttempt, TaskRow
@@ -88,6 +91,8 @@ def refill_slots(array: ArrayState, dispenser: Dispenser) -> None:
     idle = [slot for slot in array.slots.values() if slot.state == "open" and not slot.attempts]
     if not idle:
         return
+    if array.pending:  # the tasks that follow have waited for these slots
+        array.builder = reservation_waits.record_wait(array.builder)
     active = sum(slot.state in ("placed", "open") for slot in array.slots.values())
     fair_share = math.ceil(array.pending / active)
     max_size = _max_batch_size(array)
@@ -109,7 +114,21 @@ def refill_slots(array: ArrayState, dispenser: Dispenser) -> None:
 
 
 def _must_close(array: ArrayState, slot: Slot) -> bool:
-    return not array.may_assign or slot.version != array.version or slot.instance in array.view.yielding
+    if not array.may_assign or slot.version != array.version or slot.instance in array.view.yielding:
+        return True
+    return _would_cut_next_task(array, array.allocations.get(slot.instance))
+
+
+def _would_cut_next_task(array: ArrayState, allocation: Allocation | None) -> bool:
+    """A slot in a reservation takes another task only on the terms on which a new slot could enter it."""
+    builder = array.builder
+    if allocation is None or not (allocation.is_reserved and array.job.spec.avoids_reservation_end):
+        return False
+    fleet = builder.view.fleet
+    request = placement_request(array.job, builder.status, builder.view, fleet, now=builder.now)
+    short = list_short_bookings(request, fleet)
+    is_short = any(booking.reservation == allocation.inside for booking in short)
+    return is_short and (deadline_of(builder, allocation) or math.inf) < (request.end or math.inf)
 
 
 def _max_batch_size(array: ArrayState) -> int:

@@ -11,7 +11,7 @@ from rmctl.controllers.kinds.job.array.view import ArrayView
 from rmctl.controllers.kinds.job.core import causes, restart_fields
 from rmctl.controllers.kinds.job.core.restart_policy import with_new_run, without_failures
 from rmctl.controllers.kinds.job.core.transitions import to_pending_without_verdict
-from rmctl.controllers.kinds.job.place import tenure
+from rmctl.controllers.kinds.job.place import reservation_waits, tenure
 from rmctl.controllers.kinds.job.replace import end_time, preemption
 from rmctl.controllers.kinds.job.replace.control import enforce_cancellation
 from rmctl.controllers.runtime.decision import Decision, Facts
@@ -35,6 +35,7 @@ def decide(job: Job, view: ArrayView, facts: Facts) -> Decision:
     if (amendment := tenure.amend(array.builder, in_use)) is not None:
         return amendment
     adopt_spec(array)
+    array.builder = reservation_waits.record_earlier_wait(array.builder)
     lost_slots.keep_or_give_up(array)
     endings.stop_abandoned_slots(array)
     endings.settle_effects(array)
@@ -51,6 +52,7 @@ def decide(job: Job, view: ArrayView, facts: Facts) -> Decision:
     batches.start_slots(array, dispenser)
     endings.yield_late_slots(array)
     control.update_time_limit(array)
+    array.builder = reservation_waits.report_if_waiting(array.builder, is_waiting=array.needs_slots)
     report.report(array)
     array.builder = causes.report(array.builder)
     array.builder = preemption.report_loans_among(array.builder, array.allocations.values())

@@ -13,12 +13,16 @@ from rmctl.controllers.kinds.job.core.view import JobView
 from rmctl.controllers.messages import counted, refused_start
 from rmctl.controllers.scheduling import placement_requests
 from rmctl.controllers.scheduling.charges import is_charged_whole
+from rmctl.controllers.scheduling.conversions import claim_of
 from rmctl.controllers.scheduling.loans import earliest_return
 from rmctl.placement import FleetView, NodeView, Placed, Request, driver_label
+from rmctl.placement.deadline import deadline
 from rmctl.placement.loans import find_booking
 from rmctl.resources.agent_features import BATCH
 from rmctl.resources.devices import Booking
+from rmctl.resources.instants import earliest
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, Refusal, TakenFrom
+from rmctl.resources.kinds.reservation import names_as_holder
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation, Tenure
 from rmctl.resources.records.event import Event
@@ -34,6 +38,7 @@ RECORDED_FIELDS = {
     "launches",
     "resuming",
     "retry",
+    "waited_in_reservation",
 }
 """The status fields that are recorded with a scheduling decision, so that it can be replayed."""
 SPARE_WOULD_BE_REPLACED = "taking a hot spare would launch an instance for an unproven version"
@@ -73,6 +78,7 @@ def placement_request(
         second_chance=_second_chances(job, status, view, refusals, now) - lost.keys(),
         now=now,
         pin=status.data_node or job.spec.data_node or _data_of_group(job, view) or view.awaiting_node,
+        waited_in=status.waited_in_reservation,
     )
     if job.spec.preemptible:
         request = changed(request, returns_by=earliest_return(job.spec, now, view.protected_until))
@@ -192,7 +198,21 @@ def reservation_around(builder: DecisionBuilder, allocation: Allocation) -> Take
     name = "" if recorded is None else recorded.name
     if booking is not None:
         name = booking.owner.rpartition("/")[2]
-    return TakenFrom(name=name, uid=allocation.inside, until=allocation.reserved_until)
+    return TakenFrom(name=name, uid=allocation.inside, until=deadline_of(builder, allocation))
+
+
+def deadline_of(builder: DecisionBuilder, allocation: Allocation) -> float | None:
+    """Return when the job has to leave unless nothing else needs its capacity. A gang has to leave as a whole."""
+    if allocation.reserved_until is None:
+        return None
+    fleet = builder.view.fleet
+    job = builder.job
+    members = (other for other in builder.view.siblings if job.spec.gang_size and other.job.entry == job.spec.entry)
+    members = (other for other in members if other.job.spec.role == job.spec.role)
+    others = (claim for member in members for claim in fleet.claims_of(member.job.owner))
+    reserved = (claim for claim in others if claim.inside and not (claim.adopted or claim.borrowed))
+    bookings = fleet.held_for(names_as_holder(job.ref))
+    return earliest(deadline(claim, bookings) for claim in (claim_of(allocation), *reserved))
 
 
 def tenure_of(placed: Placed, own_end: float | None) -> tuple[Tenure | None, float | None]:

@@ -226,7 +226,7 @@ class JobView:
     reservations: Sequence[Reservation] = ()
     """The reservations that are held for the job."""
     rivals: Sequence[Rival] = ()
-    """The work that is waiting for capacity. Read only while the job depends on a reservation that will end."""
+    """The work that is waiting for capacity. Read only while the job may depend on a reservation that will end."""
     lenders: Sequence[str] = ()
     """The uids of the reservations whose idle capacity the job may borrow."""
     protected_until: float | None = None
@@ -313,6 +313,8 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
         if allocation.reserved_until is not None:
             own = changed(own, rivals=reader.rivals(job))
             break
+    else:
+        own = _with_rivals_if_entering(job, own, reader)
     if job.status.survivor is not None or (has_kept_spec and job.status.restored_generation):
         own = changed(own, awaits_resume=reader.awaits_resume())
     migrations = reader.migrations(job)
@@ -350,6 +352,14 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
         is_placed_early=bool(job.spec.after) and _is_placed_early(job, siblings, reader),
         essential_peers=_observe_essential_peers(job, own, siblings, reader),
     )
+
+
+def _with_rivals_if_entering(job: Job, view: JobView, reader: FleetReader) -> JobView:
+    """Without backfill, no nomination shows who gets the capacity after a reservation that the job might outlive."""
+    if not (job.spec.avoids_reservation_end and job.status.node is None and reader.reservations_for(job)):
+        return view
+    turn = reader.turn(job)
+    return view if turn is not None and turn.policy.backfill else changed(view, rivals=reader.rivals(job))
 
 
 def _with_volumes(job: Job, view: JobView, siblings: Sequence[Job], reader: FleetReader) -> JobView:

@@ -124,7 +124,7 @@ def _member(leader: DecisionBuilder, job: Job, rejected: JobStatus | None) -> Me
     owner = owner_of(job.ref)
     everyone = (Sibling(leader.job.ref, SiblingSpec(leader.job.ref, leader.job.spec)), *view.siblings)
     status = queue_fields.assume_failed_attempts(job.status, leader.status.plans)
-    status = updated(status, refusals=leader.status.refusals)
+    status = updated(status, refusals=leader.status.refusals, waited_in_reservation=leader.status.waited_in_reservation)
     if status.excluded_cause != "refused":
         status = updated(status, **{field: rejected and getattr(rejected, field) for field in NO_EXCLUSION})
     nodes = filter(None, map(view.fleet.node, view.fleet.nodes_of(owner)))

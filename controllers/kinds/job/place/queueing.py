@@ -9,6 +9,7 @@ from functools import cache, partial
 from typing import NamedTuple
 
 from rmctl.controllers.kinds.job.core import queue_fields, restart_fields
+from rmctl.controllers.kinds.job.core.conversions import placement_request
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.messages import describe_refusals
 from rmctl.controllers.kinds.job.core.restart_policy import known_refusals
@@ -23,10 +24,12 @@ from rmctl.controllers.scheduling.queue_messages import (
     describe_victims,
     victims_of,
 )
+from rmctl.controllers.scheduling.rivals import claims_after
 from rmctl.controllers.scheduling.schedule import Granted, NoFit
 from rmctl.controllers.scheduling.turn import TooLarge
 from rmctl.placement import Claim, FleetView, Request
-from rmctl.placement.explain.explanation import describe_obstacle
+from rmctl.placement.explain.explanation import describe_short_share, find_obstacle
+from rmctl.placement.reservations import list_short_bookings
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.job_fields.preemption import PREEMPTIBLE_PRIORITY
 from rmctl.resources.kinds.pool_queue import Nomination, QueueStatus
@@ -76,7 +79,9 @@ def held_claims(builder: DecisionBuilder) -> list[Claim]:
     queue, or two co-located jobs could take turns keeping each other on their node.
     """
     turn = builder.view.turn
-    if turn is None or not turn.ahead:
+    if turn is None or not turn.policy.backfill:
+        return _claims_after_reservations(builder)
+    if not turn.ahead:
         return []
     if builder.job.spec.preemptible or builder.status.preemption is not None:
         return turn.held_claims()
@@ -85,6 +90,17 @@ def held_claims(builder: DecisionBuilder) -> list[Claim]:
     is_restarting = bool(builder.ended_allocations) and builder.job.status.waiting_since is None
     is_following = any(builder.view.fleet.nodes_of(sibling.job.owner) for sibling in builder.colocated)
     return [] if is_restarting or is_following else turn.held_claims()
+
+
+def _claims_after_reservations(builder: DecisionBuilder) -> list[Claim]:
+    """A job must not get ahead of the queue by entering a reservation in its last minute, and outliving it."""
+    view = builder.view
+    if view.pool is None or not (view.rivals and builder.job.spec.avoids_reservation_end):
+        return []
+    request = placement_request(builder.job, builder.status, view, view.fleet, now=builder.now)
+    return claims_after(
+        list_short_bookings(request, view.fleet), view.rivals, view.fleet, view.provisioner(view.pool).policy
+    )
 
 
 def check(
@@ -124,13 +140,16 @@ def check(
         return verdict
     if awaits_recall(requests, fleet, policy, turn):
         return QueueStatus(obstacle="the jobs that have borrowed from its reservation must stop first")
-    if verdict.limit is not None or victims_of(verdict):
+    if victims_of(verdict):
         return verdict
+    if verdict.limit is not None:
+        return updated(verdict, obstacle=describe_short_share(requests[0], fleet))
     index = fleet.index(requests[0].pool)
     if not (index.timed or index.irregular):
         return verdict
     with fleet.with_claims(turn.held_claims()):
-        return updated(verdict, obstacle=describe_obstacle(requests, fleet, policy))
+        obstacle = find_obstacle(requests, fleet, policy)
+    return verdict if obstacle is None else updated(verdict, obstacle=obstacle.text)
 
 
 def preempt_for_slots(

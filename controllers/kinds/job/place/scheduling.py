@@ -133,8 +133,7 @@ def _member_inputs(candidate: Candidate, ask: Ask) -> Document:
     """Return what `controllers/planning/replay.py` needs, besides the logs, to rebuild the ask."""
     status = candidate.builder.status
     unset = set() if status.resuming else {"resuming"}
-    if status.retry is None:
-        unset |= {"retry"}
+    unset |= {name for name in ("retry", "waited_in_reservation") if getattr(status, name) is None}
     recorded = status.model_dump(mode="json", include=RECORDED_FIELDS, exclude=unset)
     loan: Document = {"returns_by": ask.request.returns_by} if candidate.builder.job.spec.preemptible else {}
     if ask.request.lenders:

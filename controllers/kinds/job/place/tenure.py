@@ -97,7 +97,7 @@ def _amended(builder: DecisionBuilder, allocation: Allocation) -> Allocation:
     if (until <= builder.now or is_extended) and (amended := _placed_again(builder, allocation, node)):
         return amended if until <= builder.now or amended.outlasts(allocation) else allocation
     # A service has no end of its own, so it would keep the capacity from ever being booked again.
-    is_cut_short = builder.job.spec.runs_to_completion and outlasts_reservation(builder, allocation)
+    is_cut_short = builder.job.spec.runs_to_completion and outlasts(builder, until)
     # The owner of a shared reservation must not be able to stop a colleague's job by shortening it.
     is_guest = booking is not None and project_of(booking.owner) != builder.job.project
     if (is_cut_short or is_guest) and builder.now < until and may_outlive(builder, allocation):
@@ -120,8 +120,7 @@ def may_outlive(builder: DecisionBuilder, allocation: Allocation) -> bool:
     return unreserved is not None and unreserved.inside is None and unreserved.tenure is None
 
 
-def outlasts_reservation(builder: DecisionBuilder, allocation: Allocation) -> bool:
-    until = allocation.reserved_until
+def outlasts(builder: DecisionBuilder, until: float | None) -> bool:
     return until is not None and until < (_own_end(builder) or math.inf)
 
 
@@ -169,6 +168,7 @@ def _placed_again(builder: DecisionBuilder, allocation: Allocation, node: NodeVi
             placement_request(job, builder.status, view, fleet, now=builder.now),
             pin=node.name,
             reservation=None,
+            avoids_cut=False,
             excluded={},
             amounts=claim.amounts,
             room=None,

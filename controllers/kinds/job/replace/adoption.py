@@ -163,7 +163,7 @@ def _place(builder: DecisionBuilder, row: Instance, stamp: StartStamp) -> Placed
         request = placement_request(builder.job, status, view, fleet, builder.facts.excluded, now=builder.now)
         if request.pin not in (None, row.node):
             return None
-        ask = Ask(changed(request, pin=row.node, resumes=True), builder.job.uid)
+        ask = Ask(changed(request, pin=row.node, resumes=True, avoids_cut=False), builder.job.uid)
         result = schedule([ask], fleet, view.provisioner(view.pool))
     if isinstance(result, NoFit) or len(result.placed.devices) != len(stamp.devices):
         return None

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from rmctl.controllers.kinds.job.core import effects, exits
+from rmctl.controllers.kinds.job.core.conversions import deadline_of
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.core.instances import NotStarted, Running, StartSent, StartUnknown
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.place import tenure
 from rmctl.controllers.kinds.job.stop.stopping import KILL_GRACE_SECONDS
 from rmctl.controllers.workloads.disruption.policy import Request
-from rmctl.resources.kinds.reservation import is_holder
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
+from rmctl.resources.values import changed
 
 
 def leave_ended_reservation(builder: DecisionBuilder) -> DecisionBuilder:
@@ -20,7 +21,8 @@ def leave_ended_reservation(builder: DecisionBuilder) -> DecisionBuilder:
     if allocation is None or not allocation.must_vacate(builder.now):
         return builder
     reservation = builder.status.reservation
-    end = "has ended" if reservation is None or reservation.until == allocation.ends_at else "was preempted"
+    is_on_time = reservation is None or reservation.until in (allocation.ends_at, deadline_of(builder, allocation))
+    end = "has ended" if is_on_time else "was preempted"
     reason = f"its reservation {end}, so it is leaving {allocation.node}"
     preempted = exits.unreported(builder, allocation.node, "preempted", reason)
     return gate.end_instance(builder, Request("eviction"), successor=preempted).builder
@@ -32,22 +34,18 @@ def warn_of_reservation_end(builder: DecisionBuilder) -> DecisionBuilder:
     if warning is None or not isinstance(builder.wanted_state, Running):
         return builder
     allocation = live_allocation(builder)
-    if allocation is None or allocation.ends_at is None or not tenure.outlasts_reservation(builder, allocation):
+    until = None if allocation is None else deadline_of(builder, allocation)
+    if allocation is None or until is None or not tenure.outlasts(builder, until):
         return builder
-    due = allocation.ends_at - warning.seconds
+    due = until - warning.seconds
     if due <= (builder.status.started_at or builder.now):  # it may have no handler yet, so the stop warns it instead
         return builder
     if builder.now < due:
         return builder.requeue_at(due)
-    effect = effects.warning(builder.job, allocation)
-    if effect.key in builder.view.effects or _is_followed_by_own_booking(builder, allocation):
+    effect = effects.warning(builder.job, changed(allocation, ends_at=until))
+    if effect.key in builder.view.effects or tenure.may_outlive(builder, allocation):
         return builder
-    return builder if tenure.may_outlive(builder, allocation) else builder.adding(effects=(effect,))
-
-
-def _is_followed_by_own_booking(builder: DecisionBuilder, allocation: Allocation) -> bool:
-    following = tenure.find_lenders(builder, allocation)
-    return bool(following) and is_holder(builder.job.ref, following[0].holder)
+    return builder.adding(effects=(effect,))
 
 
 def leave_failed_machine(builder: DecisionBuilder) -> DecisionBuilder:
