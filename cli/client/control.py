@@ -94,7 +94,7 @@ def set_time_limit(session: Session, job: Target, seconds: float) -> None:
                 _warn_of_reservation_end(session, status(affected[0]), seconds)
                 return
     problem = f"the time limit of {format_duration(seconds)} is stored, but is not in force for {job}"
-    raise CliError(f"{problem}: {obstacle}", hint=session.command("describe", job))
+    raise CliError(f"{problem}: {session.for_reader(obstacle)}", hint=session.command("describe", job))
 
 
 def _warn_of_reservation_end(session: Session, state: Document, seconds: float) -> None:
@@ -102,7 +102,8 @@ def _warn_of_reservation_end(session: Session, state: Document, seconds: float) 
     until = reservation.get("until")
     if until and state.get("startedAt") and timestamp(until) < timestamp(state["startedAt"]) + seconds:
         extend = session.command("extend", f"reservation/{reservation['name']}", "DURATION")
-        warn(f"the job must stop earlier, at {until}, when other work needs the node; its reservation needs `{extend}`")
+        problem = f"the job must stop earlier, at {until}, when other work needs the node"
+        warn(session.for_reader(f"{problem}; its reservation needs `{extend}`"))
 
 
 def _advise_longer_retry(session: Session, bundle: Target) -> str:

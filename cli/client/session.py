@@ -13,8 +13,9 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.kinds import JOB, KindName, resolve_kind
 from rmctl.cli.client.transport.address import NO_SERVER, ServerAddress, default_address, parse_addresses
 from rmctl.cli.client.transport.contexts import CREDENTIAL_ENV_VARS, Context, find_context
-from rmctl.cli.errors import ApiStatusError, Stalled, UsageError, WaitTimedOut
+from rmctl.cli.errors import ApiStatusError, CliError, Stalled, UsageError, WaitTimedOut
 from rmctl.cli.flags import Flags
+from rmctl.cli.output.server_text import for_reader
 from rmctl.cli.output.terminal import use_utf8
 from rmctl.resources.names import label_problem
 
@@ -44,6 +45,10 @@ class Session:
             self.client.close()
         if isinstance(error, ApiStatusError | Stalled | WaitTimedOut):
             error.message, error.hint = self.scope_message(error.message), self.scope_commands(error.hint)
+        if isinstance(error, CliError) and self._is_member:
+            from rmctl.resources.permitted_commands import for_member, permitted_step
+
+            error.hint = for_member(permitted_step(error.hint, is_member=True))
 
     @cached_property
     def context(self) -> Context:
@@ -112,7 +117,15 @@ class Session:
 
     def scope_message(self, message: str, project: str = "") -> str:
         """Like `scope_commands`, but only within backticks, since a server's message may quote a user's text."""
-        return self.scope_commands(message, project, "`rmctl ")
+        return self.scope_commands(self.for_reader(message), project, "`rmctl ")
+
+    def for_reader(self, message: str) -> str:
+        """Put a server's message in the user's time zone, and say which of its commands are not for a member."""
+        return for_reader(message, is_member=self._is_member)
+
+    @property
+    def _is_member(self) -> bool:
+        return "client" in vars(self) and self.client.server.knows_member
 
     @property
     def _context_flag(self) -> tuple[str, ...]:

@@ -97,7 +97,7 @@ def why(
         if index:
             out()
         if report.get("cause"):
-            out(safe(str(report["cause"])))
+            out(safe(session.for_reader(str(report["cause"]))))
         out(safe(session.scope_message(str(report.get("sentence") or ""))))
         if report.get("sections"):
             out()
@@ -156,7 +156,8 @@ def _print_resource(session: Session, target: Target, summary: Summary, report: 
     generation = f"{meta.get('generation', 0)}, observed {status(document).get('observedGeneration', 0)}"
     out(safe(first_line(summary)))
     out()
-    out_lines(grid(_pairs(report.get("facts") or summary.facts) or [("Generation", generation)]))
+    facts = [{**fact, "text": session.for_reader(fact["text"])} for fact in report.get("facts") or summary.facts]
+    out_lines(grid(_pairs(facts) or [("Generation", generation)]))
     _section("Labels", [safe(f"{key}={value}") for key, value in sorted((meta.get("labels") or {}).items())])
     _print_sections(session, [section for section in details if section["id"] != "children"])
     condition_lines = table_lines([_condition_cells(condition, clock) for condition in conditions(document)])
@@ -206,9 +207,15 @@ def _condition_cells(condition: Document, clock: ReferenceClock) -> tuple[str, .
 
 def _print_sections(session: Session, sections: Iterable[Document]) -> None:
     for section in sections:
-        lines = _aligned(section.get("rows") or ())
+        lines = _aligned([_for_reader(session, row) for row in section.get("rows") or ()])
         scoped = [line if line.startswith(OUTPUT_GUTTER) else session.scope_commands(line) for line in lines]
         _section(safe(section.get("title", "")), scoped)
+
+
+def _for_reader(session: Session, row: Any) -> Any:
+    if isinstance(row, list):
+        return [session.for_reader(str(cell)) for cell in row]
+    return row if str(row).startswith(OUTPUT_GUTTER) else session.for_reader(str(row))
 
 
 def _section(heading: str, escaped_lines: Sequence[str]) -> None:

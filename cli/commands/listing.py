@@ -14,7 +14,7 @@ from rmctl.cli.client.fetching import (
     served_kinds,
 )
 from rmctl.cli.client.incidents import Explained, explain_problems
-from rmctl.cli.client.kinds import ALL_KINDS_ALIASES, SERVERS, find_kind
+from rmctl.cli.client.kinds import ALL_KINDS_ALIASES, JOB, RESERVATION, SERVERS, find_kind
 from rmctl.cli.client.projects import all_projects_with_name_error, other_projects_query, report_other_projects
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, targets
@@ -82,10 +82,11 @@ def list_resources(
     sent = (query | {"omitSettled": "true"}) if problems else query  # older servers ignore it
     if output_format in ("", "wide"):
         results = fetch_summaries(session, requested, sent, full_objects=bool(output_format or sort_by))
-        if all_projects and not (query or problems or sort_by) and _is_workload(session, requested):
+        is_plain = all_projects and not (query or problems or sort_by)
+        if is_plain and _is_workload(session, requested, wants_resources=everything or bool(output_format)):
             from rmctl.cli.commands.workload import list_workload
 
-            return list_workload(session, requested[0], ended=everything, headers=not no_headers)
+            return list_workload(session, requested[0], results, ended=everything, headers=not no_headers)
     else:
         documents, revision = _documents(session, requested, sent)
         results = list(map(summary_from_condition, documents))
@@ -119,13 +120,12 @@ def list_resources(
     return 0
 
 
-def _is_workload(session: Session, requested: list[Target]) -> bool:
-    """Return True if a member wants everyone's jobs or reservations. The role is known only after a request."""
-    if not session.client.server.knows_member:
-        return False
-    from rmctl.cli.commands.workload import ALL_JOBS, ALL_RESERVATIONS
-
-    return requested in ([ALL_JOBS], [ALL_RESERVATIONS])
+def _is_workload(session: Session, requested: list[Target], *, wants_resources: bool) -> bool:
+    """Return True for the calendar, or if a member wants everyone's jobs. The role is known only after a request."""
+    client = session.client
+    if requested == [Target(RESERVATION, project=ALL_PROJECTS)]:
+        return client.server.knows_member or not (wants_resources or client.is_limited or client.server.is_older)
+    return client.server.knows_member and requested == [Target(JOB, project=ALL_PROJECTS)]
 
 
 def _mention_namesake(session: Session, what: list[str], *, all_projects: bool) -> None:
@@ -187,7 +187,7 @@ def _sorted(summaries: list[Summary], path: str) -> list[Summary]:
 
 def _print(session: Session, summaries: list[Summary], layout: Layout, *, by_cause: bool) -> None:
     summaries, causes, step = explain_problems(session, summaries) if by_cause else Explained(summaries)
-    _print_causes(causes)
+    _print_causes([session.for_reader(cause) for cause in causes])
     now, layout = session.now(), layout.fitted_to(summaries)
     rows = [layout.cells(summary, now) for summary in summaries]
     print_table(rows, layout.header if layout.headers else None, status=layout.ready_column)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import sys
 import time
-from math import isfinite
+from math import inf, isfinite
 from typing import Annotated, Any
 
 import typer
@@ -23,15 +23,17 @@ from rmctl.cli.manifests.one_off import model_selector, parse_gpus
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.terminal import out, out_lines, print_info, safe, warn
-from rmctl.cli.output.times import parse_time, with_local_times
+from rmctl.cli.output.times import local_time, parse_time, with_local_times
 from rmctl.cli.views.previews import preview_lines
 from rmctl.cli.views.wire import Document, condition, is_condition_true
-from rmctl.resources.durations import format_duration
+from rmctl.resources.durations import format_age, format_duration
 from rmctl.resources.instants import rfc3339, timestamp
 from rmctl.resources.names import PERSONAL_PREFIX
 from rmctl.resources.owners import personal_project
 
 DECISION_TIMEOUT = "1m"
+MAX_TYPING_SECONDS = 60.0
+"""A start within the current minute means now."""
 USER_REVIEWS = "/apis/authentication.k8s.io/v1/selfsubjectreviews"
 
 
@@ -145,7 +147,7 @@ def reserve(
         raise UsageError(f'--dry-run "{dry_run}": must be server')
     if dry_run:
         return _preview(session, document)
-    if name and not _may_replace(session, target):
+    if not _may_begin_in_past(session, target, spec) or (name and not _may_replace(session, target)):
         print_info("nothing was changed")
         return FAILED
     (item,) = session.client.send("POST", paths.BATCH, {"fieldManager": MANAGER, "documents": [document]})["items"]
@@ -197,6 +199,25 @@ def _window(start: str, end: str) -> dict[str, str]:
         after = timestamp(window["start"]) if start and end[0].isdigit() else now
         window["end"] = parse_time(end, "--until", after)
     return window
+
+
+def _may_begin_in_past(session: Session, target: Target, spec: Document) -> bool:
+    """Ask before booking what is probably a mistyped date or, without a terminal, warn of it."""
+    now = time.time()
+    if "start" not in spec or (start := timestamp(spec["start"])) > now - MAX_TYPING_SECONDS:
+        return True
+    if exists(session, target) and timestamp(fetch(session, target)["spec"].get("start") or rfc3339(0)) == start:
+        return True  # the command is being repeated
+    end = timestamp(spec["end"]) if "end" in spec else start + spec.get("durationSeconds", inf)
+    notice = f"--start {local_time(start)} was {format_age(now - start)} ago"
+    if end <= now:
+        notice += ", and the whole window has passed"
+    elif isfinite(end):
+        notice += f", so only {format_age(end - now)} of the window is left"
+    if sys.stdin.isatty():
+        return typer.confirm(f"{notice}. Book it anyway?", err=True)
+    warn(notice)
+    return True
 
 
 def _may_replace(session: Session, target: Target) -> bool:
@@ -267,7 +288,7 @@ def _print_outcome(session: Session, target: Target) -> int:
         if cost := condition(reservation, "IdleCost").get("message"):
             print_info(f"{target} {cost}")
     elif (reservation.get("status") or {}).get("phase") == "expired":
-        out(f"{target} has expired: {condition(reservation, 'Booked').get('message', '')}")
+        out(f"{target} has expired: {with_local_times(condition(reservation, 'Booked').get('message', ''))}")
     else:
         reason = condition(reservation, "Unschedulable").get("message") or condition(reservation, "Booked").get(
             "message", ""

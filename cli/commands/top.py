@@ -19,6 +19,7 @@ from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import as_list, emit
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import on_terminal, out_lines, print_info
+from rmctl.cli.output.times import local_time, with_local_times
 from rmctl.cli.typer_app import AllProjects
 from rmctl.cli.views.claims import Row, history_table, node_table, pool_table, project_table
 from rmctl.cli.views.summary import PROJECT
@@ -27,6 +28,8 @@ from rmctl.cli.views.wire import Document, integer, metadata, namespace, spec, s
 from rmctl.resources.instants import rfc3339, timestamp
 from rmctl.resources.quantities import format_number, format_requirements
 from rmctl.resources.records.daily_usage import HISTORY_DAYS
+from rmctl.resources.records.workload import BookingRow
+from rmctl.resources.status.booking_states import describe_booking
 
 KINDS = (POOL, NODE, JOB)
 PROJECTS = ("project", "projects")
@@ -65,6 +68,7 @@ def top(
         header, *rows = _job_table(_placed(items), all_projects=all_projects)
     elif kind is NODE:
         header, *rows = node_table(_with_visible_jobs(session, items) if counts_own_jobs else items)
+        header, *rows = _with_bookings(session, items, [header, *rows])
     else:
         header, *rows = project_table(items) if what in PROJECTS else pool_table(items, fetch_all(session, NODE).items)
     if rows:
@@ -76,6 +80,32 @@ def top(
     if kind.namespaced and not all_projects and on_terminal():
         report_other_projects(len(_placed(fetch_all(session, kind, other_projects_query(session), ALL_PROJECTS).items)))
     return 0
+
+
+def _with_bookings(session: Session, nodes: list[Document], table: list[Row]) -> list[Row]:
+    """Add a column if claimed capacity is unused or damaged, or maintenance is planned."""
+    is_relevant = any(status(node).get(field) for node in nodes for field in ("gpus", "drainAt", "drainUntil"))
+    if not is_relevant or session.client.server.is_older:
+        return table
+    response = session.client.get(paths.WORKLOAD, {"bookings": "true"})
+    notes = defaultdict(list)
+    for row in response.get("bookings", ()):
+        if note := _describe_entry(row, response["now"]):
+            notes[row["node"]].append(note)
+    if not notes:
+        return table
+    header, *rows = table
+    return [(*header, "NOTE"), *((*row, "; ".join(notes[row[0]])) for row in rows)]
+
+
+def _describe_entry(row: BookingRow, now: float) -> str:
+    if row["kind"] == "drain":
+        start = f" from {local_time(row['start'])}" if row["start"] and row["start"] > now else ""
+        end = f" until {local_time(row['end'])}" if row["end"] else ""
+        return f"maintenance{start}{end}"
+    name = f"{row['project']}/{row['name']}" if row["name"] else "a reservation"
+    state = describe_booking(row)
+    return with_local_times(f"{name}: {state}") if state else ""
 
 
 def _describe_no_projects(session: Session, pools: list[Document]) -> str:

@@ -10,7 +10,8 @@ from rmctl.cli.errors import UsageError
 from rmctl.cli.output.time_syntax import start_time
 from rmctl.resources.instants import rfc3339, timestamp
 
-UTC_TIME = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}(?:\.[0-9]+)?Z")
+UTC_TIME = re.compile(r"`rmctl [^`]*`|(?<!\")[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}(?:\.[0-9]+)?Z")
+"""Also matches commands, and skips a quoted value, since neither is to be converted."""
 
 
 def parse_time(text: str, option: str, now: float) -> str:
@@ -31,4 +32,14 @@ def local_time(at: float) -> str:
 
 
 def with_local_times(text: str) -> str:
-    return UTC_TIME.sub(lambda match: local_time(timestamp(match[0])), text)
+    """A command in backticks is left as it is, so that it can still be pasted."""
+    return UTC_TIME.sub(_localize, text)
+
+
+def _localize(match: re.Match[str]) -> str:
+    if match[0].startswith("`"):
+        return match[0]
+    try:
+        return local_time(timestamp(match[0]))
+    except (ValueError, OverflowError):  # an error may quote an invalid time
+        return match[0]

@@ -246,10 +246,8 @@ def _reason_of(row: Row) -> str:
     """Return Slurm's name for the job's reason. One that Slurm does not have is shown unchanged."""
     if _is_held(row):
         return "JobHeldUser"
-    if row.get("closedBy") == "Maintenance":
-        return "ReqNodeNotAvail, Reserved for maintenance"
-    if row.get("closedBy") == "Reservation":
-        return "Reservation"
+    if "closedBy" in row:
+        return str(row["closedBy"])
     if row["reason"] == NODE_UNAVAILABLE:
         return "ReqNodeNotAvail"
     return meaning_of("job", row["reason"]).slurm or row["reason"] or "None"

@@ -13,6 +13,7 @@ from rmctl.controllers.planning.queue_position import (
     describe_holds,
     describe_position,
     suggest_backfill,
+    suggest_preemptible,
     suggest_time_limit,
 )
 from rmctl.controllers.scheduling.backlog import is_unschedulable
@@ -63,17 +64,18 @@ def explain(reader: FleetReader, job: Job) -> Explanation | None:
         request = request_of(job, reader.bundle_jobs(job.spec.bundle, job.project), view, reader.now)
         backlog = fleet.backlog(pool.name)
         position, turn = describe_position(backlog, job, request, reader.now), backlog.turn(job, reader.now)
+    provisioner = reader.provisioner(pool).for_job(job, job.status, reader.now)
+    borrowing = suggest_preemptible(job, view, turn, provisioner, reader.lenders(pool.name)) if position else ()
     if turn is not None and not job.spec.node_service:
         charges, requests = turn.charges(view), [request] * (job.spec.gang_size or 1)
         demand = charges.expected(requests)
         if too_large := turn.find_too_large(demand, charges.explain(request)):
             return Explanation(too_large.message, (), (), command("edit", job.belongs_to))
         if position and turn.exceeded_limit(request, demand, view):
-            return Explanation(position, (), (), position=position)
+            return Explanation(position, (), borrowing, position=position)
         request = changed(request, excluded={**charges.exclusions(requests), **request.excluded})
         for claim in () if is_unschedulable(job) else turn.held_claims():
             view.put_claim(claim)
-    provisioner = reader.provisioner(pool).for_job(job, job.status, reader.now)
     policy = provisioner.policy
     missing = 1 + (_book_other_members(reader, job, view, policy) if job.spec.gang_size else 0)
     scheduled = schedule([Ask(request, "planned")], view, provisioner, ranked=None)
@@ -81,7 +83,7 @@ def explain(reader: FleetReader, job: Job) -> Explanation | None:
     job_trace = trace_of(result, request, view, policy)
     advice = suggest_backfill(reader, job, pool, request, view, policy)
     if scheduled.placed is None:
-        advice += suggest_time_limit(job, request, view, policy)
+        advice += suggest_time_limit(job, request, view, policy) + borrowing
     if position and turn is not None:
         nodes = _nodes(job_trace, describe_holds(turn, request))
         return Explanation(job_trace.message, nodes, advice, None, result.rejections, position)

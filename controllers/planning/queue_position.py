@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
+
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.scheduling.backlog import Backlog
+from rmctl.controllers.scheduling.loans import earliest_return
+from rmctl.controllers.scheduling.placement_requests import requests_of
+from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.queue_messages import (
     describe_beyond_limit,
     describe_held,
     describe_victims,
     format_amount,
 )
+from rmctl.controllers.scheduling.schedule import Ask, schedule
 from rmctl.controllers.scheduling.turn import Turn
 from rmctl.controllers.workloads.disruption.policy import may_preempt
 from rmctl.placement import Amounts, Claim, FleetView, PoolPolicy, Request
@@ -19,13 +26,14 @@ from rmctl.placement.filters import may_host_with_devices
 from rmctl.placement.nomination import fits_when_empty, jobs_in_the_way
 from rmctl.placement.request import visible_owner_name
 from rmctl.resources.commands import command
-from rmctl.resources.instants import whole_milliseconds
+from rmctl.resources.instants import rfc3339, whole_milliseconds
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.pool_queue import NominatedNode, Nomination
+from rmctl.resources.model import updated
 from rmctl.resources.quantities import format_milli, milli
 from rmctl.resources.records.allocation import Allocation
-from rmctl.resources.records.local_times import format_local_time
+from rmctl.resources.values import changed
 
 MAX_SUGGESTED_MINUTES = 180
 
@@ -44,7 +52,7 @@ def describe_position(backlog: Backlog, job: Job, request: Request, now: float) 
         prospect = _describe_usage(turn, resource, demand[resource], request, fleet)
         prospect += turn.charges(fleet).explain(request)
         if nomination is not None and not nomination.nodes and (start := turn.contender.window(now)[0]) is not None:
-            prospect += f"; expected to be within the limit by {_format_start(start, now)}"
+            prospect += f"; expected to be within the limit by {_format_start(start)}"
     elif nomination is not None and nomination.victims:
         prospect = describe_held(nomination) + describe_victims(job.status.queue)
     elif nomination is not None and nomination.nodes:
@@ -82,7 +90,7 @@ def _describe_start(nomination: Nomination, request: Request, fleet: FleetView, 
     if nomination.start is not None and nomination.start <= now:
         return "expected to start as soon as the jobs there have stopped"
     if nomination.start is not None:
-        return f"expected start by {_format_start(nomination.start, now)}"
+        return f"expected start by {_format_start(nomination.start)}"
     endless = (claim for held in nomination.nodes for claim in _blockers(held, request, fleet) if claim.end is None)
     blocker = next(endless, None)
     if blocker is None:
@@ -90,9 +98,32 @@ def _describe_start(nomination: Nomination, request: Request, fleet: FleetView, 
     return f"start unknown: {visible_owner_name(request, blocker.owner)} on {blocker.node} has no time limit"
 
 
-def _format_start(start: float, now: float) -> str:
-    """Round up to the minute."""
-    return f"{format_local_time(start + 59.999, now, 'UTC')} UTC"
+def _format_start(start: float) -> str:
+    """Round up to the minute. The client converts this form to its user's time zone."""
+    return rfc3339(math.ceil(start / 60) * 60)
+
+
+def suggest_preemptible(
+    job: Job, fleet: FleetView, turn: Turn | None, provisioner: Provisioner, lenders: Sequence[str]
+) -> tuple[Suggestion, ...]:
+    """Suggest borrowing to a member whose job would start now if it were preemptible, and so last in the queue."""
+    spec = job.spec
+    if turn is None or not turn.policy.backfill or spec.owner is None or spec.preemptible or spec.reservation:
+        return ()
+    if not job.is_queued or spec.interactive:
+        return ()
+    returns_by = earliest_return(updated(spec, preemptible=True), turn.now)
+    requests = requests_of(job, fleet, turn.now)
+    asks = [
+        Ask(changed(each, returns_by=returns_by, lenders=lenders, avoids_cut=False), each.owner) for each in requests
+    ]
+    held = [claim for nominee in turn.nominees if nominee.uid != job.uid for claim in nominee.claims(turn.now)]
+    with fleet.with_claims(held):
+        placed = schedule(asks, fleet, provisioner.without_launches("it is borrowing")).placed
+    if placed is None:
+        return ()
+    outcome = f"it would start now on {placed.node}, and be requeued when the capacity is needed"
+    return (Suggestion(f"it was submitted with --preemptible, or sbatch's --qos=preemptible ({outcome})"),)
 
 
 def suggest_time_limit(job: Job, request: Request, fleet: FleetView, policy: PoolPolicy) -> tuple[Suggestion, ...]:

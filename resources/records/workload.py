@@ -108,3 +108,10 @@ class BookingRow(TypedDict):
     gpus: int
     start: float | None
     end: float | None
+    fault: NotRequired[str]
+    """What has failed on the node, and what is still usable."""
+    usableGpus: NotRequired[int]
+    unusedSeconds: NotRequired[float]
+    """For how long no job has used the reservation."""
+    releasesAt: NotRequired[float]
+    """When the pool releases it, unless a job uses it."""

@@ -65,7 +65,7 @@ class Why(RouteGroup):
             state = state_of(as_shown(tx, [resource])[0], tx.now)
             if state.is_problem or state.cause:  # the first read of the index is expensive
                 report = with_root_cause(report, self._services.status_index.read(tx).within(caller.projects), tx.now)
-            return for_limited_caller(report, resource) if caller.is_limited else report
+            return for_limited_caller(report, resource, is_member=caller.is_member) if caller.is_limited else report
 
         return messages.json_response(report_document(await self._threads.read(read)))
 

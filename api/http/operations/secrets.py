@@ -18,7 +18,6 @@ from starlette.routing import Route
 from rmctl.api.http import messages
 from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
-from rmctl.api.http.explain.visibility import permitted_step
 from rmctl.api.http.presenters.report import Advice
 from rmctl.api.http.problems import Problem, bad_request, invalid
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, project_of
@@ -32,6 +31,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.route import CHAIN_KEY, PRIVATE_KEY
 from rmctl.resources.kinds.route import Route as EdgeRoute
 from rmctl.resources.names import Ref
+from rmctl.resources.permitted_commands import permitted_step
 from rmctl.resources.quoting import quoted
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.validation import FieldError

@@ -97,7 +97,9 @@ class ActionHandler:
             action.title, heading, target.title, target.project, path, target.page, token, question, rejection
         )
         caller = messages.caller(request)
-        frame = await self._threads.read(lambda tx: read_frame(tx, self._index.read(tx).within(caller.projects)))
+        frame = await self._threads.read(
+            lambda tx: read_frame(tx, self._index.read(tx).within(caller.projects), caller)
+        )
         frame |= {"server": self._services.server, "caller": caller, "is_live": False}
         return render.plain_response(render.render("ask", ask=ask, **frame), 409 if rejection else 200, HEADERS)
 

@@ -5,29 +5,32 @@ from __future__ import annotations
 from typing import Any
 
 from rmctl.api.http.notices import pause_notice
+from rmctl.api.http.pages.parts.calendar import has_calendar
 from rmctl.api.http.pages.render import NAVIGATION
+from rmctl.api.http.services import Caller
 from rmctl.controllers.fleet.status_index import StatusSnapshot
 from rmctl.store import server_problems, workflow_runs
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
 
 
-def read_frame(tx: Tx, lines: StatusSnapshot) -> dict[str, Any]:
+def read_frame(tx: Tx, lines: StatusSnapshot, caller: Caller) -> dict[str, Any]:
     """Return the context variables for the `layout` template."""
     pools = lines.of("pool")
     return {
         "now": tx.now,
         "pause": pause_notice(tx),
-        "places": _list_places(tx, lines),
+        "places": _list_places(tx, lines, caller),
         "held_pools": sorted((pool.name, pool.held) for pool in pools if pool.held),
     }
 
 
-def _list_places(tx: Tx, lines: StatusSnapshot) -> list[tuple[str, str]]:
+def _list_places(tx: Tx, lines: StatusSnapshot, caller: Caller) -> list[tuple[str, str]]:
     """Return the navigation entries whose pages have something to show."""
     has_content = {
         "bundles": lines.of("bundle"),
         "jobs": lines.of("job"),
+        "reservations": has_calendar(lines, caller),
         "routes": lines.of("route"),
         "volumes": lines.of("volume"),
         "fleet": lines.of("pool") or lines.of("node"),

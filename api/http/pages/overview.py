@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from rmctl.api.http.explain.visibility import permitted_step
 from rmctl.api.http.notices import RESUME, pause_notice
 from rmctl.api.http.pages.overview_rows import RowPage, bundle_rows, node_rows
 from rmctl.api.http.pages.parts.causes import MAX_CAUSES, IncidentCard, causes, headline, lost_servers
@@ -27,6 +26,7 @@ from rmctl.controllers.fleet.status_index import StatusEntry, StatusSnapshot
 from rmctl.resources.commands import command
 from rmctl.resources.kind import Kind
 from rmctl.resources.names import Ref
+from rmctl.resources.permitted_commands import permitted_step
 from rmctl.resources.reasons import PROTECTED, QUEUED
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.registry import BUILT_IN, all_kinds, stored_kind

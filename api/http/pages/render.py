@@ -19,6 +19,7 @@ from rmctl.api.http.access import roles
 from rmctl.resources.commands import command
 from rmctl.resources.durations import format_age
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.permitted_commands import for_member, permitted_step
 from rmctl.resources.registry import BY_NAME, kind_named, kind_of_plural
 
 if TYPE_CHECKING:
@@ -43,6 +44,7 @@ NAVIGATION = (
     ("", "Overview"),
     ("bundles", "Bundles"),
     ("jobs", "Jobs"),
+    ("reservations", "Calendar"),
     ("routes", "Routes"),
     ("volumes", "Volumes"),
     ("fleet", "Fleet"),
@@ -132,7 +134,8 @@ def _templates() -> Environment:
         "instant": _instant,
         "log_address": log_url,
         "breakable": breakable,
-        "marked": format_code,
+        "marked": pass_context(_marked),
+        "permitted": pass_context(_permitted),
         "may_open": pass_context(_may_open),
         "money": "{:,.2f}".format,
     }
@@ -154,6 +157,16 @@ def _may_open(context: Any, href: str) -> bool:
     word = path.removeprefix(f"{HOME}/").partition("/")[0]
     kind = kind_named(word) or kind_of_plural(word)
     return kind is None or kind.namespaced
+
+
+def _marked(context: Any, text: str) -> Markup:
+    caller = context.get("caller")
+    return format_code(for_member(text) if caller and caller.sees_members else text)
+
+
+def _permitted(context: Any, step: str) -> str:
+    caller = context.get("caller")
+    return permitted_step(step, is_member=True) if caller and caller.sees_members else step
 
 
 def _instant(at: float) -> str:

@@ -30,10 +30,11 @@ from rmctl.api.http.pages.frame import read_frame, read_server_notices
 from rmctl.api.http.pages.moves import moves
 from rmctl.api.http.pages.overview import PAGE_LOGIN_AUDIT_VERB, kinds, overview_with_rows, resources
 from rmctl.api.http.pages.panels import with_panels
+from rmctl.api.http.pages.parts.calendar import read_calendar, sees_calendar
 from rmctl.api.http.pages.parts.causes import lost_servers
 from rmctl.api.http.pages.parts.columns import CustomColumn, find_columns
 from rmctl.api.http.pages.parts.failure import Remedy
-from rmctl.api.http.pages.parts.schedule import Schedule, member_schedule
+from rmctl.api.http.pages.parts.schedule import Schedule
 from rmctl.api.http.pages.parts.usage_graphs import usage_graphs
 from rmctl.api.http.pages.protection_actions import PROTECTION_ACTIONS
 from rmctl.api.http.pages.render import HOME
@@ -82,6 +83,7 @@ HTML_ONLY_FIELDS = (
     "owned_title",
     "marks",
     "remedy",
+    "booking",
 )
 """Fields omitted from a page's JSON form: links, charts, display text and index internals."""
 RESOURCE_ACTIONS = {
@@ -165,10 +167,12 @@ class Pages:
         caller = messages.caller(request)
 
         def calendar(tx: Tx) -> Schedule | None:
-            return member_schedule(tx, caller) if kind.name == "reservation" and caller.is_member else None
+            return read_calendar(tx, caller) if kind.name == "reservation" and sees_calendar(caller) else None
 
         def read(tx: Tx, lines: StatusSnapshot) -> lists.ListPage:
             page = lists.list_page(tx, lines, kind, params, columns)
+            if kind.name == "reservation" and caller.sees_members and not lines.of(kind.name):
+                page = page._replace(sentence="You have no reservations.")
             return page._replace(schedule=calendar(tx) or page.schedule)
 
         return await self._show(request, "list", nav_entry_for(kind), read, calendar)
@@ -330,7 +334,7 @@ class Pages:
             data = read(tx, statuses)
             if as_json:
                 return {"kind": name.capitalize(), "apiVersion": "rmctl/v1", **to_json(data)}
-            frame = {**read_frame(tx, statuses), "place": nav_entry, "caller": caller, "done": done}
+            frame = {**read_frame(tx, statuses, caller), "place": nav_entry, "caller": caller, "done": done}
             frame["server_notices"] = server_notices
             match data:
                 case Detail() if caller.role != READ_ONLY_ROLE:

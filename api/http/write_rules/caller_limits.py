@@ -53,7 +53,8 @@ def service_warnings(given: Spec | None, filled: Spec | None) -> list[str]:
         return []
     return [
         f"spec.jobs[{index}]: the pool limits members' jobs to {format_duration(after.time_limit_seconds)}, so this "
-        "one then ends, and an update does not replace its running instance; run services in another project"
+        "one then ends, and an update does not replace its running instance; to run it for longer, ask an "
+        "operator to extend its time limit"
         for index, (entry, after) in enumerate(zip(given.jobs, filled.jobs, strict=True))
         if after.time_limit_seconds and not entry.time_limit_seconds
         if not (entry.run_to_completion or entry.interactive or entry.gang or entry.tasks or entry.schedule)

@@ -25,6 +25,7 @@ from rmctl.cli import messages
 from rmctl.cli.client.transport import tls
 from rmctl.cli.client.transport.address import ServerAddress, data_directory, find_installed_server
 from rmctl.cli.errors import ApiStatusError, RejectedField, Unreachable, UsageError
+from rmctl.cli.output.server_text import for_reader
 from rmctl.cli.output.terminal import safe, warn
 from rmctl.resources.names import STORED_NAMES_HEADER
 from rmctl.resources.version import VERSION, is_older
@@ -507,14 +508,15 @@ class ApiClient:
 
     def _check_headers(self, response: HTTPResponse) -> None:
         """Print server warnings that have not been printed yet. Raises Unreachable on an incompatible version."""
+        self.server.knows_member = "Rmctl-Member" in response.headers
         for text in response.headers.get_all("Warning") or ():
             if text not in self.printed_warnings:
                 self.printed_warnings.add(text)
-                warn(text.partition('"')[2].rstrip('"').replace('\\"', '"') or text)
+                message = text.partition('"')[2].rstrip('"').replace('\\"', '"') or text
+                warn(for_reader(message, is_member=self.server.knows_member))
         self.outcome = response.headers.get("Rmctl-Outcome", "")
         self.out_of_date = response.headers.get("Rmctl-Out-Of-Date", "")
         self.is_limited = "Rmctl-Limited" in response.headers
-        self.server.knows_member = "Rmctl-Member" in response.headers
         server = response.headers.get(VERSION_HEADER)
         self.server.version = server or self.server.version
         self.server.is_older = server is None or is_older(server, VERSION)

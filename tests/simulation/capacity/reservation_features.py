@@ -14,6 +14,7 @@ from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from tests.simulation import stories
+from tests.simulation.capacity.booking_end_features import short_booking
 from tests.simulation.workloads.features import Feature, register
 from tests.support.builders import a_bundle, a_job_entry
 
@@ -33,6 +34,8 @@ def reserve_and_submit(mix: Mix) -> None:
     for trait, probability in ((project_holder, 0.4), (dated_drain, 0.3), (extended_booking, 0.15)):
         if mix.world.traits.select(trait.__name__, probability):
             steps.insert(mix.pick(0, len(steps)), partial(trait, mix))
+    if mix.world.traits.select("short_booking", 0.3):
+        steps.insert(0, partial(short_booking, mix))
     for step in steps:
         step()
         mix.world.scheduler.sleep(mix.pick(0.0, 1.0, 2.0))

@@ -18,6 +18,7 @@ from tests.simulation.batch import batch_features
 from tests.simulation.batch.batch_mix import LAWS as BATCH_LAWS
 from tests.simulation.batch.queue_laws import QueueLaws
 from tests.simulation.capacity import preemption_features, reservation_features
+from tests.simulation.capacity.booking_end_laws import BookingEndLaws
 from tests.simulation.capacity.node_selectors import SelectorLaws
 from tests.simulation.capacity.preemption_laws import MakingWayLaws, PreemptionLaws
 from tests.simulation.capacity.reservation_laws import ReservationLaws
@@ -245,7 +246,7 @@ GROUPS = (
         reservation_features.ACTIONS,
         core=("backfill",),
         opening=reservation_features.reserve_and_submit,
-        laws=(ReservationLaws, PreemptionLaws),
+        laws=(ReservationLaws, PreemptionLaws, BookingEndLaws),
     ),
 )
 CONFLICTS = (

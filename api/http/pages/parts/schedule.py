@@ -1,4 +1,4 @@
-"""Bookings on a timeline, with a lane per reservation or per device."""
+"""Bookings on a timeline, with a lane per reservation, device or node."""
 
 from __future__ import annotations
 
@@ -8,10 +8,8 @@ from itertools import accumulate, pairwise
 from statistics import median
 from typing import NamedTuple
 
-from rmctl.api.http.bookings import list_bookings
 from rmctl.api.http.pages.parts.entries import read_resources
 from rmctl.api.http.pages.render import page_url
-from rmctl.api.http.services import Caller
 from rmctl.controllers.fleet.status_index import StatusEntry
 from rmctl.controllers.messages import counted
 from rmctl.resources.kinds.reservation import Reservation
@@ -28,12 +26,21 @@ END_PERCENT = 88
 """The position of the last start or end. A booking without an end continues past it."""
 MIN_BAR_PERCENT = 0.6
 MIN_TICK_PERCENT = 23
+LANE_HEIGHT = 24
 
 
 class Booking(NamedTuple):
     holder: Ref
     start: float | None
     end: float | None
+    label: str = ""
+    """The fields from here on are for a node's lane, in which bookings are stacked. Heights are in pixels."""
+    href: str = ""
+    size: str = ""
+    state: str = ""
+    has_fault: bool = False
+    y: int = 0
+    height: int = LANE_HEIGHT
 
 
 class BookingBar(NamedTuple):
@@ -44,6 +51,7 @@ class BookingBar(NamedTuple):
     kind: str
     holder: str
     period: str
+    booking: Booking
 
 
 class Lane(NamedTuple):
@@ -52,6 +60,8 @@ class Lane(NamedTuple):
     note: str
     bars: tuple[BookingBar, ...] = ()
     is_device: bool = False
+    is_node: bool = False
+    height: int = LANE_HEIGHT
 
 
 class Tick(NamedTuple):
@@ -80,24 +90,7 @@ def reservation_schedule(tx: Tx, lines: Iterable[StatusEntry]) -> Schedule | Non
             lane = Lane(reservation.name, page_url(*reservation.ref), note)
             lanes.append((lane, [Booking(reservation.ref, status.start, status.end)]))
     lanes.sort(key=lambda pair: pair[1][0].start or 0.0)
-    return _draw(lanes, tx.now)._replace(more=len(unfinished[MAX_RESERVATIONS:])) if lanes else None
-
-
-def member_schedule(tx: Tx, caller: Caller) -> Schedule | None:
-    """Draw everyone's bookings and the drains, with links only to the member's own."""
-    rows = list_bookings(tx, caller)
-    lanes = []
-    for row in rows[:MAX_RESERVATIONS]:
-        ref = Ref(row["kind"], row["name"] or row["node"], row["project"])
-        note = f"{counted(row['gpus'], 'GPU')} on {row['node']}"
-        if row["kind"] == "drain":
-            lane = Lane("maintenance", "", note)
-        elif caller.can_access(ref.project):
-            lane = Lane(ref.name, page_url(*ref), note)
-        else:
-            lane = Lane(f"{ref.project}/{ref.name}" if ref.project else "another project", "", note)
-        lanes.append((lane, [Booking(ref, row["start"], row["end"])]))
-    return _draw(lanes, tx.now)._replace(more=len(rows[MAX_RESERVATIONS:])) if lanes else None
+    return draw(lanes, tx.now)._replace(more=len(unfinished[MAX_RESERVATIONS:])) if lanes else None
 
 
 def device_schedule(tx: Tx, node: str) -> Schedule | None:
@@ -114,13 +107,13 @@ def device_schedule(tx: Tx, node: str) -> Schedule | None:
     for device in device_bookings.devices_of(tx, node):
         if device.id in bookings or (device.bookable and device.healthy):
             alike.setdefault(tuple(bookings.get(device.id, ())), []).append(device.id)
-    return _draw(
+    return draw(
         [(Lane(counted(len(ids), "device"), "", abridged(ids, 2), is_device=True), own) for own, ids in alike.items()],
         tx.now,
     )
 
 
-def _draw(lanes: Sequence[tuple[Lane, Sequence[Booking]]], now: float) -> Schedule:
+def draw(lanes: Sequence[tuple[Lane, Sequence[Booking]]], now: float) -> Schedule:
     origin = now // 60 * 60  # the picture, and so the page's ETag, changes only once per minute
 
     def clamped(at: float | None) -> float:
@@ -137,7 +130,8 @@ def _draw(lanes: Sequence[tuple[Lane, Sequence[Booking]]], now: float) -> Schedu
     def bar(booking: Booking) -> BookingBar:
         left, right = x[clamped(booking.start)], 100 if booking.end is None else x[clamped(booking.end)]
         width = round(max(right - left, MIN_BAR_PERCENT), 1)
-        return BookingBar(left, width, booking.holder.kind, str(booking.holder), _describe_period(booking, now))
+        holder = booking.label or str(booking.holder)
+        return BookingBar(left, width, booking.holder.kind, holder, _describe_period(booking, now), booking)
 
     ticks = [Tick(0, "now", "")]
     for at in times[1:]:

@@ -11,13 +11,14 @@ from typing import Any
 import httpx
 import pytest
 
-from rmctl.api.http.explain.visibility import for_limited_caller, permitted_step, visible_row
+from rmctl.api.http.explain.visibility import for_limited_caller, visible_row
 from rmctl.api.http.presenters.report import Advice, Report, Section
 from rmctl.api.http.services import Caller
 from rmctl.cli.main import main
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.drain import DrainedJob
 from rmctl.resources.names import Ref
+from rmctl.resources.permitted_commands import permitted_step
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from tests.support.builders import a_job_spec, a_pool

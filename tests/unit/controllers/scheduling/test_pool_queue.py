@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 
 import pytest
@@ -14,7 +15,6 @@ from rmctl.placement import fleet as placement_fleet
 from rmctl.resources import conditions
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.pool import PoolSpec
-from rmctl.resources.records.local_times import format_local_time
 from rmctl.resources.status.health import health_of
 from rmctl.resources.validation import Invalid, parse
 from rmctl.resources.wire import to_wire
@@ -297,8 +297,8 @@ def test_short_jobs_fill_the_gap_before_a_nomination(pool, fleet):
     stage.submit("large", 4)
     nomination = stage.job("large").status.queue.nomination
     assert (stage.held("large"), nomination.start) == (["n1"], pytest.approx(end, abs=0.002))
-    expected = format_local_time(nomination.start + 59.999, fleet.clock.time, "UTC")
-    assert stage.why("large") == f"is queued: 1 of 1; 4 gpu on n1 are held for it; expected start by {expected} UTC."
+    expected = rfc3339(math.ceil(nomination.start / 60) * 60)
+    assert stage.why("large") == f"is queued: 1 of 1; 4 gpu on n1 are held for it; expected start by {expected}."
     jobs = {"long": (1, 200), "endless": (1, None), "short": (1, 20), "cpu": (0, None)}
     planned = stage.plan(**{name: a_gpu_bundle(*job, node="n1") for name, job in jobs.items()})
     for name, (gpus, seconds) in jobs.items():
@@ -435,8 +435,8 @@ def test_short_jobs_fill_the_gap_before_a_nomination_at_the_limit(pool, fleet):
     stage.submit("large", 3, seconds=60)
     nomination = stage.job("large").status.queue.nomination
     assert (nomination.nodes, nomination.start) == ((), pytest.approx(end, abs=0.002))
-    expected = format_local_time(nomination.start + 59.999, fleet.clock.time, "UTC")
-    assert stage.why("large").endswith(f"is using 2 of its 4 gpu; expected to be within the limit by {expected} UTC.")
+    expected = rfc3339(math.ceil(nomination.start / 60) * 60)
+    assert stage.why("large").endswith(f"is using 2 of its 4 gpu; expected to be within the limit by {expected}.")
     for name, seconds in (("long", 200), ("endless", None), ("short", 20)):
         stage.submit(name, seconds=seconds)
     assert [stage.running(name) for name in ("long", "endless", "short")] == [0, 0, 1]
