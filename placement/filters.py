@@ -101,16 +101,21 @@ def schedulable(request: Request, node: NodeView, context: PlanContext) -> str |
 
     Any request may use a node that is dedicated to the request's tenant. A whole-node lease is blocked only by a drain,
     or by a dedication to another tenant. A node service, or a job that resumes, is blocked only by an unusable node.
+    Maintenance does not concern a window that begins after its end.
     """
+    is_after_maintenance = not request.at_once and node.reopens_by(request.start)
     for reason in node.no_schedule:
+        if reason == DRAINING and is_after_maintenance:
+            continue
         if (request.service or request.resumes) and reason not in UNUSABLE:
             continue
         if request.lease and reason != DRAINING and not reason.startswith(DEDICATED):
             continue
         if request.tenant is None or reason != f"{DEDICATED}{request.tenant}":
             return wording.no_schedule_reason(reason)
-    if node.drain_at is not None and request.must_finish and not request.resumes:
-        return wording.drained_at(node.drain_at) if overlap(node.drain_at, None, None, request.end) else None
+    if node.drain_at is not None and request.must_finish and not (request.resumes or is_after_maintenance):
+        is_too_long = overlap(node.drain_at, None, None, request.end)
+        return wording.drained_at(node.drain_at, node.drain_until) if is_too_long else None
     return None
 
 

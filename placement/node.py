@@ -102,6 +102,8 @@ class NodeView:
     no_schedule: tuple[str, ...] = ()
     drain_at: float | None = None
     """When a scheduled drain begins."""
+    drain_until: float | None = None
+    """When the scheduled or current maintenance should be over."""
     images: frozenset[str] = frozenset()
     spare: Spare | None = None
     board: NodeDevices | None = None
@@ -210,7 +212,7 @@ class NodeView:
     @property
     def odd(self) -> bool:
         """Whether a request's time window matters for more than just the node's devices, such as for CPU."""
-        if self.drain_at is not None:
+        if self.drain_at is not None or self.drain_until is not None:
             return True
         if not self.timed:
             return False
@@ -233,6 +235,10 @@ class NodeView:
     def in_use(self) -> bool:
         """Whether the node has any claim other than those of node services."""
         return any(not claim.service for claim in self.claims.values())
+
+    def reopens_by(self, start: float | None) -> bool:
+        """Return True if the node has maintenance that should be over by this time."""
+        return self.drain_until is not None and start is not None and self.drain_until <= start
 
     def label(self, key: str) -> str | None:
         """Return a label's value. Labels with the system prefix are ignored unless the system set them."""

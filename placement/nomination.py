@@ -5,6 +5,7 @@ Each function takes one request per member of a gang, or a single request, and l
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -70,6 +71,34 @@ def forecast(
     return next(filter(None, results), None)
 
 
+def forecast_within_window(
+    requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy, current: Sequence[str] = ()
+) -> tuple[Claim, ...]:
+    """Return the capacity to hold for a window that cannot be postponed, or nothing if other bookings leave none.
+
+    Prefer the nodes that are known to become free before the window ends, and then those in `current`. Most jobs end
+    well before their time limit, so a node is worth holding even if it is not.
+    """
+    for nodes in (_first_free_within_window(requests, fleet, policy), current):
+        if len(nodes) == len(requests):
+            pinned = [replace(request, pin=node) for request, node in zip(requests, nodes, strict=True)]
+            if claims := _claim_all(pinned, fleet, policy, _place_after_fewest_jobs):
+                return claims
+    return _claim_all(requests, fleet, policy, _place_after_fewest_jobs) or ()
+
+
+def _first_free_within_window(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> list[str]:
+    first = requests[0]
+    nodes = {node.name: node for node in fleet.pool(first.pool)}
+    ends = {(job.end, name) for name, node in nodes.items() for job in _unrelated_jobs(first, node) if job.end}
+    for end, name in sorted(ends):
+        if (first.start or 0.0) < end < (first.end or math.inf):
+            rest = [replace(request, start=end, at_once=False) for request in requests]
+            if may_host_with_devices(rest[0], nodes[name]) and (claims := _claim_all(rest, fleet, policy, _place_now)):
+                return [claim.node for claim in claims]
+    return []
+
+
 def next_free_start(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> float | None:
     """Return the first later start at which a window of the same length is free."""
     opening = _at_earliest_end(requests, fleet, policy)
@@ -112,6 +141,7 @@ def with_its_group(request: Request) -> Request:
 def _at_earliest_end(requests: Sequence[Request], fleet: FleetView, policy: PoolPolicy) -> StartForecast | None:
     nodes = {node.name: node for request in requests for node in _candidates(request, fleet)}
     ends = {(claim.end, name) for name, node in nodes.items() for claim in node.claims.values() if claim.end}
+    ends |= {(node.drain_until, name) for name, node in nodes.items() if node.drain_until}
     for end, name in sorted(ends):
         if may_host_with_devices(replace(_starting_at(requests[0], end), pin=None), nodes[name]):
             later = [_starting_at(request, end) for request in requests]

@@ -89,8 +89,9 @@ def no_schedule_reason(reason: str) -> str:
     return f"has {reason}" if reason.startswith("no ") else f"is {reason}"
 
 
-def drained_at(at: float) -> str:
-    return f"is scheduled for maintenance from {rfc3339(at)}"
+def drained_at(at: float, until: float | None = None) -> str:
+    end = "" if until is None else f" until {rfc3339(until)}"
+    return f"is scheduled for maintenance from {rfc3339(at)}{end}"
 
 
 def pinned(node: str, *, by_choice: bool) -> str:

@@ -227,7 +227,7 @@ InterruptionReason = (
 DrainReason = (
     Annotated[Literal["Scheduled", "Migrating", "Terminating"], WAITING]
     | Annotated[Literal["Waiting"], BLOCKED]
-    | Annotated[Literal["Partial", "TerminateFailed"], NEEDS_OPERATOR]  # not ended, because the node stays cordoned
+    | Annotated[Literal["Partial", "TerminateFailed", "Overrun"], NEEDS_OPERATOR]  # not ended: the node is cordoned
     | Annotated[Literal["Done", "Cancelled"], ENDED]
 )
 MigrationReason = (
@@ -239,7 +239,7 @@ ReservationReason = (
     Annotated[Literal["Active"], HEALTHY]
     | Annotated[Literal["NotYet"], WAITING]
     | Annotated[Literal["Queued"], QUIET]
-    | Annotated[Literal["NoFit", "Preempting"], BLOCKED]
+    | Annotated[Literal["NoFit", "Preempting", "Degraded"], BLOCKED]
     | Annotated[Literal["Expired"], ENDED]
 )
 AlertReason = Annotated[Literal["Watching"], HEALTHY] | Annotated[Literal["Undeliverable"], BLOCKED]

@@ -88,6 +88,9 @@ def drain(
     at: Annotated[
         str, typer.Option(metavar="TIME", help="when to begin; until then, admit only batch work that ends in time")
     ] = "",
+    until: Annotated[
+        str, typer.Option(metavar="TIME", help="expected end, after which the nodes can be booked; implies --keep-node")
+    ] = "",
 ) -> int:
     """Cordon nodes and move their jobs to other nodes. Exits 8 if any jobs remain at the timeout.
 
@@ -104,9 +107,10 @@ def drain(
         "timeoutMs": round(parse_duration(timeout, "--timeout") * 1000),
         **({"force": True} if force else {}),
         **({"reason": reason} if reason else {}),
-        **({"whenEmpty": "keep"} if keep_node else {}),
+        **({"whenEmpty": "keep"} if keep_node or until else {}),
         **({"moveVolumes": True} if move_volumes else {}),
         **({"startAt": parse_time(at, "--at", time.time())} if at else {}),
+        **({"endAt": parse_time(until, "--until", time.time())} if until else {}),
         **_strategies(strategy or ()),
     }
     body["nodes"] = [target.name for target in _targets(session, names or [], selector)]
@@ -269,6 +273,8 @@ def _start(session: Session, body: Mapping[str, Any], output_format: str, *, wai
         labels = {"created": "started", "tightened": "tightened", "unchanged": "already in progress"}
         if "startAt" in body:
             labels["created"] = f"scheduled for {local_time(timestamp(body['startAt']))}"
+        if "endAt" in body:
+            labels["created"] += f", until {local_time(timestamp(body['endAt']))}"
         for item in items:
             out(f"drain/{safe(item['node'])} {labels.get(item['outcome'], item['outcome'])}")
         print_info("Next: " + session.command("get", f"drain/{items[0]['node']}", "-w"))

@@ -60,6 +60,8 @@ def _tighten(tx: Tx, drain: Drain, document: Document) -> Drain:
         changes |= {"force": True, "reason": document.get("reason", "")}
     if document.get("moveVolumes"):
         changes["moveVolumes"] = True
+    if "endAt" in document:
+        changes |= {"endAt": document["endAt"], "whenEmpty": "keep"}
     stored = resources.replace(tx, drain, document={**drain.document, **changes})
     assert isinstance(stored, Drain)
     return stored

@@ -190,7 +190,8 @@ class Fleet:
 
     def pending_reservations(self, pool: str) -> tuple[Reservation, ...]:
         """Return the pool's pending reservations, oldest first."""
-        reservations = [entry for entry in self.backlog(pool) if isinstance(entry, Reservation)]
+        entries = self.backlog(pool)
+        reservations = [entry for entry in entries if isinstance(entry, Reservation) and not entry.status.allocations]
         return tuple(
             sorted(
                 reservations,
@@ -391,10 +392,7 @@ class Fleet:
             self.backlog(pool).unblock()
 
     def _update_backlog(self, job: Pending) -> None:
-        is_queued = (
-            job.is_queued if isinstance(job, Job) else job.status.phase == "pending" and not job.status.allocations
-        )
-        job_backlog = self.backlog(job.spec.pool) if is_queued and not job.deleting else None
+        job_backlog = self.backlog(job.spec.pool) if job.is_queued and not job.deleting else None
         for backlog in list(self.backlogs.values()):
             if backlog is job_backlog:
                 backlog.put(job)
@@ -502,6 +500,7 @@ class Fleet:
             },
             no_schedule=blocks if capacity else tuple(dict.fromkeys((*blocks, "no inventory"))),
             drain_at=node.status.drain_at,
+            drain_until=node.status.drain_until,
             capacity=Amounts.named({resource: allocatable for resource, (_, allocatable) in capacity.items()}),
             images=frozenset(facts.inventory.images) if facts else frozenset(),
             board=self._devices.get(node.name),

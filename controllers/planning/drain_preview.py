@@ -21,7 +21,7 @@ from rmctl.controllers.kinds.drain.obstacles import (
     find_pin_by_move,
 )
 from rmctl.controllers.kinds.drain.targets import MoveTarget
-from rmctl.controllers.kinds.drain.view import observe_jobs
+from rmctl.controllers.kinds.drain.view import is_in_the_way, observe_jobs
 from rmctl.controllers.kinds.drain.volumes import read_volume_moves
 from rmctl.controllers.kinds.job.stop.stopping import KILL_GRACE_SECONDS
 from rmctl.controllers.planning.sandbox import Reconcile, Sandbox
@@ -85,7 +85,9 @@ class _Planned:
 def preview_without_moves(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpec) -> Document | None:
     """Return the jobs and warnings of `preview_drain`, or None if a warning depends on where the jobs would go."""
     terms = sandbox.read(lambda reader: [_terms(name, spec, reader) for name in nodes])
-    if any(_affects_others(sandbox, node) for node in terms) or sandbox.read(partial(_reservation_warnings, nodes)):
+    if any(_affects_others(sandbox, node) for node in terms):
+        return None
+    if sandbox.read(partial(_reservation_warnings, nodes, spec)):
         return None
     jobs, volumes = sandbox.read(partial(_observe, terms))
     previews = []
@@ -117,7 +119,7 @@ def preview_drain(
     """
     terms = sandbox.read(lambda reader: [_terms(name, spec, reader) for name in nodes])
     jobs, volumes = sandbox.read(partial(_observe, terms))
-    bookings = sandbox.read(partial(_reservation_warnings, nodes))
+    bookings = sandbox.read(partial(_reservation_warnings, nodes, spec))
     obstacles = {
         ref: obstacle for node in terms for ref, obstacle in find_obstacles(jobs[node.spec.node], node).items()
     }
@@ -296,12 +298,14 @@ def _terms(name: str, spec: DrainSpec, reader: FleetReader) -> DrainContext:
     )
 
 
-def _reservation_warnings(nodes: Sequence[str], reader: FleetReader) -> dict[tuple[str, Ref], str]:
+def _reservation_warnings(nodes: Sequence[str], spec: DrainSpec, reader: FleetReader) -> dict[tuple[str, Ref], str]:
     """Return a warning for each booking on the nodes, in case it cannot move."""
     return {
         (node, ref): f"{ref} stays on {node} and {report.remaining_reservation(reservation).reason}"
         for node in nodes
-        for ref in sorted({allocation.owner for allocation in reader.allocations(node=node)})
+        for ref in sorted(
+            {each.owner for each in reader.allocations(node=node) if is_in_the_way(each, spec, reader.now)}
+        )
         if ref.kind == "reservation" and isinstance(reservation := reader.find(ref), Reservation)
     }
 

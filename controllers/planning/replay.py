@@ -177,6 +177,7 @@ def _view(
                 },
                 no_schedule=tuple(reasons),
                 drain_at=status.drain_at,
+                drain_until=status.drain_until,
                 capacity=Amounts.named(caps),
                 images=frozenset(status.images),
                 spare=spare_of(spec, status),

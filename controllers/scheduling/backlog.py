@@ -24,7 +24,7 @@ from rmctl.placement.usage import Demand
 from rmctl.resources import conditions
 from rmctl.resources.instants import earliest, whole_milliseconds
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.pool_queue import QueuePolicy
+from rmctl.resources.kinds.pool_queue import Nomination, QueuePolicy
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.reasons import meaning_of
 from rmctl.resources.records.allocation import Allocation, names_projects
@@ -221,9 +221,7 @@ class Backlog:
         applies = queued is not None and backfills and not _is_frozen(resource)
         nomination = queued.nomination if queued is not None and applies else None
         if isinstance(resource, Reservation):
-            return Contender(
-                resource.uid, resource.ref, resource.status.priority, resource.uid, nomination, holder=resource.holder
-            )
+            return _reservation_contender(resource, nomination)
         spec, family = resource.spec, family_of(resource.project, resource.spec)
         exempt = self.policy is not None and is_exempt(spec, self.policy)
         is_whole = is_charged_whole(resource)
@@ -429,18 +427,30 @@ class Backlog:
         return may_preempt or not freed_nodes.isdisjoint(nodes) or self._may_be_nominated(resource)
 
 
+def _reservation_contender(reservation: Reservation, nomination: Nomination | None) -> Contender:
+    uid, status = reservation.uid, reservation.status
+    contender = Contender(uid, reservation.ref, status.priority, uid, nomination, holder=reservation.holder)
+    if not status.faults:
+        return contender
+    # A booking follows only its own project's jobs, so a guest would take the capacity away from it.
+    holder = reservation.project if reservation.spec.for_project else reservation.holder
+    return contender._replace(holder=holder, booked_from=status.start or 0.0)
+
+
 def _without_share(rank: Rank, _project: str) -> Rank:
     return rank
 
 
-def _rank(resource: Pending) -> tuple[bool, int, float]:
+def _rank(resource: Pending) -> tuple[bool, float, float]:
     """Return the backlog sort key: highest priority first, then longest wait.
 
     Reservations that preempt others rank first. Otherwise, the jobs and reservations that they are about to preempt
-    would be granted capacity, only to lose it again.
+    would be granted capacity, only to lose it again. Confirmed bookings follow, by their start.
     """
     # A stored time has millisecond precision, which must not put its job ahead of one that has yet to store it.
     since = resource.status.waiting_since or whole_milliseconds(resource.created_at)
+    if isinstance(resource, Reservation) and resource.status.faults:
+        return not resource.spec.preempts, -math.inf, resource.status.start or 0.0
     if isinstance(resource, Reservation):
         return not resource.spec.preempts, -resource.status.priority, since
     if resource.status.wait is not None and resource.status.wait.reason == "Primary":

@@ -28,12 +28,15 @@ class Rival(NamedTuple):
 
 
 def list_rivals(backlog: Backlog, job: Job, now: float) -> Iterator[Rival]:
-    """Yield the entries that lack capacity, except the job's own reservations, and jobs that it would preempt."""
+    """Yield the entries that lack capacity, except the job's own reservations, and jobs that it would preempt.
+
+    A booking that has a fault is no rival either: no job is stopped because another node has failed.
+    """
     preempts = backlog.policy is not None and backlog.policy.backfill
     for other in backlog.list_unplaced(MAX_RIVALS_PER_SHAPE):
         if isinstance(other, Reservation):
             end = other.window(now)[1]
-            if other.is_held_for(job.ref) or (end is not None and end <= now):
+            if other.is_held_for(job.ref) or other.status.faults or (end is not None and end <= now):
                 continue
             request, size = reservation_request(other, now), other.spec.size
         elif other.uid == job.uid or (preempts and other.spec.preemptible and other.spec.priority < job.spec.priority):

@@ -46,6 +46,8 @@ class Contender(NamedTuple):
     is_charged_whole: bool = False
     holder: str | None = None
     """For a reservation, the jobs that may use it."""
+    booked_from: float | None = None
+    """For a confirmed booking that needs other capacity, its start. It precedes all jobs, with a fixed window."""
 
     def competes_with(self, other: Contender) -> bool:
         """A reservation and its holder want the same capacity for the same work."""
@@ -54,9 +56,11 @@ class Contender(NamedTuple):
         return self.uid != other.uid and not (is_holder(self.ref, other.holder) or is_holder(other.ref, self.holder))
 
     @property
-    def precedence(self) -> tuple[int, float]:
+    def precedence(self) -> tuple[float, float, str]:
         """A total order on nominations, so that no two of them wait for each other. Shares do not affect it."""
-        return -self.priority, math.inf if self.nomination is None else self.nomination.since
+        if self.booked_from is not None:
+            return -math.inf, self.booked_from, self.uid
+        return -self.priority, math.inf if self.nomination is None else self.nomination.since, ""
 
     @property
     def nodes(self) -> tuple[str, ...]:
@@ -90,9 +94,9 @@ class Contender(NamedTuple):
             )
 
     def window(self, now: float) -> tuple[float | None, float | None]:
-        """Return when the nomination holds its capacity: from now on, indefinitely, if its start is unknown or past."""
+        """Return when the nomination holds its capacity: indefinitely, if a job's start is unknown or past."""
         nomination = self.nomination
-        if nomination is None or nomination.start is None or nomination.start <= now:
+        if nomination is None or nomination.start is None or (nomination.start <= now and self.booked_from is None):
             return None, None
         return nomination.start, None if nomination.seconds is None else nomination.start + nomination.seconds
 
@@ -246,11 +250,13 @@ class Turn:
         return None
 
     def has_vacancy(self, *, at_limit: bool) -> bool:
-        """Return True if backfill has a nomination to spare for the contender."""
-        if at_limit:
+        """Return True if backfill has a nomination to spare for the contender. Confirmed bookings have their own."""
+        if self.contender.booked_from is not None:
+            rivals = list(self.ahead)
+        elif at_limit:
             rivals = [nominee for nominee in self.ahead if not nominee.nodes and nominee.ref.project == self.project]
         else:
-            rivals = [nominee for nominee in self.ahead if nominee.nodes]
+            rivals = [nominee for nominee in self.ahead if nominee.nodes and nominee.booked_from is None]
         is_represented = self.contender.nomination is None and any(
             nominee.family == self.contender.family and not nominee.victims for nominee in self.ahead
         )
@@ -283,7 +289,7 @@ class Turn:
         current, start, end = self.contender.nomination, requests[0].start or self.now, requests[0].end
         if not requests[0].at_once or not (current or self.is_next) or not self.has_vacancy(at_limit=find is None):
             return None
-        latest = max((nominee.precedence[1] for nominee in self.ahead), default=0.0)
+        latest = max((nominee.precedence[1] for nominee in self.ahead if nominee.booked_from is None), default=0.0)
         since = round(max(self.now, latest + 0.001), 3) if current is None else current.since
         amounts = {resource: amount / 1000 for resource, amount in sorted(demand.items()) if amount}
         seconds = None if end is None else self._steady_seconds(round(end - start, 3))
@@ -295,7 +301,7 @@ class Turn:
         return Nomination(
             since=since,
             amounts=amounts,
-            nodes=tuple(map(_nominated_node, expected.claims)),
+            nodes=tuple(map(nominated_node, expected.claims)),
             start=_rounded_up(expected.start),
             seconds=seconds,
             victims=None if expected.victims is None else dict(expected.victims),
@@ -362,7 +368,7 @@ def _rounded_up(instant: float | None) -> float | None:
     return None if instant is None else math.ceil(round(instant * 1000, 3)) / 1000
 
 
-def _nominated_node(claim: Claim) -> NominatedNode:
+def nominated_node(claim: Claim) -> NominatedNode:
     return NominatedNode(
         node=claim.node,
         vcpu_milli=claim.amounts.capacity_milli,

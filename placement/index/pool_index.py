@@ -151,9 +151,8 @@ class PoolIndex:
         key = (node.tier, node.zone, node.cloud, node.booted, node.no_schedule, matched, images, spare, state)
         node_class = self._classes.get(key)
         if node_class is None:
-            exemplar = replace(
-                node, name="", labels={}, images=images, claims={}, services=(), spare=spare, board=None, drain_at=None
-            )
+            plain = node.like(drain_at=None, drain_until=None, board=None)
+            exemplar = replace(plain, name="", labels={}, images=images, claims={}, services=(), spare=spare)
             node_class = self._classes[key] = NodeClass(exemplar, matched, state)
             self.ranked_classes.clear()
         return node_class

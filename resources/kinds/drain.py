@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Annotated, Any, Literal
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
-from rmctl.resources.instants import is_new
+from rmctl.resources.errors import InvalidField
+from rmctl.resources.instants import is_new, rfc3339
 from rmctl.resources.kinds.migration import JobName, Strategy
 from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Text, Timestamp
 from rmctl.resources.names import Ref, job_ref
@@ -63,7 +64,8 @@ class DrainSpec(Spec):
     start_at: Timestamp | None = None
     """When to begin. Until then, the node takes no reservation or run-to-completion job that would last beyond it."""
     end_at: Timestamp | None = None
-    """When the maintenance should be over, so that later reservations may use the node. It does not uncordon it."""
+    """When the maintenance should be over, so that later reservations may use the node. The node stays cordoned
+    until someone uncordons it. Requires `whenEmpty: keep`."""
     timeout_ms: Count = DRAIN_TIMEOUT_MS
     """The time allowed for moving the jobs. Without `force`, any jobs that remain at the timeout keep running, and the
     drain ends as `partial`."""
@@ -89,9 +91,21 @@ class DrainSpec(Spec):
     def broken_rules(cls, document: Mapping[str, Any]) -> Iterable[BrokenRule]:
         if document.get("force") is True and not str(document.get("reason") or "").strip():
             yield BrokenRule("reason", "required with force, for the audit log", "reasonRequired", missing=True)
+        if document.get("endAt") is not None and document.get("whenEmpty") != "keep":
+            yield BrokenRule("endAt", "requires whenEmpty: keep, because a terminated machine does not return")
         for field in ("force", "moveVolumes") if document.get("targets") is not None else ():
             if document.get(field) is True:
                 yield BrokenRule(field, "must be false in a drain with targets")
+
+    @model_validator(mode="after")
+    def _check_window(self) -> DrainSpec:
+        if self.start_at is not None and self.end_at is not None and self.end_at <= self.start_at:
+            raise InvalidField("endAt", f"must be after startAt, which is {rfc3339(self.start_at)}")
+        return self
+
+    def ends_by(self, start: float | None) -> bool:
+        """Return True if the maintenance should be over by this time."""
+        return self.end_at is not None and start is not None and self.end_at <= start
 
     def strategy_of(self, job: str) -> Strategy | None:
         return self.strategies.get(job, self.strategy)
@@ -219,6 +233,11 @@ class Drain(ManagedResource[DrainSpec, DrainStatus]):
         if self.deleting or self.spec.cancel is not None or not is_new(self.spec.start_at, self.status.started):
             return None
         return self.spec.start_at
+
+    def expected_end(self, now: float, *, is_cordoned: bool) -> float | None:
+        """Return `endAt`, until it has passed, the drain is called off, or the node is uncordoned."""
+        is_in_force = self.scheduled_at is not None or (is_cordoned and self.spec.cancel is None and not self.deleting)
+        return self.spec.end_at if is_in_force and not self.spec.ends_by(now) else None
 
     @property
     def is_active(self) -> bool:

@@ -195,7 +195,7 @@ class ReservationStatus(Status):
     priority: int = 0
     """The priority with which it waits: its holder's, until it is booked for the first time."""
     queue: QueueStatus | None = None
-    """Set while the reservation is queued in a pool with `queue`."""
+    """Set while the reservation is queued in a pool with `queue`, or capacity is held for it because of `faults`."""
     preempts_jobs: bool = False
     """Whether `preempts` covers preemptible jobs. False until a reservation from 0.4.0 or earlier is changed."""
     lends: bool | None = None
@@ -254,6 +254,11 @@ class Reservation(ManagedResource[ReservationSpec, ReservationStatus]):
     def is_unbooked(self) -> bool:
         """Whether the reservation is waiting for its first booking."""
         return self.status.phase == "pending" and not self.status.booked_generation and not self.deleting
+
+    @property
+    def is_queued(self) -> bool:
+        """Whether the reservation needs capacity, because it has no booking or cannot use all of it."""
+        return bool(self.status.faults) or (self.status.phase == "pending" and not self.status.allocations)
 
     @property
     def active_since(self) -> float | None:

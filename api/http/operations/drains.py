@@ -27,7 +27,7 @@ from rmctl.resources.validation import parse
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 
-OPTIONS = ("timeoutMs", "force", "reason", "strategy", "strategies", "whenEmpty", "moveVolumes", "startAt")
+OPTIONS = ("timeoutMs", "force", "reason", "strategy", "strategies", "whenEmpty", "moveVolumes", "startAt", "endAt")
 """The drain spec fields that a request can set."""
 
 
@@ -48,7 +48,7 @@ class DrainRoutes(RouteGroup):
         def preview(tx: Tx) -> Document:
             fleet = copy_fleet(tx, self._services)
             check_nodes(tx, nodes)
-            _check_start(tx, nodes, spec)
+            _check_times(tx, nodes, spec)
             warnings_only = queries.flag(request.query_params, "warningsOnly")
             replaced = list(_warn_of_replaced(tx, nodes))
             outcome = preview_drain(tx, fleet, nodes, spec, warnings_only=warnings_only)
@@ -57,7 +57,7 @@ class DrainRoutes(RouteGroup):
 
         def drain(tx: Tx) -> tuple[Document, tuple[str, ...]]:
             check_nodes(tx, nodes)
-            _check_start(tx, nodes, spec)
+            _check_times(tx, nodes, spec)
             items = [_drain(tx, node, document, by) for node in nodes]
             return {"kind": "DrainRequest", "apiVersion": "rmctl/v1", "items": items}, pause_warnings(tx)
 
@@ -111,7 +111,9 @@ def check_nodes(tx: Tx, nodes: list[str]) -> None:
             raise not_found(Ref("node", printable(node)))
 
 
-def _check_start(tx: Tx, nodes: list[str], spec: DrainSpec) -> None:
+def _check_times(tx: Tx, nodes: list[str], spec: DrainSpec) -> None:
+    if spec.end_at is not None and spec.end_at <= tx.now:
+        raise bad_request(f"endAt: {rfc3339(spec.end_at)} has passed; give a later time, or omit it")
     if spec.start_at is None:
         return
     if spec.start_at <= tx.now:

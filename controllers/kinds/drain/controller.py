@@ -10,7 +10,7 @@ from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.changes import Block
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volumes.requests import MoveVolume
-from rmctl.controllers.kinds.drain import fixed_targets, jobs, report
+from rmctl.controllers.kinds.drain import fixed_targets, jobs, overrun, report
 from rmctl.controllers.kinds.drain.address import find_staying_address
 from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.obstacles import DrainContext, Obstacle, find_obstacles, may_requeue
@@ -116,7 +116,7 @@ class DrainController:
         if has_targets and (ending := fixed_targets.end(resource, status, view, now)) is not None:
             return ending
         status = report.with_conditions(resource, status, view)
-        return Decision(
+        decision = Decision(
             status,
             children=() if phase in DRAIN_ENDS else migrations,
             changes=() if phase in DRAIN_ENDS or context.late else _volumes_to_move(context),
@@ -124,11 +124,13 @@ class DrainController:
             enqueue=_refs_to_enqueue(resource, view, status),
             requeue_after=_poll_seconds(status),
         )
+        return overrun.report(resource, view, decision, now)
 
 
 def _await_start(drain: Drain, start: float, now: float) -> Decision:
     node = drain.spec.node
-    ready = condition("Ready", False, "Scheduled", f"{node} will be drained at {rfc3339(start)}")
+    until = "" if drain.spec.end_at is None else f", for maintenance until {rfc3339(drain.spec.end_at)}"
+    ready = condition("Ready", False, "Scheduled", f"{node} will be drained at {rfc3339(start)}{until}")
     status = DrainStatus(node_id=node, phase="scheduled", conditions=(ready,), reason=drain.spec.reason)
     if now < start:
         return Decision(status, requeue_after=start - now)

@@ -154,6 +154,8 @@ def retry_command(spec: DrainSpec, status: DrainStatus, *extra: str) -> str:
             options += ["--strategy", f"{job}={strategy}"]
     if spec.when_empty == "keep":
         options.append("--keep-node")
+    if spec.end_at is not None and not spec.ends_by(status.ends_at):
+        options += ["--until", rfc3339(spec.end_at)]
     if spec.move_volumes:
         options.append("--move-volumes")
     return command("drain", spec.node, *options, *extra)

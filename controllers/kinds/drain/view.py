@@ -17,14 +17,14 @@ from rmctl.controllers.workloads.disruption.policy import Budget
 from rmctl.placement import FleetView
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.drain import Drain
+from rmctl.resources.kinds.drain import Drain, DrainSpec
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.labels import USES_OTHERS
 from rmctl.resources.names import ROLES, Ref, job_key, job_ref
-from rmctl.resources.records.allocation import DRAINING
+from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.records.effect_kinds import TERMINATE_MACHINE
 
 
@@ -60,10 +60,15 @@ def keeps_machine(drain: Drain, view: DrainView) -> bool:
     return drain.spec.when_empty == "keep" or is_needed
 
 
+def is_in_the_way(allocation: Allocation, spec: DrainSpec, now: float) -> bool:
+    """Return False for a booking that begins after the maintenance, unless that has overrun."""
+    return allocation.owner.kind != "reservation" or spec.ends_by(now) or not spec.ends_by(allocation.starts_at)
+
+
 def observe(drain: Drain, reader: FleetReader) -> DrainView:
     node = reader.by_name(Node, drain.spec.node)
     allocations = reader.allocations(node=drain.spec.node)
-    owners = {allocation.owner for allocation in allocations if not allocation.service}
+    owners = {each.owner for each in allocations if not each.service and is_in_the_way(each, drain.spec, reader.now)}
     if drain.spec.targets is not None and drain.spec.when_empty == "keep":
         owners = {ref for ref in owners if drain.spec.target_of(ref)}
     data = () if node is None else reader.data_on(node.name)

@@ -48,7 +48,7 @@ from rmctl.resources.kinds.spare_pool import warmth
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.agent_report import NodeFacts
-from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import LaunchBackoff
 from rmctl.resources.values import changed
@@ -309,7 +309,10 @@ def block_scheduling(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     builder = builder.adding(changes=schedulable.block_changes(reasons, view.blocks, node.name))
     report = schedulable.schedulable_condition(node, rows, status.capacity, view.drain)
     drain_at = None if view.drain is None else view.drain.scheduled_at
-    return builder.with_status(no_schedule=rows, released=released, drain_at=drain_at).reporting(report)
+    is_draining = any(row.reason == DRAINING for row in view.blocks)
+    drain_until = None if view.drain is None else view.drain.expected_end(builder.now, is_cordoned=is_draining)
+    builder = builder.with_status(no_schedule=rows, released=released, drain_at=drain_at, drain_until=drain_until)
+    return builder.reporting(report)
 
 
 def request_drain(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:

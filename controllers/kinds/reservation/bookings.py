@@ -12,9 +12,9 @@ from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.placement import Amounts, FleetView, NodeView, Placed, PoolPolicy
 from rmctl.placement.claims import amounts_on
 from rmctl.placement.rebooking import CurrentPlacement
+from rmctl.placement.request import project_of
 from rmctl.placement.reservations import CORDONED
 from rmctl.placement.wording import drained_at
-from rmctl.resources.commands import quoted
 from rmctl.resources.devices import Booking
 from rmctl.resources.intervals import overlap
 from rmctl.resources.kinds.bundle import Bundle
@@ -23,7 +23,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Held, HeldDevice, Reservation, ReservedAmounts
 from rmctl.resources.names import Ref
-from rmctl.resources.records.allocation import DRAINING, Allocation
+from rmctl.resources.records.allocation import DRAINING, Allocation, holder_names
 
 TOO_LATE = "expired before capacity became available"
 
@@ -58,20 +58,26 @@ def allocation(resource: Reservation, placed: Placed, number: int, fleet: FleetV
 
 
 def is_damaged(allocations: Sequence[Allocation], fleet: FleetView, lost: Collection[str]) -> bool:
-    """Return True if a booked node is lost or deleted, or if a booked device is missing or unhealthy."""
+    """Return True if a booked node is lost or deleted, or if a booked device is missing or unhealthy.
+
+    That is expected during maintenance, and says nothing about a booking that begins afterwards.
+    """
     for booked in allocations:
         node = fleet.node(booked.node)
-        if node is None or booked.node in lost:
+        if node is None:
             return True
-        devices = node.board
-        usable = (
-            set()
-            if devices is None
-            else {name for index, name in enumerate(devices.ids) if devices.layout.usable[index]}
-        )
-        if any(booking.device not in usable for booking in booked.devices):
+        if DRAINING in node.no_schedule and node.reopens_by(booked.starts_at):
+            continue
+        if booked.node in lost or failed_devices([booked], node):
             return True
     return False
+
+
+def failed_devices(members: Sequence[Allocation], node: NodeView) -> list[str]:
+    """Return the booked devices that the node no longer has, or that are unhealthy."""
+    board = node.board
+    usable = set() if board is None else {name for index, name in enumerate(board.ids) if board.layout.usable[index]}
+    return sorted({booking.device for member in members for booking in member.devices} - usable)
 
 
 def nodes_to_leave(allocations: Sequence[Allocation], fleet: FleetView, now: float) -> list[str]:
@@ -82,19 +88,47 @@ def nodes_to_leave(allocations: Sequence[Allocation], fleet: FleetView, now: flo
         if node is None:
             continue
         is_upcoming = (booked.starts_at or now) > now
-        if DRAINING in node.no_schedule or (is_upcoming and describe_closure(booked, node)):
+        if _is_draining(booked, node) or (is_upcoming and describe_closure(booked, node)):
             names.append(node.name)
     return list(dict.fromkeys(names))
 
 
 def describe_closure(booked: Allocation, node: NodeView | None) -> str | None:
+    """Say why the node does not, or will not, accept the holder's jobs."""
     if node is None:
         return None
-    if DRAINING in node.no_schedule or (CORDONED in node.no_schedule and not booked.lease):
-        return f"no job can use it until you run {quoted('uncordon', node.name)}"
-    if node.drain_at is not None and overlap(node.drain_at, None, None, booked.ends_at):
-        return f"{node.name} {drained_at(node.drain_at)}"
+    if _is_draining(booked, node):
+        return f"{node.name} is closed for maintenance until an operator uncordons it"
+    if CORDONED in node.no_schedule and not booked.lease:
+        return f"{node.name} is cordoned until an operator uncordons it"
+    if node.drain_at is not None and overlap(node.drain_at, node.drain_until, booked.starts_at, booked.ends_at):
+        return f"{node.name} {drained_at(node.drain_at, node.drain_until)}"
     return None
+
+
+def describe_blocking_closure(booked: Allocation, node: NodeView, now: float) -> str | None:
+    """Leave out a drain that is scheduled during an active booking, which moves only when that drain begins."""
+    is_active = (booked.starts_at or now) <= now
+    return describe_closure(booked, node.like(drain_at=None) if is_active else node)
+
+
+def _is_draining(booked: Allocation, node: NodeView) -> bool:
+    return DRAINING in node.no_schedule and not node.reopens_by(booked.starts_at)
+
+
+def abutting_placements(resource: Reservation, fleet: FleetView, now: float) -> list[CurrentPlacement]:
+    """Return the nodes and devices of a booking of the same holder that ends at the start, or starts at the end."""
+    start, end = resource.window(now)
+    neighbors: dict[str | None, list[CurrentPlacement]] = {}
+    for claim in fleet.held_for(holder_names(resource.holder)[:1]):
+        abuts = claim.end == start or (end is not None and claim.start == end)
+        node = fleet.node(claim.node) if abuts and project_of(claim.owner) == resource.project else None
+        if node is not None:
+            own = [device for device, _ in claim.devices]
+            devices = dict.fromkeys((*own, *(node.board.ids if node.board else ())))
+            neighbors.setdefault(claim.reservation, []).append(CurrentPlacement(node.name, tuple(devices)))
+    size = resource.spec.size
+    return next((members[:size] for members in neighbors.values() if len(members) >= size), [])
 
 
 def held_amounts(booked: Allocation) -> Held:

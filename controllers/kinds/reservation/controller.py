@@ -9,7 +9,9 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.reservation import (
     availability,
     bookings,
+    faults,
     idle_cost,
+    no_shows,
     placing,
     reports,
 )
@@ -58,7 +60,8 @@ def _has_new_obstacles(before: Drain, after: Drain) -> bool:
 
 
 def _has_new_restrictions(before: Node, after: Node) -> bool:
-    return (before.status.no_schedule, before.status.drain_at) != (after.status.no_schedule, after.status.drain_at)
+    old, new = ((each.status.no_schedule, each.status.drain_at, each.status.drain_until) for each in (before, after))
+    return old != new
 
 
 def _release_allocations(tx: Tx, reservation: Reservation) -> None:
@@ -80,7 +83,10 @@ class ReservationController:
 
     def decide(self, resource: Reservation, view: ReservationView, facts: Facts) -> Decision:
         decision = idle_cost.report(resource, view.instances, self._decide(resource, view, facts))
-        return _notify_related(resource, view, _with_availability(resource, view, decision, facts.now))
+        decision = faults.report(resource, view, decision, facts.now)
+        decision = _with_availability(resource, view, decision, facts.now)
+        decision = no_shows.report(resource, view, decision, facts.now)
+        return _notify_related(resource, view, decision)
 
     def _decide(self, resource: Reservation, view: ReservationView, facts: Facts) -> Decision:
         """Keep the current booking if it is intact and matches the spec. Otherwise, rebook or wait for capacity.

@@ -11,10 +11,10 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import NamedTuple
 
-from rmctl.controllers.fleet.changes import Amend, Reserve
+from rmctl.controllers.fleet.changes import Amend
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.reservation import bookings
-from rmctl.controllers.kinds.reservation.placers import Placed, PlacerContext
+from rmctl.controllers.kinds.reservation.placers import Placed, PlacerContext, reserve
 from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.controllers.scheduling.backlog import lacks_capacity
 from rmctl.controllers.scheduling.conversions import claim_of
@@ -220,7 +220,7 @@ class _Arrangement(ExitStack):
             return None
         members = tuple(sorted(self.members, key=lambda member: member.id))
         new = (member for member in members if member not in self._intact)
-        reserves = (Reserve(member, self._request.labels, self._may_resume(member.node)) for member in new)
+        reserves = (reserve(each, self._request, self._fleet, resumes=self._may_resume(each.node)) for each in new)
         return Placed(members, (*self._adoptions, *reserves))
 
     @property

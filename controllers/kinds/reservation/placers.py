@@ -104,7 +104,13 @@ def _placed(reservation: Reservation, request: Request, members: Sequence[Place]
         bookings.allocation(reservation, placed, number, context.fleet, context.now)
         for number, placed in enumerate(members)
     )
-    return Placed(allocations, tuple(Reserve(allocation, labels=request.labels) for allocation in allocations))
+    return Placed(allocations, tuple(reserve(each, request, context.fleet) for each in allocations))
+
+
+def reserve(member: Allocation, request: Request, fleet: FleetView, *, resumes: bool = False) -> Reserve:
+    """The ledger does not know when maintenance ends, so a booking for afterwards has to pass the node's cordon."""
+    node = fleet.node(member.node)
+    return Reserve(member, request.labels, resumes or (node is not None and node.reopens_by(member.starts_at)))
 
 
 class PoolLease:

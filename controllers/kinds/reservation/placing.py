@@ -147,7 +147,11 @@ def _find_new_place(resource: Reservation, view: ReservationView, placer: Placer
     if inside and bookings.match_spec(resource, view.allocations) and not reports.is_displaced(resource, view):
         intact = [each for each in view.allocations if not bookings.is_damaged([each], context.fleet, view.lost)]
     first = inside if view.holder.is_waiting else residents
-    outcome = holders.book_around(resource, first, intact, context) or placer.place(resource, context)
+    outcome = (
+        holders.book_around(resource, first, intact, context)
+        or rebook_in_place(resource, bookings.abutting_placements(resource, context.fleet, context.now), context)
+        or placer.place(resource, context)
+    )
     if isinstance(outcome, Pending) and view.holder.is_waiting:
         return holders.book_around(resource, residents, intact, context) or outcome
     return outcome
@@ -160,6 +164,8 @@ def _own_allocations(resource: Reservation, view: ReservationView) -> tuple[str,
 
 def _next_window_clause(resource: Reservation, view: ReservationView, context: PlacerContext) -> str:
     request = reservation_request(resource, context.now)
+    if bookings.is_damaged(view.allocations, context.fleet, view.lost):
+        return ""
     if request.end is None or view.extending or (request.at_once and resource.spec.duration_seconds is None):
         return ""
     members = [member_request(request, number) for number in range(resource.spec.size)]

@@ -66,7 +66,7 @@ def report_booking(
     if shared := sorted(set(staying).intersection(drained)):
         until += f"; it stays on {', '.join(shared)} until its jobs can leave"
     elif closure := next(filter(None, closures), None):
-        until += f"; no other node fits, and {closure}" if drained else f"; {closure}"
+        until += f"; {closure}"
     if apart := _describe_outsiders(resource, view, allocations, now):
         why = "is kept for its jobs that have no node yet" if view.holder.is_waiting else "cannot be booked around it"
         until += f"{apart}, which {why}"
@@ -211,7 +211,7 @@ def wait(
 def wait_in_queue(
     resource: Reservation, view: ReservationView, now: float, verdict: QueueStatus | TooLarge, notes: str
 ) -> Decision:
-    """Report that the reservation is queued, or is blocked by a limit. One that has a booking is never queued."""
+    """Report that the reservation is queued, or is blocked by a limit. For one that has a booking, see `faults`."""
     turn = view.turn
     assert turn is not None
     if isinstance(verdict, TooLarge):

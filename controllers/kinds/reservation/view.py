@@ -58,6 +58,7 @@ class ReservationView:
     """The reservation's standing in its pool's queue. None if the pool has no `queue`."""
     outranked: bool = False
     """The pool has a `queue`, and an entry ahead of this one may fit."""
+    server_started_at: float = 0.0
 
 
 def observe(resource: Reservation, reader: FleetReader) -> ReservationView:
@@ -65,6 +66,7 @@ def observe(resource: Reservation, reader: FleetReader) -> ReservationView:
     turn = reader.turn(resource)
     return ReservationView(
         turn=turn,
+        server_started_at=reader.server_started_at,
         outranked=turn is not None and reader.is_outranked(resource),
         pool=reader.by_name(Pool, resource.spec.pool),
         instances=idle_cost.observe(resource, reader),

@@ -16,11 +16,9 @@ def test_a_reservation_reports_its_drained_node_until_it_is_uncordoned(tmp_path:
         world.settle()
         world.store.write(lambda tx: drains.request(tx, "a", {}))
         world.settle()
-        assert world.condition_tuple("night") == (
-            "True",
-            "Active",
-            "is active on a; no other node fits, and no job can use it until you run `rmctl uncordon a`",
-        )
+        fault = "a is closed for maintenance until an operator uncordons it"
+        message = f"is active on a, but {fault}; it moves as soon as other capacity fits"
+        assert world.condition_tuple("night") == ("False", "Degraded", message)
         world.store.write(lambda tx: drains.reopen(tx, "a", "rebooted"))
         world.clock.time += RETRY_SECONDS
         world.run_due()

@@ -343,7 +343,7 @@ def test_a_booking_leaves_a_node_that_will_be_closed(stage: QueueStage, closure:
         edit(stage, stage.fleet.get("node/n1"), cordoned=True)
     else:
         stage.fleet.write(lambda tx: drains.request(tx, "n1", {"startAt": later(stage, HOUR + 60)}))
-    assert "no other node fits" in message(stage)
+    assert "it moves as soon as other capacity fits" in message(stage)
     stage.join("n2", runs_owners=True)
     stage.fleet.advance(40, step=10)
     assert booked(stage) == ["n2"]
