@@ -25,6 +25,7 @@ SUITES = (
     "start",
     "lost",
     "backlog",
+    "bookings",
     "agents",
     "one_thread",
     "whole",

@@ -25,10 +25,14 @@ HOLDER, HELD = Ref("bundle", "held", "default"), Ref("reservation", "held", "def
 """Each member of the reservation is as large as one job, and a node has capacity for only one."""
 TEAM = Ref("reservation", "team", "team")
 TEAM_WORK = Ref("bundle", "teamwork", "team")
+MAX_UNUSED_SECONDS = 8
 
 
 def reserve_and_submit(mix: Mix) -> None:
     """The reservation, its holder and preemptible work arrive, and then something happens to them."""
+    for opening, probability in ((damaged_booking, 0.3), (no_show, 0.3)):
+        if mix.world.traits.select(opening.__name__, probability):
+            opening(mix)
     steps = mix.pick(_any_order, _any_order, _any_order, _behind_fillers, _preempted_gang)(mix)
     for trait, probability in ((project_holder, 0.4), (dated_drain, 0.3), (extended_booking, 0.15)):
         if mix.world.traits.select(trait.__name__, probability):
@@ -67,6 +71,47 @@ def project_holder(mix: Mix) -> None:
         step()
         mix.world.scheduler.sleep(mix.pick(0.0, 3.0))
     stories.write(mix.world, partial(stories.put, TEAM_WORK, a_bundle(entry)))
+
+
+def damaged_booking(mix: Mix) -> None:
+    """The booked node is lost while the others are full and a job is queued. Then the others become free."""
+    world, ref = mix.world, Ref("reservation", "confirmed", "default")
+    occupants, latecomer = Ref("bundle", "occupants", "default"), Ref("bundle", "latecomer", "default")
+    _reserve(mix, ref, mix.pick(0, 0, 40), None, {})
+    world.scheduler.sleep(1.0)
+    mix.apply_manifest(occupants, a_bundle(_entry(mix, "occupant", count=world.profile.nodes - 1)))
+    world.scheduler.sleep(2.0)
+    mix.apply_manifest(latecomer, a_bundle(_entry(mix, "latecomer", count=2), priority=mix.pick(0, 100)))
+    for node in [claim.node for claim in world.watcher.allocations.values() if claim.owner == ref]:
+        link = world.node(node).link
+        link.cut()
+        world.disturb()
+        world.scheduler.sleep(world.lost_seconds + 8)
+        stories.write(world, partial(stories.delete, occupants))
+        world.scheduler.sleep(6.0)
+        link.restore()
+        world.disturb()
+    for done in (occupants, latecomer, ref):
+        stories.write(world, partial(stories.delete, done))
+
+
+def no_show(mix: Mix) -> None:
+    """A member's booking has borrowers, and perhaps a job that arrives around the time of its release."""
+
+    def limit_unused_time(tx: Tx) -> None:
+        pool = resources.get(tx, Ref("pool", "local"))
+        resources.replace(tx, pool, document=pool.document | {"queue": mix.pool["queue"]})
+
+    limits = {"maxDurationSeconds": 60, "horizonSeconds": 60, "maxGpuHours": 1, "maxUnusedSeconds": MAX_UNUSED_SECONDS}
+    mix.pool["queue"]["memberReservations"] = limits
+    stories.write(mix.world, limit_unused_time)
+    _reserve(mix, Ref("reservation", "idle", "user--ana"), 0, 25, {"forProject": True, "sharedWith": ["guest"]})
+    _submit_fillers(mix)
+    mix.world.scheduler.sleep(mix.pick(3.0, MAX_UNUSED_SECONDS, MAX_UNUSED_SECONDS + 1.0, MAX_UNUSED_SECONDS + 4.0))
+    visit = Ref("bundle", "visit", "guest")
+    stories.write(mix.world, partial(stories.put, visit, a_bundle(_entry(mix, "visit"))))
+    mix.world.scheduler.sleep(mix.pick(3.0, MAX_UNUSED_SECONDS + 4.0))
+    stories.write(mix.world, partial(stories.delete, visit))
 
 
 def _holder_steps(mix: Mix, size: int, delay: int, seconds: int | None, terms: Document) -> list[Callable[[], None]]:

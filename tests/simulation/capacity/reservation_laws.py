@@ -5,6 +5,8 @@
 3. A booked window starts on time.
 4. A project's job does not wait for those that borrow from its reservation.
 5. Nothing is booked into a scheduled drain, and that closes the node no earlier than its date.
+6. No later job takes the capacity for which a confirmed booking is waiting.
+7. A booking is released only after the pool's time without a job.
 """
 
 from __future__ import annotations
@@ -13,25 +15,27 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from rmctl.resources.intervals import overlap
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store.db.transaction import Tx
-from rmctl.store.notifications import Reserved, ResourceDeleted, ResourceWritten
+from rmctl.store.notifications import Released, Reserved, ResourceDeleted, ResourceWritten
 from rmctl.store.pauses import PAUSED
 from tests.simulation.batch.queue_laws import nomination_of, vcpu_of
-from tests.simulation.capacity.reservation_features import HELD, HOLDER, TEAM
+from tests.simulation.capacity.reservation_features import HELD, HOLDER, MAX_UNUSED_SECONDS, TEAM
 from tests.simulation.jobs.loss_laws import is_protected
 from tests.simulation.laws import Grace, Laws
-from tests.simulation.promises import LimitPassed
+from tests.simulation.promises import LimitPassed, WrongStop
 
 if TYPE_CHECKING:
     from tests.simulation.model.agent import SimAgent
     from tests.simulation.world import World
 
 REACTION_SECONDS = 12.0
+LOSS_REACTION_SECONDS = 3.0
 NOTICE_SECONDS = 18.0
 """A window that was booked this long ago, with no fault since, leaves every borrower enough time to stop."""
 
@@ -43,17 +47,29 @@ class ReservationLaws(Laws):
         self._reservations: dict[str, Reservation] = {}
         self._booked_at: dict[str, float] = {}
         self._drain_at: dict[str, float | None] = {}
+        self._lost_at: dict[str, float] = {}
+        self._used_at: dict[str, float] = {}
+        """When each reservation was booked, or last had a job other than a borrower."""
         self._shielded: set[str] = set()
         """The jobs that have been paused, or protected without the API, which refuses that for a borrower."""
 
     def notified(self, note: object) -> None:
+        if isinstance(note, Reserved | Released):
+            self._note_use(note.allocation)
+        if isinstance(note, Reserved) and note.allocation.owner.kind == "job":
+            self._check_waiting_bookings(note.allocation)
         match note:
             case ResourceWritten(resource=Reservation() as reservation):
+                self._check_release(reservation)
                 self._reservations[reservation.uid] = reservation
             case ResourceWritten(resource=Job() as job) if PAUSED in job.annotations or is_protected(self.world, job):
                 self._shielded.add(job.uid)
             case ResourceWritten(resource=Node() as node):
                 self._drain_at[node.name] = node.status.drain_at
+                if node.status.phase == "lost":
+                    self._lost_at.setdefault(node.name, self.world.scheduler.now)
+                else:
+                    self._lost_at.pop(node.name, None)
             case ResourceWritten(resource=Drain() as drain) if drain.spec.start_at and drain.status.started:
                 self.world.counts["writes of dated drains"] += 1
                 if drain.status.started < drain.spec.start_at:
@@ -94,6 +110,51 @@ class ReservationLaws(Laws):
         drain_at = self._drain_at.get(booking.node)
         if drain_at is not None and booking.id not in self._booked_at and drain_at < (booking.ends_at or math.inf):
             self.world.fail(f"{booking.owner} was booked into the maintenance of {booking.node}")
+
+    def _note_use(self, claim: Allocation) -> None:
+        if claim.owner.kind == "reservation":
+            self._used_at.setdefault(claim.uid, self.world.scheduler.now)
+        elif claim.inside is not None and claim.tenure != "borrowed":
+            self._used_at[claim.inside] = self.world.scheduler.now
+
+    def _check_release(self, reservation: Reservation) -> None:
+        before, status = self._reservations.get(reservation.uid), reservation.status
+        if before is None or status.phase != "expired" or before.status.phase != "active":
+            return
+        now = self.world.scheduler.now
+        if before.status.end is not None and before.status.end <= now + 0.001:
+            return
+        self.world.counts["releases of unused bookings"] += 1
+        claims = self.world.watcher.allocations.values()
+        is_used = any(claim.inside == reservation.uid and claim.tenure != "borrowed" for claim in claims)
+        if is_used or now - self._used_at[reservation.uid] < MAX_UNUSED_SECONDS - 1:
+            self.world.fail(WrongStop(f"{reservation.ref} was released, although a job has just been using it"))
+
+    def _check_waiting_bookings(self, claim: Allocation) -> None:
+        """Judge a job's first claim against each single booking whose node was lost a while ago."""
+        job, now = self.world.watcher.jobs.get(claim.uid), self.world.scheduler.now
+        if job is None or job.status.ever_ran or job.status.node or claim.inside is not None:
+            return
+        for reservation in self._reservations.values():
+            members = [each for each in self.world.watcher.allocations.values() if each.uid == reservation.uid]
+            if len(members) != 1 or reservation.is_held_for(job.ref) or reservation.deleting:
+                continue
+            waited = min(now - self._lost_at.get(members[0].node, now), self.world.seconds_since_fault())
+            if waited < LOSS_REACTION_SECONDS or PAUSED in reservation.annotations:
+                continue
+            self.world.counts["placements beside waiting bookings"] += 1
+            if self._find_room(members[0], without=claim) == [claim.node] and not self._find_room(members[0]):
+                self.world.fail(LimitPassed(f"{job.ref} has taken {claim.node}, for which {reservation.ref} waits"))
+
+    def _find_room(self, booking: Allocation, without: Allocation | None = None) -> list[str]:
+        start, names = max(booking.starts_at or 0.0, self.world.scheduler.now), []
+        for node in self._open_nodes():
+            others = [each for each in self._claims_on(node.name) if each != without]
+            during = [each for each in others if overlap(None, each.ends_at, start, booking.ends_at)]
+            used = sum(each.capacity_milli for each in (booking, *during))
+            if used <= node.inventory.capacity_milli and self._drain_at.get(node.name) is None:
+                names.append(node.name)
+        return names
 
     def _kept_loans(self) -> Iterator[str]:
         jobs = (job for job in self.world.watcher.jobs.values() if job.project == TEAM.project)
