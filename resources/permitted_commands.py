@@ -36,8 +36,8 @@ def for_member(message: str) -> str:
         command = match["command"]
         if (permitted := _find_permitted(command, is_member=True)) is not None:
             return f"{verb}`{permitted}`"
-        if message[: match.start()].endswith(f"{ADMINISTRATOR} to "):
-            return match[0]
+        if message[: match.start()].endswith(tuple(ADMINISTRATOR + ending for ending in (" to ", " runs ", "'s "))):
+            return match[0]  # it has been reworded already
         if verb:
             return f"{ASKING[verb].format(ADMINISTRATOR)} `{command}`"
         return f"{ADMINISTRATOR}'s `{command}`"

@@ -94,7 +94,7 @@ def set_time_limit(session: Session, job: Target, seconds: float) -> None:
                 _warn_of_reservation_end(session, status(affected[0]), seconds)
                 return
     problem = f"the time limit of {format_duration(seconds)} is stored, but is not in force for {job}"
-    raise CliError(f"{problem}: {session.for_reader(obstacle)}", hint=session.command("describe", job))
+    raise CliError(f"{problem}: {session.for_reader(str(obstacle))}", hint=session.command("describe", job))
 
 
 def _warn_of_reservation_end(session: Session, state: Document, seconds: float) -> None:

@@ -82,8 +82,9 @@ def list_resources(
     sent = (query | {"omitSettled": "true"}) if problems else query  # older servers ignore it
     if output_format in ("", "wide"):
         results = fetch_summaries(session, requested, sent, full_objects=bool(output_format or sort_by))
-        is_plain = all_projects and not (query or problems or sort_by)
-        if is_plain and _is_workload(session, requested, wants_resources=everything or bool(output_format)):
+        if not (query or problems or sort_by) and _is_workload(
+            session, requested, wants_resources=everything or layout.wide
+        ):
             from rmctl.cli.commands.workload import list_workload
 
             return list_workload(session, requested[0], results, ended=everything, headers=not no_headers)

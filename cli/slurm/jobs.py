@@ -276,7 +276,7 @@ def _tasks_of(row: Row, array_state: str, reason: str, now: float) -> Iterator[S
         elapsed = now - started_at if state == "RUNNING" and started_at else task["ranSeconds"] or 0
         tasks = {ids[index - indexes[0]]: index}
         job = SlurmJob(row, state, [task["node"] or ""], started_at, elapsed, task["attempt"], task["exit"], tasks)
-        yield job._replace(task_peak_bytes=task.get("peakMemoryBytes", 0))
+        yield job._replace(row=_with_deadline(row, task), task_peak_bytes=task.get("peakMemoryBytes", 0))
     if array["running"] and reason != "ProjectLimit" and not (_is_held(row) or row.get("closedBy")):
         reason = "JobArrayTaskLimit" if array["running"] >= (array["concurrency"] or len(indexes)) else "Resources"
     for state in sorted(set(unstarted.values())):
@@ -284,6 +284,14 @@ def _tasks_of(row: Row, array_state: str, reason: str, now: float) -> Iterator[S
         yield SlurmJob(
             row, state, tasks=tasks, is_group=True, reason=_end_reason(row) if state == "CANCELLED" else reason
         )
+
+
+def _with_deadline(row: Row, task: Row) -> Row:
+    """Show the end of a task's reservation as its time limit, as the server does for a job."""
+    if "deadline" not in task or not task["startedAt"]:
+        return row
+    seconds = max(int(task["deadline"] - task["startedAt"]), 1)
+    return {**row, "timeLimitSeconds": min(seconds, row["timeLimitSeconds"] or seconds)}
 
 
 def _task_ids(note: str, indexes: range) -> Sequence[int]:

@@ -181,7 +181,7 @@ def request_for(
         service=spec.node_service,
         holders=names_as_holder(ref),
         reservation=named[0].reservation if named else None,
-        avoids_cut=spec.avoids_reservation_end,
+        avoids_cut=spec.ends_if_preempted and not named,
         waited_in=waited_in if spec.states_time_limit else None,
         must_finish=spec.runs_to_completion and not (spec.is_cron and spec.time_limit_seconds is None),
     )

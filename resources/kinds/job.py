@@ -233,10 +233,9 @@ class JobSpec(EntryFields, Work, Spec):
         return self.requeue or self.preemptible
 
     @property
-    def avoids_reservation_end(self) -> bool:
-        """Whether a reservation's end would end the job for good, without its having named the reservation."""
-        is_final = self.runs_to_completion and self.requirements.on_runtime_failure == "drop" and not self.requeues
-        return is_final and self.reservation is None
+    def ends_if_preempted(self) -> bool:
+        """Whether a stop at a reservation's end would be final, because the job is neither restarted nor requeued."""
+        return self.runs_to_completion and self.requirements.on_runtime_failure == "drop" and not self.requeues
 
     @property
     def states_time_limit(self) -> bool:

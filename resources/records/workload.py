@@ -25,6 +25,8 @@ class WorkloadTask(TypedDict):
     startedAt: float | None
     ranSeconds: float | None
     exit: Exit | None
+    deadline: NotRequired[float]
+    """When a running task has to leave its reservation, if other work needs the node."""
     peakMemoryBytes: NotRequired[int]
     """Only if it is known, and the caller can access the project."""
 

@@ -16,15 +16,19 @@ from rmctl.api.http import messages, queries
 from rmctl.api.http.bookings import list_bookings
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.services import Caller
+from rmctl.controllers.providers.slot_commands import slot_number
 from rmctl.controllers.runtime import pausing
+from rmctl.controllers.scheduling.conversions import claim_of
 from rmctl.controllers.scheduling.placement_requests import asks_of
 from rmctl.controllers.workloads.expansion.bundle_jobs import expand
 from rmctl.placement import WHOLE
+from rmctl.placement.deadline import deadline
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobStatus, LastExit
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool_queue import GPU
+from rmctl.resources.kinds.reservation import is_holder
 from rmctl.resources.labels import BUNDLE_LABEL, ID_LABEL, PERSONAL_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.owners import account_of
@@ -42,6 +46,7 @@ from rmctl.resources.resource import USER_ANNOTATION
 from rmctl.resources.status.endings import ENDED_PHASES, ending_of
 from rmctl.resources.validation import Invalid
 from rmctl.store import job_usage, listing, pauses, resources, tasks
+from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import RESOURCES
 
@@ -251,11 +256,20 @@ def _tasks(tx: Tx, job: Job, submitter: Submitter, filters: Filters) -> Workload
     if filters.tasks:
         states: Sequence[TaskState | None] = (None,) if filters.ended else ("running", "pending")
         rows = (row for state in states for row in tasks.list_latest(tx, job.uid, state=state, limit=MAX_TASK_ITEMS))
-        array["items"] = [_task(row, submitter) for row in rows]
+        deadlines = _find_slot_deadlines(tx, job) if counts.running else {}
+        array["items"] = [_task(row, submitter, deadlines) for row in rows]
     return array
 
 
-def _task(row: TaskRow, submitter: Submitter) -> WorkloadTask:
+def _find_slot_deadlines(tx: Tx, job: Job) -> dict[int | None, float | None]:
+    """Return when each of an array's slots has to leave its reservation, by slot number."""
+    slots = [slot for slot in ledger.list_allocations(tx, uid=job.uid) if slot.reserved_until is not None]
+    nearby = (each for node in {slot.node for slot in slots} for each in ledger.list_allocations(tx, node=node))
+    bookings = [claim_of(each) for each in nearby if is_holder(job.ref, each.holder)]
+    return {slot_number(slot.instance): deadline(claim_of(slot), bookings) for slot in slots}
+
+
+def _task(row: TaskRow, submitter: Submitter, deadlines: Mapping[int | None, float | None]) -> WorkloadTask:
     task: WorkloadTask = {
         "index": row.task,
         "state": row.state,
@@ -265,6 +279,8 @@ def _task(row: TaskRow, submitter: Submitter) -> WorkloadTask:
         "ranSeconds": row.ran_seconds,
         "exit": _exit(row),
     }
+    if row.state == "running" and (until := deadlines.get(row.slot)) is not None:
+        task["deadline"] = until
     if submitter.is_accessible and row.peak_memory_bytes:
         task["peakMemoryBytes"] = row.peak_memory_bytes
     return task

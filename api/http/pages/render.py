@@ -135,6 +135,7 @@ def _templates() -> Environment:
         "log_address": log_url,
         "breakable": breakable,
         "marked": pass_context(_marked),
+        "for_reader": pass_context(_for_reader),
         "permitted": pass_context(_permitted),
         "may_open": pass_context(_may_open),
         "money": "{:,.2f}".format,
@@ -159,9 +160,13 @@ def _may_open(context: Any, href: str) -> bool:
     return kind is None or kind.namespaced
 
 
-def _marked(context: Any, text: str) -> Markup:
+def _for_reader(context: Any, text: str) -> str:
     caller = context.get("caller")
-    return format_code(for_member(text) if caller and caller.sees_members else text)
+    return for_member(text) if caller and caller.sees_members else text
+
+
+def _marked(context: Any, text: str) -> Markup:
+    return format_code(_for_reader(context, text))
 
 
 def _permitted(context: Any, step: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import json
 import os
 import re
@@ -356,6 +357,31 @@ def test_reserve_warns_if_it_shortens_a_reservation(api: FakeApi, rmctl: Rmctl, 
         "to undo that, run `rmctl extend reservation/x 2h`"
     )
     assert [line for line in result.err.splitlines() if "shortened" in line] == ([warning] if hour < 12 else [])
+
+
+@pytest.mark.parametrize(
+    ("start", "answer", "notice", "is_booked"),
+    [
+        ("2020-01-01T00:00:00Z", None, "ago, and the whole window has passed", True),
+        ("2020-01-01T00:00:00Z", "n", "Book it anyway?", False),
+        ("2020-01-01T00:00:00Z", "y", "Book it anyway?", True),
+        ("2100-01-01T00:00:00Z", "n", "", True),
+    ],
+)
+def test_reserve_asks_or_warns_before_it_books_a_window_that_has_begun(
+    api: FakeApi, rmctl: Rmctl, monkeypatch: pytest.MonkeyPatch, start: str, answer: str, notice: str, is_booked: bool
+) -> None:
+    stdin = io.StringIO(f"{answer}\n")
+    stdin.isatty = lambda: answer is not None
+    monkeypatch.setattr(sys, "stdin", stdin)
+    booked = an_object("reservation", "x", ("True", "Active", "is active"))
+    api.on("POST batch", Response({"items": [{"object": booked}]}))
+    api.on("GET reservations/x", Response(booked))
+    api.lists("reservations", booked)
+    result = rmctl("reserve", "x", "--gpus", "1", "--start", start, "--for", "8h")
+    assert notice in result.err
+    assert ("--start" in result.err) == bool(notice)
+    assert ("nothing was changed" not in result.err) == is_booked
 
 
 def test_only_expired_reservations_are_hidden_by_default(api: FakeApi, rmctl: Rmctl) -> None:

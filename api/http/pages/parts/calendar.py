@@ -60,6 +60,8 @@ def _lane(node: Node, rows: Sequence[BookingRow], caller: Caller) -> tuple[Lane,
     bookings.sort(key=lambda booking: booking.holder.kind != "drain")  # maintenance must not hide a booking
     height = max([NODE_HEIGHT if gpus else LANE_HEIGHT, *(booking.y + booking.height for booking in bookings)])
     note = f"{counted(gpus, 'GPU')} in pool {node.spec.pool}" if gpus else f"in pool {node.spec.pool}"
+    if failed := sum(not gpu.healthy for gpu in node.status.gpus):
+        note += f", {failed} out of service"
     return Lane(node.name, page_url(*node.ref), note, is_node=True, height=height), bookings
 
 

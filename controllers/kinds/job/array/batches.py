@@ -122,7 +122,7 @@ def _must_close(array: ArrayState, slot: Slot) -> bool:
 def _would_cut_next_task(array: ArrayState, allocation: Allocation | None) -> bool:
     """A slot in a reservation takes another task only on the terms on which a new slot could enter it."""
     builder = array.builder
-    if allocation is None or not (allocation.is_reserved and array.job.spec.avoids_reservation_end):
+    if allocation is None or not (allocation.is_reserved and array.job.spec.ends_if_preempted):
         return False
     fleet = builder.view.fleet
     request = placement_request(array.job, builder.status, builder.view, fleet, now=builder.now)

@@ -356,7 +356,7 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
 
 def _with_rivals_if_entering(job: Job, view: JobView, reader: FleetReader) -> JobView:
     """Without backfill, no nomination shows who gets the capacity after a reservation that the job might outlive."""
-    if not (job.spec.avoids_reservation_end and job.status.node is None and reader.reservations_for(job)):
+    if not (job.spec.ends_if_preempted and job.status.node is None and reader.reservations_for(job)):
         return view
     turn = reader.turn(job)
     return view if turn is not None and turn.policy.backfill else changed(view, rivals=reader.rivals(job))

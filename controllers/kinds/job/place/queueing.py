@@ -95,7 +95,7 @@ def held_claims(builder: DecisionBuilder) -> list[Claim]:
 def _claims_after_reservations(builder: DecisionBuilder) -> list[Claim]:
     """A job must not get ahead of the queue by entering a reservation in its last minute, and outliving it."""
     view = builder.view
-    if view.pool is None or not (view.rivals and builder.job.spec.avoids_reservation_end):
+    if view.pool is None or not (view.rivals and builder.job.spec.ends_if_preempted):
         return []
     request = placement_request(builder.job, builder.status, view, view.fleet, now=builder.now)
     return claims_after(

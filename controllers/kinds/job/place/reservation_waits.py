@@ -52,7 +52,7 @@ def record_wait(builder: DecisionBuilder, before: float = math.inf) -> DecisionB
 def _list_open_bookings(builder: DecisionBuilder) -> list[Claim]:
     """Return the project's active bookings that may still take the job, even if their end would be its end too."""
     job = builder.job
-    if not (builder.view.reservations and job.spec.avoids_reservation_end and job.spec.states_time_limit):
+    if not (builder.view.reservations and job.spec.ends_if_preempted and job.spec.states_time_limit):
         return []
     waited = builder.status.waited_in_reservation
     return [

@@ -12,6 +12,8 @@ from rmctl.api.http.operations.workload import Filters, list_workload
 from rmctl.api.http.services import Caller
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.store import resources
+from rmctl.store.pauses import PAUSED
 from tests.support.array_fleet import array_fleet
 from tests.support.cloud_stage import Clouds
 from tests.support.queue_stage import QueueStage, a_gpu_bundle, ready
@@ -35,7 +37,20 @@ LONG: dict[str, Any] = {"seconds": 8 * HOUR, **BATCH}
 SHAPES = pytest.mark.parametrize(
     "shape", [{}, {"gang": True, "count": 2}, {"tasks": 3}], ids=["plain", "gang", "array"]
 )
-QUEUE = {"backfill": True, "projects": {"*": {"limits": {"gpu": 4}}}, "memberReservations": LIMITS}
+SHAPES_AT_NIGHT = pytest.mark.parametrize(
+    "shape",
+    [
+        pytest.param({}, id="plain"),
+        pytest.param({"gang": True, "count": 2}, id="gang", marks=pytest.mark.night),
+        pytest.param({"tasks": 3}, id="array", marks=pytest.mark.night),
+    ],
+)
+QUEUE = {
+    "backfill": True,
+    "projects": {"*": {"limits": {"gpu": 4}}},
+    "memberReservations": LIMITS,
+    "maxTimeSeconds": 48 * HOUR,
+}
 BEN = Caller("ben", "member", frozenset({"user--ben"}), has_personal_projects=True)
 SHARED = ["user--ben"]
 
@@ -81,7 +96,7 @@ def test_sharing_does_not_pull_in_a_job_that_would_be_lost(stage: QueueStage, ba
     assert jobs_on(stage, "user--ben") > 0
 
 
-@SHAPES
+@SHAPES_AT_NIGHT
 @pytest.mark.parametrize(
     "job",
     [
@@ -111,7 +126,7 @@ def test_a_colleagues_job_does_not_start_ahead_of_a_booking_that_would_cut_it(st
     assert stage.states("user--ben/b") == ["Queued"]
 
 
-@SHAPES
+@SHAPES_AT_NIGHT
 @pytest.mark.parametrize("backfill", [True, False])
 def test_a_colleagues_job_that_is_first_in_the_queue_outlives_it(stage: QueueStage, backfill: bool, shape: Any) -> None:
     edit(stage, stage.fleet.get("pool/local"), queue=QUEUE | {"backfill": backfill})
@@ -185,6 +200,35 @@ def test_the_holders_job_outlives_the_booking_if_nobody_was_there_first(stage: Q
     stage.submit("user--cy/rival", 4, **LONG)
     stage.fleet.advance(80, step=10)
     assert stage.states("user--ana/second") == ["n1"]
+
+
+def test_naming_a_reservation_that_is_gone_accepts_no_others_end(stage: QueueStage) -> None:
+    book_before_a_rival(stage, sharedWith=SHARED)
+    stage.submit("user--ben/b", 1, reservation="gone", **LONG)
+    assert stage.states("user--ben/b") == ["Queued"]
+
+
+@pytest.mark.parametrize(("delay", "state"), [(0, "n1"), (200, "Queued")])
+def test_a_start_time_counts_as_a_wait_unless_it_is_the_bookings(stage: QueueStage, delay: int, state: str) -> None:
+    book(stage, start=later(stage, 301), durationSeconds=300)
+    begin = later(stage, 300 + delay)
+    stage.reserve("next", 4, start=later(stage, 700), durationSeconds=HOUR)
+    bundle = a_gpu_bundle(4, **LONG) | {"startDateTime": begin}
+    apply(stage, "bundle", "user--ana/a", bundle, ANA)
+    stage.fleet.advance(320 + delay, step=40)
+    assert stage.states("user--ana/a") == [state]
+
+
+def test_a_long_wait_for_a_borrower_counts(stage: QueueStage) -> None:
+    book_before_a_rival(stage, durationSeconds=700)
+    stage.submit("spot", 4, **SPOT)
+    spot = stage.job("spot").ref
+    stage.fleet.write(lambda tx: resources.replace(tx, resources.get(tx, spot), annotations={PAUSED: "true"}))
+    stage.submit("user--ana/a", 4, **LONG)
+    stage.fleet.advance(660, step=60)
+    stage.fleet.write(lambda tx: resources.replace(tx, resources.get(tx, spot), annotations={}))
+    stage.fleet.advance(10, step=5)
+    assert stage.states("user--ana/a") == ["Queued"]
 
 
 def test_waiting_for_a_dependency_counts(stage: QueueStage) -> None:
