@@ -99,6 +99,8 @@ def _place_members(
             return Gang((), describe_misfit(number, len(requests), reason), plans=(*plans, plan))
         plans.append(plan)
         members.append(result)
+        if len(members) == len(requests):  # nothing is placed on top of the last member
+            break
         book_member(scratch, member, result, number)
         node = scratch.node(result.node)
         value = None if node is None or domain is None else node.label(domain)

@@ -268,6 +268,8 @@ class NodeView:
 def with_new_claim(node: NodeView, claim: Claim) -> NodeView:
     """Return a copy with one more claim, updating the totals incrementally where possible."""
     claims = {**node.claims, claim.allocation: claim}
+    if claim.is_booking and claim.timed and node.timed and not node.services:
+        return _with_new_booking(node, claim, claims)
     if node.timed or claim.timed or claim.devices or node.services or claim.service:
         return node.with_claims(claims)
     return node.like(
@@ -277,6 +279,22 @@ def with_new_claim(node: NodeView, claim: Claim) -> NodeView:
         owners=node.owners.union((claim.owner,)),
         ending=node.ending or claim.estimated,
         holders=node.holders.union((claim.owner,)) if claim.exclusive else node.holders,
+        seen=None,
+    )
+
+
+def _with_new_booking(node: NodeView, booking: Claim, claims: Mapping[str, Claim]) -> NodeView:
+    """A booking can raise the peaks only within its own window, so the node's other bookings need no recount."""
+    start, end = booking.start, booking.end
+    during = [claim for claim in claims.values() if claim.overlaps(start, end)]
+    free = () if node.board is None else _free(node.board, during, start, end)
+    return node.like(
+        claims=claims,
+        used=node.used.combine(_peak_usage(during, start, end), max),
+        taken_ports=node.taken_ports.union(booking.ports),
+        owners=node.owners | {booking.owner},
+        holders=node.holders | {booking.owner} if booking.exclusive else node.holders,
+        free_units=tuple(map(min, node.free_units, free)),
         seen=None,
     )
 

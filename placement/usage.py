@@ -55,12 +55,19 @@ class PoolUsage:
         return {project for claims in (self._jobs, self._reserved) for project in claims if claims[project]}
 
     def holds(
-        self, project: str, resource: str, now: float, *, start: float | None = None, exempt: Exempt | None = None
+        self,
+        project: str,
+        resource: str,
+        now: float,
+        *,
+        start: float | None = None,
+        until: float | None = None,
+        exempt: Exempt | None = None,
     ) -> list[Hold]:
         """Return what the project holds of a resource over time, from `start` or from now on.
 
         Jobs that are expected to end before a future `start` are left out, as are `exempt` owners outside reservations.
-        All other jobs count indefinitely.
+        All other jobs count indefinitely. Bookings that begin after `until` are left out as well.
         """
         self._refresh()
         total = self._totals[project][resource]
@@ -75,6 +82,8 @@ class PoolUsage:
                 total -= charge[resource] - (charge_of(staying, node)[resource] if staying else 0)
         holds = [Hold(total)]
         for claim, demand in self._reserved[project].values():
+            if until is not None and claim.start is not None and claim.start > until:
+                continue
             if claim.borrowed and exempt and exempt(claim.owner):
                 continue
             end = effective_end(claim.end, now) if claim.inside else claim.end
@@ -89,7 +98,7 @@ class PoolUsage:
 
     def used(self, project: str, resource: str, now: float, exempt: Exempt | None = None) -> int:
         """Return the amount in use now. A job inside a reservation counts once."""
-        return held_at(self.holds(project, resource, now, exempt=exempt), now)
+        return held_at(self.holds(project, resource, now, until=now, exempt=exempt), now)
 
     def share(
         self,

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
+from itertools import accumulate
+from operator import itemgetter
 from typing import NamedTuple
 
 
@@ -45,13 +48,30 @@ def peak(holds: Iterable[Hold], start: float | None, end: float | None) -> int:
 
     Amounts that jobs use inside a reservation are not counted again on top of that reservation.
     """
-    overlapping = [hold for hold in holds if overlap(hold.start, hold.end, start, end)]
-    instants = {start, *(hold.start for hold in overlapping if _within(hold.start, start))}
-    return max(_total([hold for hold in overlapping if _covers(hold, at)]) for at in instants)
-
-
-def _within(at: float | None, start: float | None) -> bool:
-    return at is not None and (start is None or at > start)
+    begin = -math.inf if start is None else start
+    stop = math.inf if end is None else end
+    changes = []
+    shared: dict[str | None, list[int]] = {}  # what a reservation holds, and what its jobs use; the larger counts
+    for amount, since, until, reservation, inside in holds:
+        first = -math.inf if since is None else since
+        last = math.inf if until is None else until
+        if begin < last and first < stop and first < last:
+            changes += ((first, amount, reservation, inside), (last, -amount, reservation, inside))
+            if inside and reservation is not None:
+                shared[reservation] = [0, 0]
+    changes.sort(key=itemgetter(0, 1))  # at the same instant, ends come first
+    if not shared:
+        return max(accumulate(map(itemgetter(1), changes), initial=0))
+    total = highest = 0
+    for _, change, reservation, inside in changes:
+        if (parts := shared.get(reservation)) is None:
+            total += change
+        else:
+            total -= max(parts)
+            parts[inside] += change
+            total += max(parts)
+        highest = max(highest, total)
+    return highest
 
 
 def _covers(hold: Hold, at: float | None) -> bool:

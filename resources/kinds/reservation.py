@@ -279,6 +279,8 @@ class Reservation(ManagedResource[ReservationSpec, ReservationStatus]):
 
     def window(self, now: float) -> tuple[float, float | None]:
         """Return the start and end if booked now. A reservation that has already started keeps its start time."""
-        spec, begun = self.spec, self.active_since
-        start = spec.start if spec.start is not None else begun if begun is not None else now
+        spec = self.spec
+        start = spec.start if spec.start is not None else self.active_since
+        if start is None:
+            start = now
         return start, spec.end if spec.duration_seconds is None else start + spec.duration_seconds

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from sqlalchemy import Integer, Row, bindparam, case, delete, func, insert, or_, select, update
@@ -271,6 +272,12 @@ def find(tx: Tx, allocation_id: str) -> Allocation | None:
     return None if row is None else allocation_of(row)
 
 
+@lru_cache(1024)
+def _booking_of(row: Any) -> Allocation:
+    """A node may have hundreds of bookings, which rarely change and are listed whenever one is added."""
+    return allocation_of(row)
+
+
 def list_allocations(
     tx: Tx, *, uid: str | None = None, node: str | None = None, pool: str | None = None
 ) -> tuple[Allocation, ...]:
@@ -281,7 +288,7 @@ def list_allocations(
         candidates = tuple(map(allocation_of, tx.execute(_listed_in, {"p": pool})))
     else:
         rows = tx.execute(_listed) if node is None else tx.execute(_listed_on, {"n": node})
-        candidates = tuple(map(allocation_of, rows))
+        candidates = tuple(_booking_of(row) if row.kind == "reservation" else allocation_of(row) for row in rows)
     if pool is None and node is None:
         return candidates
     return tuple(a for a in candidates if pool in (None, a.pool) and node in (None, a.node))

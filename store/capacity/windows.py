@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from operator import attrgetter
 from typing import Any
 
 from sqlalchemy import bindparam, select, text, update
 
 from rmctl.resources.devices import WHOLE
-from rmctl.resources.intervals import Hold, effective_end, peak
+from rmctl.resources.intervals import Hold, effective_end, overlap, peak
 from rmctl.resources.records.allocation import Allocation
 from rmctl.store.capacity.allocation_rows import allocation_of, counted_of
 from rmctl.store.db.statements import prepared
@@ -58,12 +59,13 @@ def required(tx: Tx, allocation: Allocation) -> dict[str, int]:
     """
     start, end, starts_now = window(allocation, tx.now)
     rows = tx.execute(_timed, {"n": allocation.node}).all()
+    concurrent = _concurrent(rows, start, end)
     amounts = {}
     for resource, amount in allocation.amounts.items():
         if amount and rows:
-            holds = [_hold(row, _amount(row, resource), tx.now if starts_now else None) for row in rows]
+            holds = [_hold(row, _amount(row, resource), tx.now if starts_now else None) for row in concurrent]
             own = allocation.hold(amount)._replace(start=start)
-            amounts[resource] = peak([*holds, own], start, end) - sum(_amount(row, resource) for row in rows)
+            amounts[resource] = peak([*holds, own], start, end) - _total(rows, resource)
         else:
             amounts[resource] = amount
     return amounts
@@ -78,7 +80,7 @@ def peak_units(tx: Tx, allocation: Allocation) -> Mapping[str, int]:
     holds: dict[str, list[Hold]] = {
         booking.device: [allocation.hold(booking.units)._replace(start=start)] for booking in allocation.devices
     }
-    for row in tx.execute(_booked, {"n": allocation.node}).all():
+    for row in _concurrent(tx.execute(_booked, {"n": allocation.node}).all(), start, end):
         if row.device in holds:
             holds[row.device].append(_hold(row, row.units, tx.now if starts_now else None))
     return {device: peak(device_holds, start, end) for device, device_holds in holds.items()}
@@ -167,6 +169,17 @@ def window(allocation: Allocation, now: float) -> tuple[float, float | None, boo
     if not allocation.timed:
         return start, None, True
     return start, allocation.ends_at, allocation.owner.kind == "job" or start <= now
+
+
+def _concurrent(rows: Iterable[Any], start: float, end: float | None) -> list[Any]:
+    """Skip the bookings outside the window. Jobs remain, because they may outlast their end."""
+    return [row for row in rows if row.kind != "reservation" or overlap(row.starts_at, row.ends_at, start, end)]
+
+
+def _total(rows: Iterable[Any], resource: str) -> int:
+    if resource in AMOUNTS:
+        return int(sum(map(attrgetter(AMOUNTS[resource]), rows)))
+    return sum(_amount(row, resource) for row in rows)
 
 
 def _amount(row: Any, resource: str) -> int:

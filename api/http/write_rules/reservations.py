@@ -139,6 +139,8 @@ def _check_member_size(tx: Tx, caller: Caller, spec: ReservationSpec) -> None:
 
 def _remaining_gpu_hours(tx: Tx, reservation: Reservation) -> float:
     """A reservation whose new spec does not fit keeps its earlier booking, which may be larger."""
+    if reservation.status.booked_generation == reservation.generation and not reservation.spec.lease:
+        return _requested_gpu_hours(reservation, tx.now)
     members = ledger.list_allocations(tx, uid=reservation.uid)
     booked = sum(_gpu_hours(len(each.devices), each.starts_at or tx.now, each.ends_at, tx.now) for each in members)
     return max(booked, _requested_gpu_hours(reservation, tx.now))
@@ -156,8 +158,9 @@ def _gpu_hours(gpus: int, start: float, end: float | None, now: float) -> float:
 
 def _warn_of_second(reservation: Reservation, others: Sequence[Reservation], now: float) -> Iterator[str]:
     names = set(holder_names(reservation.holder))
+    start, end = reservation.window(now)
     for other in others:
-        if names.intersection(holder_names(other.holder)) and overlap(*other.window(now), *reservation.window(now)):
+        if overlap(*other.window(now), start, end) and names.intersection(holder_names(other.holder)):
             yield f"{other.ref} has the same holder at that time, and a job cannot combine two reservations"
             return
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 
 from rmctl.controllers.fleet.changes import SetCapacity
@@ -40,14 +41,21 @@ def amounts(
     vcpu = scaled_down(inventory.capacity_milli, cap_of(spec, inventory))
     withdrawn = {name: 0 for allocation in allocations for name, _ in allocation.counted}
     totals = {"cores": inventory.cores, "memory": inventory.memory_mib, **withdrawn, **inventory.counted}
+    holds = _holds_by_resource(allocations, now)
     return {
-        "vcpu": _amount(inventory.capacity_milli, vcpu, _holds("vcpu", allocations, now), now, 1000),
-        **{name: _amount(total, total, _holds(name, allocations, now), now) for name, total in totals.items()},
+        "vcpu": _amount(inventory.capacity_milli, vcpu, holds["vcpu"], now, 1000),
+        **{name: _amount(total, total, holds[name], now) for name, total in totals.items()},
     }
 
 
-def _holds(name: str, allocations: Sequence[Allocation], now: float) -> list[Hold]:
-    return [allocation.hold(amount, now) for allocation in allocations if (amount := allocation.amounts.get(name))]
+def _holds_by_resource(allocations: Sequence[Allocation], now: float) -> defaultdict[str, list[Hold]]:
+    holds = defaultdict(list)
+    for allocation in allocations:
+        _, start, end, reservation, inside = allocation.hold(0, now)
+        for name, amount in allocation.amounts.items():
+            if amount:
+                holds[name].append(Hold(amount, start, end, reservation, inside))
+    return holds
 
 
 def ledger_capacity(node: Node, facts: NodeFacts | None, devices: tuple[Device, ...] = ()) -> tuple[SetCapacity, ...]:
@@ -135,7 +143,9 @@ def holds_by_device(allocations: Sequence[Allocation], now: float) -> dict[str, 
 
 def gpus(devices: Sequence[Device], allocations: Sequence[Allocation], now: float) -> tuple[Gpu, ...]:
     """Return the GPUs, each with the fraction currently in use. Future bookings are not counted."""
-    claimed = holds_by_device(allocations, now)
+    claimed = holds_by_device(
+        [each for each in allocations if each.owner.kind == "job" or (each.starts_at or now) <= now], now
+    )
     gpu_devices = [device for device in devices if device.kind == GPU]
     return tuple(
         Gpu(

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 
 from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.scheduling.placement_requests import policy_of, reservation_request
 from rmctl.controllers.scheduling.settings import Scheduling
-from rmctl.placement import Amounts, FleetView, NodeView, Placed, PoolPolicy
+from rmctl.placement import Amounts, Claim, FleetView, NodeView, Placed, PoolPolicy
 from rmctl.placement.claims import amounts_on
 from rmctl.placement.rebooking import CurrentPlacement
 from rmctl.placement.request import project_of
@@ -141,20 +141,30 @@ def held_amounts(booked: Allocation) -> Held:
 
 def jobs_of(reader: FleetReader, resource: Reservation, allocations: Sequence[Allocation]) -> tuple[Ref, ...]:
     """Return the holder's jobs, the jobs of a previous holder, and the jobs that may be borrowing the capacity."""
-    nodes = dict.fromkeys(booked.node for booked in allocations)
-    nearby = (other for node in nodes for other in reader.allocations(node=node))
-    others = (other.owner for other in nearby if other.inside == resource.uid or other.tenure == "borrowed")
+    nearby = _job_claims(filter(None, map(reader.fleet().node, {booked.node for booked in allocations})))
+    others = (_job_of(claim) for claim in nearby if claim.reservation == resource.uid or claim.borrowed)
     return tuple(dict.fromkeys((*(job.ref for job in holder_jobs(reader, resource)), *others)))
 
 
 def holder_jobs(reader: FleetReader, resource: Reservation) -> list[Job]:
     """Of a project's jobs, which may be many, return only those that hold or need capacity."""
     if resource.spec.for_project:
-        placed = (each.owner for each in reader.allocations(pool=resource.spec.pool))
+        placed = map(_job_of, _job_claims(reader.fleet().pool(resource.spec.pool)))
         refs = dict.fromkeys((*filter(resource.is_held_for, placed), *reader.unplaced_holders(resource)))
         return [job for job in map(reader.find, refs) if isinstance(job, Job)]
     jobs = reader.bundle_jobs(resource.spec.holder_bundle, resource.project) if resource.spec.holder_bundle else ()
     return [job for job in jobs if resource.is_held_for(job.ref)]
+
+
+def _job_claims(nodes: Iterable[NodeView]) -> list[Claim]:
+    """Unlike the ledger, the fleet view can skip a node's bookings without parsing them."""
+    claims = (claim for node in nodes for claim in node.claims.values() if claim.inside or not claim.reservation)
+    return sorted(claims, key=lambda claim: claim.allocation)
+
+
+def _job_of(claim: Claim) -> Ref:
+    project, _, name = claim.owner.partition("/")
+    return Ref("job", name, project)
 
 
 def current_placements(

@@ -99,7 +99,7 @@ def occupied(reader: FleetReader, resource: Reservation) -> Occupied:
     return Occupied(
         tuple(candidate for _, candidate in sorted(candidates, key=lambda item: item[0])),
         tuple(job.id for job in expired if job.must_vacate(reader.now)),
-        _preemptible_jobs(reader, resource, allocations) if resource.preempts_jobs else (),
+        _preemptible_jobs(reader, resource) if resource.preempts_jobs else (),
         _protected_jobs(reader, resource, allocations) if resource.preempts_jobs else (),
     )
 
@@ -110,7 +110,7 @@ def displaceable(reader: FleetReader, resource: Reservation) -> Occupied:
         return occupied(reader, resource)
     if not resource.spec.for_project:
         return NOTHING_OCCUPIED
-    return Occupied(jobs=_preemptible_jobs(reader, resource, reader.allocations(pool=resource.spec.pool)))
+    return Occupied(jobs=_preemptible_jobs(reader, resource))
 
 
 def _is_shielded(reader: FleetReader, allocation: Allocation, preemptor: Reservation) -> bool:
@@ -122,13 +122,12 @@ def _is_shielded(reader: FleetReader, allocation: Allocation, preemptor: Reserva
     return is_old or was_paused(job) or reader.protected_until(job) is not None
 
 
-def _preemptible_jobs(
-    reader: FleetReader, resource: Reservation, allocations: Sequence[Allocation]
-) -> tuple[tuple[Allocation, ...], ...]:
-    turn, by_id = reader.turn(resource), {allocation.id: allocation for allocation in allocations}
-    if turn is None or not turn.policy.backfill:
+def _preemptible_jobs(reader: FleetReader, resource: Reservation) -> tuple[tuple[Allocation, ...], ...]:
+    turn = reader.turn(resource)
+    if turn is None or not turn.policy.backfill or not turn.preemptible:
         return ()
     jobs = turn.preemptible.items()
+    by_id = {allocation.id: allocation for _, job in jobs for allocation in reader.allocations(uid=job.uid)}
     own = {name for name, job in jobs if job.project == resource.project and resource.is_held_for(job.ref)}
     spared = frozenset(name for name, job in jobs if name in own or reader.protected_until(job))
     priority = sys.maxsize if resource.spec.preempts else 0

@@ -1,0 +1,29 @@
+"""The work for a booking hardly depends on how many its node already has."""
+
+from __future__ import annotations
+
+import cProfile
+import pstats
+from pathlib import Path
+
+from tests.support.booking_series import BookingSeries
+from tests.support.cloud_stage import Clouds
+from tests.support.elastic_fleet import elastic_fleet
+
+MAX_CALLS_PER_OTHER_BOOKING = 100
+
+
+def count_calls(series: BookingSeries, number: int) -> int:
+    while series.count < number - 1:
+        series.book()
+    with cProfile.Profile() as profile:
+        series.book()
+    return pstats.Stats(profile).total_calls
+
+
+def test_each_other_booking_adds_only_a_few_function_calls(tmp_path: Path, clouds: Clouds) -> None:
+    with elastic_fleet(tmp_path, clouds) as fleet:
+        series = BookingSeries(fleet)
+        early = count_calls(series, 10)
+        late = count_calls(series, 50)
+    assert (late - early) / 40 < MAX_CALLS_PER_OTHER_BOOKING
