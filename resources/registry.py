@@ -66,7 +66,7 @@ KINDS: tuple[Kind, ...] = (
     Kind.of("edge", Edge, EdgeSpec, EdgeStatus, caches_list=True),
     Kind.of("address", Address, AddressSpec, AddressStatus, head_start_seconds=120.0),
     Kind.of("route", Route, RouteSpec, RouteStatus, applied=False, caches_list=True, head_start_seconds=120.0),
-    Kind.of("reservation", Reservation, ReservationSpec, ReservationStatus),
+    Kind.of("reservation", Reservation, ReservationSpec, ReservationStatus, caches_list=True),
     Kind.of("migration", Migration, MigrationSpec, MigrationStatus, one_shot=True),
     Kind.of("template", Template, TemplateSpec, TemplateStatus),
     Kind.of("schedule", Schedule, ScheduleSpec, ScheduleStatus),

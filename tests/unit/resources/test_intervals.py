@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from rmctl.resources.intervals import Hold, effective_end, held_at, peak
 
@@ -29,6 +31,15 @@ def test_peak_is_the_maximum_concurrent_usage(
     holds: list[Hold], window: tuple[float | None, float | None], expected: int
 ) -> None:
     assert peak(holds, *window) == expected
+
+
+INSTANTS = st.none() | st.integers(0, 6).map(float)
+HOLDS = st.builds(Hold, st.integers(0, 4), INSTANTS, INSTANTS, st.sampled_from([None, "r", "s"]), st.booleans())
+
+
+@given(st.lists(HOLDS, max_size=6), st.integers(-1, 6), st.integers(1, 8))
+def test_peak_is_the_most_that_is_held_at_any_instant(holds: list[Hold], start: int, length: int) -> None:
+    assert peak(holds, start, start + length) == max(held_at(holds, at) for at in range(start, start + length))
 
 
 def test_a_hold_includes_its_start_and_excludes_its_end() -> None:
