@@ -17,7 +17,7 @@ SMALL = "--cpu 0.1 --memory 200"
 PREPARE = f"""set -e
 groupadd --gid 3000 lab
 uid=3000
-for user in ana ben; do
+for user in ana ben cy dee; do
     useradd --uid $((uid += 1)) --user-group --groups lab --create-home --shell /bin/bash $user
     mount --bind /srv/shared/$user /home/$user
     mount -o remount,bind,rw /home/$user
@@ -84,14 +84,15 @@ def test_a_lab_shares_its_gpus() -> None:
 
 def set_up(journey: Journey) -> Lab:
     lab = Lab(journey)
-    for name in ("ana", "ben", "nvml"):
+    for name in ("ana", "ben", "cy", "dee", "nvml"):
         (journey.site.shared / name).mkdir()
     build(journey.site.shared / "nvml")
     for node in ("a", "b"):
         lab.set_gpus(node)
         journey.site[node].ok("root", PREPARE)
     journey.follow(GUIDE, "Set up a cluster")
-    lab.run("ben", "rmctl login")
+    for member in ("ben", "cy", "dee"):
+        lab.run(member, "rmctl login")
     return lab
 
 
@@ -179,6 +180,34 @@ def a_deadline(lab: Lab) -> None:
     lab.run("ben", "rmctl wait bundle/rival --for=completed")
 
 
+def the_last_minute_of_a_shared_booking(lab: Lab) -> None:
+    lab.start("ben", "busy", "--gpus 4 --node a")
+    lab.run("ana", "rmctl reserve sem --gpus 4 --for 70s")
+    lab.run("cy", "sbatch --gpus=4 --time=10:00:00 --wrap 'sleep 9999'")
+    lab.run("dee", "sbatch --gpus=1 --time=8:00:00 --wrap 'sleep 9999'")
+    lab.run("ana", """rmctl patch reservation/sem --patch '{"spec": {"sharedWith": ["user--dee"]}}'""")
+    lab.eventually("cy", "squeue --me -h -o %T", "RUNNING")
+    assert lab.run("dee", "squeue --me -h -o %T").split() == ["PENDING"]
+    for member in ("dee", "cy"):
+        lab.run(member, f"scancel --user {member}")
+
+
+def a_released_no_show(lab: Lab) -> None:
+    def release_after(seconds: int | None) -> None:
+        patch = {"spec": {"queue": {"memberReservations": {"maxUnusedSeconds": seconds}}}}
+        lab.run("ops", f"rmctl patch pool/default --patch '{json.dumps(patch)}'")
+
+    lab.run("ana", "rmctl reserve idle --gpus 4 --for 1d")
+    lab.run("cy", f"rmctl run --detach --name test {SMALL} --gpus 1 --time 10m -- true")
+    assert "--preemptible" in lab.run("cy", "rmctl why test/run")
+    lab.eventually("cy", "rmctl get reservations -A", "unused for")
+    release_after(20)
+    lab.eventually("ana", "rmctl events --for reservation/idle", "unless a job uses it")
+    lab.run("cy", "rmctl wait bundle/test --for=completed")
+    assert "no job had used it" in lab.run("ana", "rmctl get reservation/idle -o wide")
+    release_after(None)
+
+
 def an_outside_process(lab: Lab) -> None:
     lab.set_gpus("b", "process 0 1 98 79000")
     lab.eventually("ana", "rmctl top nodes", "1 in foreign use")
@@ -189,9 +218,19 @@ def an_outside_process(lab: Lab) -> None:
 
 
 def a_failed_gpu(lab: Lab) -> None:
+    """The GPU belongs to a booking, the other node is busy, and a job is queued for it."""
+    assert "booked on b" in lab.run("ana", "rmctl reserve exam --gpus 4 --for 1h")
+    lab.run("dee", "sbatch --gpus=1 --time=20:00:00 --wrap 'sleep 9999'")
     lab.set_gpus("b", count=3)
     lab.journey.site["b"].ok("root", "systemctl restart rmctl-agent")
     lab.eventually("ops", "rmctl get nodes --problems -o wide", f"{gpu('b', 3)} is missing")
+    lab.eventually("cy", "rmctl get reservations -A", "3 of 4")
+    assert f"GPU {gpu('b', 3)} on b has failed" in lab.run("ana", "rmctl why reservation/exam")
+    assert "exam" in lab.run("ops", "rmctl get reservations -A --problems")
+    lab.run("ben", "rmctl delete bundle/busy")
+    lab.eventually("ana", "rmctl get reservation/exam -o wide", "is active on a")
+    lab.run("dee", "scancel --user dee")
+    lab.run("ana", "rmctl delete reservation/exam")
     lab.run("ops", lab.run("ops", "rmctl why node/b").split("`")[1])
     lab.eventually("ops", "rmctl get node/b", "Connected")
 
@@ -200,7 +239,9 @@ def maintenance(lab: Lab) -> None:
     lab.start("ana", "long", "--node b --time 3h")
     assert "long/primary/run" in lab.run("ops", "rmctl drain b --at now+2hours --dry-run", code=6)
     lab.run("ana", "rmctl delete bundle/long")
-    lab.run("ops", "rmctl drain b --at now+2hours")
+    lab.run("ops", "rmctl drain b --at now+2hours --until now+4hours")
+    lab.run("cy", "rmctl reserve day --gpus 4 --start now+5hours --for 1h")
+    assert "booked on b" in lab.run("dee", "rmctl reserve day --gpus 3 --start now+5hours --for 1h")
     assert "(maintenance)" in lab.run("ben", "rmctl get reservations -A")
     lab.run("ben", f"rmctl run {SMALL} --node b --time 1h -- true")
     assert "scheduled for maintenance" in lab.run("ben", f"rmctl run {SMALL} --node b --timeout 3s -- true", code=7)
@@ -228,6 +269,8 @@ STORIES = (
     an_idle_job,
     ending_early,
     a_deadline,
+    the_last_minute_of_a_shared_booking,
+    a_released_no_show,
     an_outside_process,
     a_failed_gpu,
     maintenance,
