@@ -14,12 +14,13 @@ from typing import Any, NamedTuple
 from rmctl.controllers.scheduling.charges import is_charged_whole
 from rmctl.controllers.scheduling.loans import earliest_return, notice_seconds
 from rmctl.controllers.scheduling.past_usage import PastUsage
-from rmctl.controllers.scheduling.placement_requests import estimated_end, owner_of, request_for
+from rmctl.controllers.scheduling.placement_requests import estimated_end, owner_of, request_for, reservation_request
 from rmctl.controllers.scheduling.queue_messages import victims_of
 from rmctl.controllers.scheduling.turn import Contender, Turn, family_of, is_exempt
 from rmctl.placement import FleetView, Request
 from rmctl.placement.filters import may_host, may_host_with_devices
 from rmctl.placement.loans import bookings_on
+from rmctl.placement.nomination import jobs_in_the_way, without_claims
 from rmctl.placement.usage import Demand
 from rmctl.resources import conditions
 from rmctl.resources.instants import earliest, whole_milliseconds
@@ -402,6 +403,8 @@ class Backlog:
 
     def _may_fit(self, entry: BacklogEntry, now: float) -> bool:
         request, job = entry.request, entry.resource
+        if isinstance(job, Reservation) and job.status.faults and self._freed_nodes is not None:
+            return self._may_rebook(job, self._freed_nodes, now)
         if request is None or self._freed_nodes is None or self.view.held_for(request.holders):
             return True
         if _follows_siblings(request) and (entry.resource.project, request.bundle) in self._freed_bundles:
@@ -417,6 +420,24 @@ class Backlog:
             request = replace(request, start=now, end=earliest((request.end, earliest_return(job.spec, now))))
         check = may_host if self.policy is None else may_host_with_devices
         return any(node is not None and check(request, node) for node in map(self.view.node, self._freed_nodes))
+
+    def _may_rebook(self, reservation: Reservation, freed_nodes: set[str], now: float) -> bool:
+        """A lost node may leave hundreds of bookings ahead of the jobs, so offer only to those that may gain."""
+        turn, end = self.turn(reservation, now), reservation.window(now)[1]
+        if (turn is not None and turn.contender.nodes) or (end is not None and end <= now):
+            return True
+        request = reservation_request(reservation, now)
+        may_hold = turn is not None and turn.has_vacancy(at_limit=False)
+        for node in filter(None, map(self.view.node, freed_nodes)):
+            if not may_host_with_devices(request, node.with_claims({})):
+                continue
+            leaving = [claim for claim in node.claims.values() if claim.reservation == reservation.uid]
+            if may_hold:
+                leaving += jobs_in_the_way(request, node)
+            vacated = without_claims(node, {claim.allocation for claim in leaving}) if leaving else node
+            if may_host_with_devices(request, vacated):
+                return True
+        return False
 
     def _may_gain_from_queue(self, resource: Pending, policy: QueuePolicy, freed_nodes: set[str]) -> bool:
         """Return True if the entry may now be within its limits, or may get a nomination or a better one."""

@@ -164,14 +164,17 @@ def drain_holder(mix: Mix) -> None:
 def dated_drain(mix: Mix) -> None:
     """A booking that reaches past the date is made before or after the drain is scheduled."""
     node = mix.pick(*(node.name for node in mix.world.nodes))
+    has_end = mix.world.traits.select("maintenance_end", 0.5)
 
     def schedule(tx: Tx) -> None:
         drain = resources.by_name(tx, Drain, node)
         if drain is None or not drain.is_active:
-            drains.request(tx, node, {"startAt": rfc3339(int(tx.now) + 10), "timeoutMs": 20_000, "whenEmpty": "keep"})
+            spec = {"startAt": rfc3339(int(tx.now) + 10), "timeoutMs": 20_000, "whenEmpty": "keep"}
+            drains.request(tx, node, spec | ({"endAt": rfc3339(int(tx.now) + 16)} if has_end else {}))
 
     ref = Ref("reservation", f"later{mix.next_version()}", "default")
-    steps = [partial(stories.write, mix.world, schedule), partial(_reserve, mix, ref, 8, 8, {})]
+    delay = mix.pick(8, 18, 18) if has_end else 8
+    steps = [partial(stories.write, mix.world, schedule), partial(_reserve, mix, ref, delay, 8, {})]
     for step in mix.pick(steps, steps[::-1]):
         step()
         mix.world.scheduler.sleep(1.0)

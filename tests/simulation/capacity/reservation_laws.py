@@ -47,6 +47,7 @@ class ReservationLaws(Laws):
         self._reservations: dict[str, Reservation] = {}
         self._booked_at: dict[str, float] = {}
         self._drain_at: dict[str, float | None] = {}
+        self._drain_until: dict[str, float | None] = {}
         self._lost_at: dict[str, float] = {}
         self._used_at: dict[str, float] = {}
         """When each reservation was booked, or last had a job other than a borrower."""
@@ -66,6 +67,7 @@ class ReservationLaws(Laws):
                 self._shielded.add(job.uid)
             case ResourceWritten(resource=Node() as node):
                 self._drain_at[node.name] = node.status.drain_at
+                self._drain_until[node.name] = node.status.drain_until
                 if node.status.phase == "lost":
                     self._lost_at.setdefault(node.name, self.world.scheduler.now)
                 else:
@@ -108,7 +110,9 @@ class ReservationLaws(Laws):
 
     def _check_maintenance(self, booking: Allocation) -> None:
         drain_at = self._drain_at.get(booking.node)
-        if drain_at is not None and booking.id not in self._booked_at and drain_at < (booking.ends_at or math.inf):
+        if drain_at is None or booking.id in self._booked_at:
+            return
+        if overlap(drain_at, self._drain_until[booking.node], booking.starts_at, booking.ends_at):
             self.world.fail(f"{booking.owner} was booked into the maintenance of {booking.node}")
 
     def _note_use(self, claim: Allocation) -> None:

@@ -141,6 +141,9 @@ class DrainLaws:
         if allocation.owner.kind == "reservation":  # it rejoins a job that could not leave after all
             claims = self._world.watcher.allocations.values()
             is_exempt = any((claim.inside, claim.node) == (allocation.uid, allocation.node) for claim in claims)
+            drain = self._drains.get(allocation.node)
+            end = None if drain is None else drain.spec.end_at
+            is_exempt |= end is not None and end <= (allocation.starts_at or 0.0)
         if self._blocked_by[allocation.node] and not is_exempt:
             self._world.fail(f"{allocation.id} is placed on {allocation.node}, which is drained")
 

@@ -52,6 +52,14 @@ def test_a_drain_sends_its_options(api: FakeApi, rmctl: Rmctl) -> None:
     }
 
 
+def test_maintenance_with_an_end_keeps_the_machine(api: FakeApi, rmctl: Rmctl) -> None:
+    api.on("POST nodes/drain", Response({"jobs": []}), Response({"items": [{"node": "a", "outcome": "created"}]}))
+    times = {"startAt": "2100-01-01T09:00:00Z", "endAt": "2100-01-01T12:00:00Z"}
+    assert ", until 2100-01-01 " in rmctl("drain", "a", "--at", times["startAt"], "--until", times["endAt"]).out
+    _, sent = api.sent("POST", "nodes/drain")
+    assert sent.body == {"nodes": ["a"], "timeoutMs": 600_000, "whenEmpty": "keep", **times}
+
+
 def test_a_strategy_for_an_unknown_job_changes_nothing(api: FakeApi, rmctl: Rmctl) -> None:
     api.on("POST nodes/drain", Response({"jobs": []}))
     result = rmctl("drain", "a", "--strategy", "ch/dc=overlap")

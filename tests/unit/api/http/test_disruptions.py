@@ -150,6 +150,22 @@ def test_a_dry_run_reports_that_a_job_with_a_volume_cannot_move(site: Site) -> N
     assert site.drain("a", **FORCE)["warnings"] == ["no job in w/db will be running: pinned to a drained node"]
 
 
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [
+        ({"endAt": "1970-01-01T00:00:01Z"}, "endAt: 1970-01-01T00:00:01Z has passed"),
+        ({"startAt": "2100-01-02T00:00:00Z"}, "must be after startAt, which is 2100-01-02T00:00:00Z"),
+        ({"whenEmpty": "terminate"}, "requires whenEmpty: keep"),
+    ],
+)
+def test_an_impossible_end_of_maintenance_is_refused(site: Site, options: dict[str, str], problem: str) -> None:
+    site.run(a_job_entry("web"), "a", free="b")
+    body = {"nodes": ["a"], "whenEmpty": "keep", "endAt": "2100-01-01T00:00:00Z", **options}
+    response = site.client.post(f"{API}/nodes/drain", json=body)
+    assert response.is_client_error
+    assert problem in response.text
+
+
 def test_declaring_a_node_lost_warns_of_the_data_that_it_abandons(site: Site) -> None:
     def annotate(node: str, key: str = "rmctl/lost") -> list[str]:
         body = {"metadata": {"annotations": {key: "2026-01-01T00:00:00Z"}}}

@@ -13,6 +13,7 @@ from rmctl.controllers.fleet import drains
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.status.health import health_of
 from rmctl.store import resources
+from rmctl.store.capacity import ledger
 from tests.support.array_fleet import array_fleet
 from tests.support.cloud_stage import Clouds
 from tests.support.queue_stage import QueueStage, ready
@@ -100,6 +101,19 @@ def test_without_backfill_a_booking_gets_the_first_offer(stage: QueueStage) -> N
     set_first_gpu(stage, healthy=False)
     stage.finish("busy")
     assert booked(stage) == ["n2-0", "n2-1", "n2-2", "n2-3"]
+
+
+def test_freed_capacity_is_not_offered_to_bookings_that_cannot_use_it(stage: QueueStage) -> None:
+    book(stage, start=later(stage, HOUR))
+    stage.join("n2", 2)
+    stage.submit("busy", 2, node="n2")
+    set_first_gpu(stage, healthy=False)
+    stage.submit("queued", 2, node="n2")
+    backlog = stage.fleet.manager.fleet.backlog("local")
+    with stage.fleet.store.read() as tx:
+        (released,) = ledger.list_allocations(tx, node="n2")
+    backlog.unblock(released)
+    assert [entry.resource.ref.kind for entry in backlog.offerable_heads(stage.fleet.clock.time)] == ["job"]
 
 
 def test_a_job_that_ends_before_a_damaged_booking_begins_still_starts(stage: QueueStage) -> None:
