@@ -14,7 +14,7 @@ from rmctl.cli.client.fetching import (
     served_kinds,
 )
 from rmctl.cli.client.incidents import Explained, explain_problems
-from rmctl.cli.client.kinds import ALL_KINDS_ALIASES, JOB, RESERVATION, SERVERS, find_kind
+from rmctl.cli.client.kinds import ALL_KINDS_ALIASES, SERVERS, find_kind
 from rmctl.cli.client.projects import all_projects_with_name_error, other_projects_query, report_other_projects
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, targets
@@ -124,9 +124,13 @@ def list_resources(
 def _is_workload(session: Session, requested: list[Target], *, wants_resources: bool) -> bool:
     """Return True for the calendar, or if a member wants everyone's jobs. The role is known only after a request."""
     client = session.client
-    if requested == [Target(RESERVATION, project=ALL_PROJECTS)]:
-        return client.server.knows_member or not (wants_resources or client.is_limited or client.server.is_older)
-    return client.server.knows_member and requested == [Target(JOB, project=ALL_PROJECTS)]
+    if len(requested) != 1 or requested[0].project != ALL_PROJECTS:
+        return False
+    from rmctl.cli.commands.workload import ALL_JOBS, ALL_RESERVATIONS
+
+    if client.server.knows_member:
+        return requested[0] in (ALL_JOBS, ALL_RESERVATIONS)
+    return requested[0] == ALL_RESERVATIONS and not (wants_resources or client.is_limited or client.server.is_older)
 
 
 def _mention_namesake(session: Session, what: list[str], *, all_projects: bool) -> None:

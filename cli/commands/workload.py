@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.kinds import RESERVATION
+from rmctl.cli.client.kinds import JOB, RESERVATION
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target
 from rmctl.cli.output.tables import table_lines
@@ -21,6 +21,7 @@ from rmctl.resources.status.booking_states import describe_booking
 if TYPE_CHECKING:
     from rmctl.resources.records.workload import BookingRow, WorkloadRow
 
+ALL_JOBS = Target(JOB, project=ALL_PROJECTS)
 ALL_RESERVATIONS = Target(RESERVATION, project=ALL_PROJECTS)
 BOOKING_HEADER = ("PROJECT", "NAME", "POOL", "NODE", "GPUS", "FROM", "UNTIL", "STATE")
 HEADER = ("USER", "NAME", "TITLE", "POOL", "STATE", "AGE", "LIMIT", "VCPU", "GPUS", "NODES")

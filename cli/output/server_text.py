@@ -6,12 +6,12 @@ import time
 
 
 def for_reader(message: str, *, is_member: bool) -> str:
-    """The imports are deferred, because `get` must start quickly, and few messages need them."""
-    if is_member and "`rmctl " in message:
+    """The imports are deferred, because `get` must start quickly."""
+    if is_member:
         from rmctl.resources.permitted_commands import for_member
 
         message = for_member(message)
-    if "Z" in message and (time.timezone or time.altzone):  # in UTC, a time already names the reader's zone
+    if time.timezone or time.altzone:  # in UTC, a time already names the reader's zone
         from rmctl.cli.output.times import with_local_times
 
         message = with_local_times(message)

@@ -494,7 +494,9 @@ def _check_spec(
     if excess := hooks_of(ref.kind).check_counts(ref, spec, live.document if live else {}, lookups):
         return _ValidatedSpec(spec, errors=[excess])
     spec, parsed, malformed, warnings = validation.check_spec(ref.kind, spec, options.validation, new=live is None)
-    if options.caller and (filled := caller_limits.with_defaults(options.caller, ref, spec, parsed, lookups)) != spec:
+    before = None if live is None else live.spec
+    filled = caller_limits.with_defaults(options.caller, ref, spec, parsed, before, lookups) if options.caller else spec
+    if filled != spec:
         given = parsed
         spec, parsed, malformed, _ = validation.check_spec(ref.kind, filled, options.validation, new=live is None)
         warnings += caller_limits.service_warnings(given, parsed)

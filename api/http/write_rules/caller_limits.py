@@ -22,7 +22,9 @@ MAX_MEMBER_GRACE_SECONDS = 300
 """The grace period follows the time limit, so a long one would get around `maxTimeSeconds`."""
 
 
-def with_defaults(caller: Caller, ref: Ref, document: Document, spec: Spec | None, lookups: Lookups) -> Document:
+def with_defaults(
+    caller: Caller, ref: Ref, document: Document, spec: Spec | None, before: Spec | None, lookups: Lookups
+) -> Document:
     """Fill in a member's time limits and memory. They are stored, so a later change to the pool affects no job."""
     if ref.kind == "reservation" and caller.is_personal(ref.project):
         return {"forProject": True, **document}
@@ -30,13 +32,18 @@ def with_defaults(caller: Caller, ref: Ref, document: Document, spec: Spec | Non
         return document
     queue = _queues(spec, lookups).get(spec.pool, QueuePolicy())
     entries = zip(spec.jobs, document["jobs"], strict=True)
-    return {**document, "jobs": [given | _defaults(entry, given, queue) for entry, given in entries]}
+    stored = {entry.job_name: entry for entry in before.jobs} if isinstance(before, BundleSpec) else {}
+    jobs = [given | _defaults(entry, given, stored.get(entry.job_name), queue) for entry, given in entries]
+    return {**document, "jobs": jobs}
 
 
-def _defaults(entry: JobEntry, given: Document, queue: QueuePolicy) -> Document:
+def _defaults(entry: JobEntry, given: Document, stored: JobEntry | None, queue: QueuePolicy) -> Document:
     defaults: Document = {}
     if entry.time_limit_seconds is None and queue.max_time_seconds is not None:
-        defaults["timeLimitSeconds"] = defaults["defaultTimeLimitSeconds"] = queue.max_time_seconds
+        defaults["timeLimitSeconds"] = queue.max_time_seconds
+        # An entry from before 0.7.0 has no such record, and adding one would change an unchanged manifest.
+        if stored is None or stored.default_time_limit_seconds or stored.time_limit_seconds != queue.max_time_seconds:
+            defaults["defaultTimeLimitSeconds"] = queue.max_time_seconds
     requested = entry.requirements
     if not (requested.required_memory_mib or entry.exclusive) and queue.memory_mib_per_vcpu is not None:
         vcpu = max(

@@ -12,7 +12,7 @@ from rmctl.controllers.fleet.status_index import StatusSnapshot
 from rmctl.controllers.messages import counted
 from rmctl.resources.intervals import overlap
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.names import PERSONAL_PREFIX, Ref
+from rmctl.resources.names import Ref
 from rmctl.resources.records.workload import BookingRow
 from rmctl.resources.status.booking_states import describe_booking
 from rmctl.store import resources
@@ -70,7 +70,7 @@ def _booking(row: BookingRow, caller: Caller) -> Booking:
     booking = Booking(ref, row["start"], row["end"], state=describe_booking(row), has_fault="fault" in row)
     if row["kind"] == "drain":
         return booking._replace(label="maintenance")
-    label = f"{ref.project.removeprefix(PERSONAL_PREFIX)}/{ref.name}" if ref.project else "another project"
+    label = f"{ref.project}/{ref.name}" if ref.project else "another project"
     href = page_url(*ref) if ref.project and caller.can_access(ref.project) else ""
     return booking._replace(label=label, href=href, size=counted(row["gpus"], "GPU") if row["gpus"] else "")
 

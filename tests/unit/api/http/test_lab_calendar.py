@@ -24,9 +24,8 @@ from tests.support.array_fleet import array_fleet
 from tests.support.cli_runs import CliResult
 from tests.support.cloud_stage import Clouds
 from tests.support.http_serving import API, serving
+from tests.support.member_bookings import ADMIN, ANA, BEN, HOUR, LONG, QUEUE, apply, book, later
 from tests.support.queue_stage import QueueStage, a_gpu_bundle
-from tests.unit.controllers.kinds.reservation.test_booking_ends import BEN, LONG, QUEUE
-from tests.unit.controllers.kinds.reservation.test_project_holders import ADMIN, ANA, HOUR, apply, book, later
 
 pytestmark = pytest.mark.slow
 CALLERS = {"ana": ANA, "ben": BEN, "root": ADMIN}

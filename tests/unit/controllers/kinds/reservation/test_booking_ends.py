@@ -9,19 +9,21 @@ from typing import Any
 import pytest
 
 from rmctl.api.http.operations.workload import Filters, list_workload
-from rmctl.api.http.services import Caller
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.resources.canonical_json import without
 from rmctl.store import resources
 from rmctl.store.pauses import PAUSED
 from tests.support.array_fleet import array_fleet
 from tests.support.cloud_stage import Clouds
-from tests.support.queue_stage import QueueStage, a_gpu_bundle, ready
-from tests.unit.controllers.kinds.reservation.test_project_holders import (
+from tests.support.member_bookings import (
     ADMIN,
     ANA,
+    BATCH,
+    BEN,
     HOUR,
-    LIMITS,
+    LONG,
+    QUEUE,
     SPOT,
     R,
     apply,
@@ -30,10 +32,8 @@ from tests.unit.controllers.kinds.reservation.test_project_holders import (
     jobs_on,
     later,
 )
+from tests.support.queue_stage import QueueStage, a_gpu_bundle, ready
 
-BATCH: dict[str, Any] = {"requirements": {"onRuntimeFailure": "drop"}, "runToCompletion": True}
-"""What `sbatch` submits."""
-LONG: dict[str, Any] = {"seconds": 8 * HOUR, **BATCH}
 SHAPES = pytest.mark.parametrize(
     "shape", [{}, {"gang": True, "count": 2}, {"tasks": 3}], ids=["plain", "gang", "array"]
 )
@@ -45,13 +45,6 @@ SHAPES_AT_NIGHT = pytest.mark.parametrize(
         pytest.param({"tasks": 3}, id="array", marks=pytest.mark.night),
     ],
 )
-QUEUE = {
-    "backfill": True,
-    "projects": {"*": {"limits": {"gpu": 4}}},
-    "memberReservations": LIMITS,
-    "maxTimeSeconds": 48 * HOUR,
-}
-BEN = Caller("ben", "member", frozenset({"user--ben"}), has_personal_projects=True)
 SHARED = ["user--ben"]
 
 
@@ -181,6 +174,16 @@ def test_the_pools_default_limit_is_not_a_stated_one(stage: QueueStage, seconds:
     apply(stage, "bundle", "user--ana/second", a_gpu_bundle(4, seconds, **BATCH), ANA)
     stage.finish("user--ana/first")
     assert stage.states("user--ana/second") == [state]
+
+
+def test_applying_a_bundle_from_an_earlier_release_again_changes_nothing(stage: QueueStage) -> None:
+    bundle = a_gpu_bundle(**BATCH)
+    apply(stage, "bundle", "user--ana/a", bundle, ANA)
+    stored = stage.get("bundle", "user--ana/a")
+    edit(stage, stored, jobs=[without(entry, "defaultTimeLimitSeconds") for entry in stored.document["jobs"]])
+    generation = stage.get("bundle", "user--ana/a").generation
+    apply(stage, "bundle", "user--ana/a", bundle, ANA)
+    assert stage.get("bundle", "user--ana/a").generation == generation
 
 
 def test_a_bundles_own_reservation_takes_its_waiting_job(stage: QueueStage) -> None:

@@ -10,11 +10,7 @@ from typing import Any
 import pytest
 
 from rmctl.api.http.bookings import list_bookings
-from rmctl.api.http.envelope import read
-from rmctl.api.http.operations import batch
 from rmctl.api.http.problems import Problem
-from rmctl.api.http.queries import WriteOptions
-from rmctl.api.http.services import Caller
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.resources.devices import FOREIGN_USE
@@ -26,14 +22,8 @@ from rmctl.store.pauses import PAUSED
 from tests.support.array_fleet import array_fleet
 from tests.support.cloud_stage import Clouds
 from tests.support.failover_bundle import first_alert
+from tests.support.member_bookings import ADMIN, ANA, HOUR, LIMITS, SPOT, R, apply, book, edit, jobs_on, later
 from tests.support.queue_stage import QueueStage, a_gpu_bundle, ready
-
-HOUR = 3600
-SPOT: dict[str, Any] = {"preemptible": True, "priority": -100}
-LIMITS = {"maxDurationSeconds": 8 * HOUR, "horizonSeconds": 24 * HOUR, "maxGpuHours": 20}
-ANA = Caller("ana", "member", frozenset({"user--ana"}), has_personal_projects=True)
-ADMIN = Caller("root", has_personal_projects=True)
-R = "user--ana/r"
 
 
 @pytest.fixture
@@ -49,40 +39,12 @@ def stage(tmp_path: Path, clouds: Clouds) -> Iterator[QueueStage]:
             assert [finding for finding in capacity_audit.audit(tx) if finding.node in fleet.agents] == []
 
 
-def later(stage: QueueStage, seconds: int) -> str:
-    return rfc3339(int(stage.fleet.clock.time) + seconds)
-
-
-def apply(stage: QueueStage, kind: str, name: str, spec: dict[str, Any], caller: Caller) -> str:
-    """Write through the API's rules, and return the warnings."""
-    project, _, name = name.partition("/")
-    manifest = {"apiVersion": "rmctl/v1", "kind": kind, "metadata": {"name": name, "project": project}, "spec": spec}
-    options = WriteOptions("rmctl", caller=caller)
-    (result,) = stage.fleet.store.write(lambda tx: batch.apply(tx, [read(manifest)], options))
-    stage.fleet.advance(1)
-    return "\n".join(result.warnings)
-
-
-def book(stage: QueueStage, gpus: int = 4, name: str = R, caller: Caller = ANA, **spec: Any) -> str:
-    defaults = {"pool": "local", "devices": [{"class": "gpu", "count": gpus}], "durationSeconds": HOUR}
-    return apply(stage, "reservation", name, defaults | spec, caller)
-
-
 def booked(stage: QueueStage, name: str = R) -> list[str]:
     return [held.node for held in stage.get("reservation", name).status.allocations]
 
 
 def message(stage: QueueStage, name: str = R) -> str:
     return ready(stage.get("reservation", name))[1]
-
-
-def edit(stage: QueueStage, resource: Any, **fields: Any) -> None:
-    stage.fleet.write(lambda tx: resources.replace(tx, resource, document=resource.document | fields))
-
-
-def jobs_on(stage: QueueStage, project: str) -> int:
-    claims = stage.fleet.manager.fleet.view.node("n1").claims.values()
-    return sum(claim.owner.startswith(project) and not claim.is_booking for claim in claims)
 
 
 @pytest.mark.parametrize("shape", [{}, {"gang": True}, {"tasks": 9}], ids=["plain", "gang", "array"])
