@@ -50,7 +50,7 @@ def peak(holds: Iterable[Hold], start: float | None, end: float | None) -> int:
     """
     begin = -math.inf if start is None else start
     stop = math.inf if end is None else end
-    changes = []
+    changes: list[tuple[float, int, str | None, bool]] = []
     shared: dict[str | None, list[int]] = {}  # what a reservation holds, and what its jobs use; the larger counts
     for amount, since, until, reservation, inside in holds:
         first = -math.inf if since is None else since
@@ -61,7 +61,7 @@ def peak(holds: Iterable[Hold], start: float | None, end: float | None) -> int:
                 shared[reservation] = [0, 0]
     changes.sort(key=itemgetter(0, 1))  # at the same instant, ends come first
     if not shared:
-        return max(accumulate(map(itemgetter(1), changes), initial=0))
+        return max(accumulate([change[1] for change in changes], initial=0))
     total = highest = 0
     for _, change, reservation, inside in changes:
         if (parts := shared.get(reservation)) is None:

@@ -225,7 +225,7 @@ def a_failed_gpu(lab: Lab) -> None:
     lab.journey.site["b"].ok("root", "systemctl restart rmctl-agent")
     lab.eventually("ops", "rmctl get nodes --problems -o wide", f"{gpu('b', 3)} is missing")
     lab.eventually("cy", "rmctl get reservations -A", "3 of 4")
-    assert f"GPU {gpu('b', 3)} on b has failed" in lab.run("ana", "rmctl why reservation/exam")
+    assert f"{gpu('b', 3)} on b has failed" in lab.run("ana", "rmctl why reservation/exam")
     assert "exam" in lab.run("ops", "rmctl get reservations -A --problems")
     lab.run("ben", "rmctl delete bundle/busy")
     lab.eventually("ana", "rmctl get reservation/exam -o wide", "is active on a")

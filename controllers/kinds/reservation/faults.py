@@ -84,7 +84,8 @@ def _list_faults(resource: Reservation, view: ReservationView, now: float) -> It
 def _device_fault(node: str, members: Sequence[Allocation], failed: Sequence[str], noun: str) -> Fault:
     total = len({booking.device for member in members for booking in member.devices})
     usable = total - len(failed)
-    subject = f"{noun} {failed[0]} on {node} has" if len(failed) == 1 else f"{noun}s {', '.join(failed)} on {node} have"
+    names = ", ".join(name if name.startswith(noun) else f"{noun} {name}" for name in failed)
+    subject = f"{names} on {node} {'has' if len(failed) == 1 else 'have'}"
     rest = f"{usable} of {total} {noun}s {'is' if usable == 1 else 'are'} usable" if usable else "none is usable"
     return Fault(node=node, message=f"{subject} failed; {rest}", usable_gpus=usable if noun == "GPU" else 0)
 

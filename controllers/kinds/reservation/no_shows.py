@@ -36,15 +36,15 @@ def report(resource: Reservation, view: ReservationView, decision: Decision, now
     limit = _find_limit(resource, view)
     if limit is None or unused.seconds_at(now) < limit / 2:
         unused = updated(unused, releases_at=None)
-    elif unused.releases_at is None:
+    elif (announced := unused.releases_at) is None:
         # The holder always gets half of the limit to react, even if the limit is new.
         releases_at = float(math.ceil(now + max(limit - unused.seconds_at(now), limit / 2)))
         unused = updated(unused, releases_at=releases_at)
         warning = Event("ReservationUnused", f"is unused, and {_describe_release(releases_at)}", "Warning")
         decision = replace(decision, events=(*decision.events, warning))
-    elif unused.seconds_at(unused.releases_at) < limit - 1:  # the limit was raised
+    elif unused.seconds_at(announced) < limit - 1:  # the limit was raised
         unused = updated(unused, releases_at=float(math.ceil(now + limit - unused.seconds_at(now))))
-    elif unused.releases_at <= now:
+    elif announced <= now:
         return _release(resource, view, limit, now)
     if unused.releases_at is not None:
         ready, *others = status.conditions
