@@ -26,7 +26,7 @@ SBATCH = Syntax(
         ignored("propagate?", "a job has its agent's resource limits; only `NONE` is accepted", values.no_limits),
         refused("i,input=", "start the script with `exec <FILE`"),
         refused("export-file=", "use `--export`, or `source` the file in the script"),
-        refused("external", "add the machine to a pool with `rmctl node join`"),
+        refused("external", "an admin can add the machine to a pool with `rmctl node join`"),
         refused("batch=", "use `--constraint`, which applies to every node"),
     ),
 )
