@@ -102,6 +102,8 @@ class NodeView:
     no_schedule: tuple[str, ...] = ()
     drain_at: float | None = None
     """When a scheduled drain begins."""
+    drain_until: float | None = None
+    """When the scheduled or current maintenance should be over."""
     images: frozenset[str] = frozenset()
     spare: Spare | None = None
     board: NodeDevices | None = None
@@ -210,7 +212,7 @@ class NodeView:
     @property
     def odd(self) -> bool:
         """Whether a request's time window matters for more than just the node's devices, such as for CPU."""
-        if self.drain_at is not None:
+        if self.drain_at is not None or self.drain_until is not None:
             return True
         if not self.timed:
             return False
@@ -233,6 +235,10 @@ class NodeView:
     def in_use(self) -> bool:
         """Whether the node has any claim other than those of node services."""
         return any(not claim.service for claim in self.claims.values())
+
+    def reopens_by(self, start: float | None) -> bool:
+        """Return True if the node has maintenance that should be over by this time."""
+        return self.drain_until is not None and start is not None and self.drain_until <= start
 
     def label(self, key: str) -> str | None:
         """Return a label's value. Labels with the system prefix are ignored unless the system set them."""
@@ -262,6 +268,8 @@ class NodeView:
 def with_new_claim(node: NodeView, claim: Claim) -> NodeView:
     """Return a copy with one more claim, updating the totals incrementally where possible."""
     claims = {**node.claims, claim.allocation: claim}
+    if claim.is_booking and claim.timed and node.timed and not node.services:
+        return _with_new_booking(node, claim, claims)
     if node.timed or claim.timed or claim.devices or node.services or claim.service:
         return node.with_claims(claims)
     return node.like(
@@ -271,6 +279,22 @@ def with_new_claim(node: NodeView, claim: Claim) -> NodeView:
         owners=node.owners.union((claim.owner,)),
         ending=node.ending or claim.estimated,
         holders=node.holders.union((claim.owner,)) if claim.exclusive else node.holders,
+        seen=None,
+    )
+
+
+def _with_new_booking(node: NodeView, booking: Claim, claims: Mapping[str, Claim]) -> NodeView:
+    """A booking can raise the peaks only within its own window, so the node's other bookings need no recount."""
+    start, end = booking.start, booking.end
+    during = [claim for claim in claims.values() if claim.overlaps(start, end)]
+    free = () if node.board is None else _free(node.board, during, start, end)
+    return node.like(
+        claims=claims,
+        used=node.used.combine(_peak_usage(during, start, end), max),
+        taken_ports=node.taken_ports.union(booking.ports),
+        owners=node.owners | {booking.owner},
+        holders=node.holders | {booking.owner} if booking.exclusive else node.holders,
+        free_units=tuple(map(min, node.free_units, free)),
         seen=None,
     )
 

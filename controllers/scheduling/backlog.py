@@ -14,17 +14,18 @@ from typing import Any, NamedTuple
 from rmctl.controllers.scheduling.charges import is_charged_whole
 from rmctl.controllers.scheduling.loans import earliest_return, notice_seconds
 from rmctl.controllers.scheduling.past_usage import PastUsage
-from rmctl.controllers.scheduling.placement_requests import estimated_end, owner_of, request_for
+from rmctl.controllers.scheduling.placement_requests import estimated_end, owner_of, request_for, reservation_request
 from rmctl.controllers.scheduling.queue_messages import victims_of
 from rmctl.controllers.scheduling.turn import Contender, Turn, family_of, is_exempt
 from rmctl.placement import FleetView, Request
 from rmctl.placement.filters import may_host, may_host_with_devices
 from rmctl.placement.loans import bookings_on
+from rmctl.placement.nomination import jobs_in_the_way, without_claims
 from rmctl.placement.usage import Demand
 from rmctl.resources import conditions
 from rmctl.resources.instants import earliest, whole_milliseconds
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.pool_queue import QueuePolicy
+from rmctl.resources.kinds.pool_queue import Nomination, QueuePolicy
 from rmctl.resources.kinds.reservation import Reservation
 from rmctl.resources.reasons import meaning_of
 from rmctl.resources.records.allocation import Allocation, names_projects
@@ -221,9 +222,7 @@ class Backlog:
         applies = queued is not None and backfills and not _is_frozen(resource)
         nomination = queued.nomination if queued is not None and applies else None
         if isinstance(resource, Reservation):
-            return Contender(
-                resource.uid, resource.ref, resource.status.priority, resource.uid, nomination, holder=resource.holder
-            )
+            return _reservation_contender(resource, nomination)
         spec, family = resource.spec, family_of(resource.project, resource.spec)
         exempt = self.policy is not None and is_exempt(spec, self.policy)
         is_whole = is_charged_whole(resource)
@@ -404,6 +403,8 @@ class Backlog:
 
     def _may_fit(self, entry: BacklogEntry, now: float) -> bool:
         request, job = entry.request, entry.resource
+        if isinstance(job, Reservation) and job.status.faults and self._freed_nodes is not None:
+            return self._may_rebook(job, self._freed_nodes, now)
         if request is None or self._freed_nodes is None or self.view.held_for(request.holders):
             return True
         if _follows_siblings(request) and (entry.resource.project, request.bundle) in self._freed_bundles:
@@ -420,6 +421,24 @@ class Backlog:
         check = may_host if self.policy is None else may_host_with_devices
         return any(node is not None and check(request, node) for node in map(self.view.node, self._freed_nodes))
 
+    def _may_rebook(self, reservation: Reservation, freed_nodes: set[str], now: float) -> bool:
+        """A lost node may leave hundreds of bookings ahead of the jobs, so offer only to those that may gain."""
+        turn, end = self.turn(reservation, now), reservation.window(now)[1]
+        if (turn is not None and turn.contender.nodes) or (end is not None and end <= now):
+            return True
+        request = reservation_request(reservation, now)
+        may_hold = turn is not None and turn.has_vacancy(at_limit=False)
+        for node in filter(None, map(self.view.node, freed_nodes)):
+            if not may_host_with_devices(request, node.with_claims({})):
+                continue
+            leaving = [claim for claim in node.claims.values() if claim.reservation == reservation.uid]
+            if may_hold:
+                leaving += jobs_in_the_way(request, node)
+            vacated = without_claims(node, {claim.allocation for claim in leaving}) if leaving else node
+            if may_host_with_devices(request, vacated):
+                return True
+        return False
+
     def _may_gain_from_queue(self, resource: Pending, policy: QueuePolicy, freed_nodes: set[str]) -> bool:
         """Return True if the entry may now be within its limits, or may get a nomination or a better one."""
         if resource.project in self._freed_projects and policy.limits_of(resource.project):
@@ -429,18 +448,30 @@ class Backlog:
         return may_preempt or not freed_nodes.isdisjoint(nodes) or self._may_be_nominated(resource)
 
 
+def _reservation_contender(reservation: Reservation, nomination: Nomination | None) -> Contender:
+    uid, status = reservation.uid, reservation.status
+    contender = Contender(uid, reservation.ref, status.priority, uid, nomination, holder=reservation.holder)
+    if not status.faults:
+        return contender
+    # A booking follows only its own project's jobs, so a guest would take the capacity away from it.
+    holder = reservation.project if reservation.spec.for_project else reservation.holder
+    return contender._replace(holder=holder, booked_from=status.start or 0.0)
+
+
 def _without_share(rank: Rank, _project: str) -> Rank:
     return rank
 
 
-def _rank(resource: Pending) -> tuple[bool, int, float]:
+def _rank(resource: Pending) -> tuple[bool, float, float]:
     """Return the backlog sort key: highest priority first, then longest wait.
 
     Reservations that preempt others rank first. Otherwise, the jobs and reservations that they are about to preempt
-    would be granted capacity, only to lose it again.
+    would be granted capacity, only to lose it again. Confirmed bookings follow, by their start.
     """
     # A stored time has millisecond precision, which must not put its job ahead of one that has yet to store it.
     since = resource.status.waiting_since or whole_milliseconds(resource.created_at)
+    if isinstance(resource, Reservation) and resource.status.faults:
+        return not resource.spec.preempts, -math.inf, resource.status.start or 0.0
     if isinstance(resource, Reservation):
         return not resource.spec.preempts, -resource.status.priority, since
     if resource.status.wait is not None and resource.status.wait.reason == "Primary":
@@ -494,6 +525,7 @@ def shape_of(
         state,
         (request.amounts, request.ports, request.devices, frozenset(request.labels.items()), request.pin),
         (request.selector, request.must_finish, job.spec.reservation),
+        bool(reservations) and (request.avoids_cut, job.spec.states_time_limit, status.waited_in_reservation),
         (job.spec.max_run_seconds, job.spec.stopped_by, job.spec.gang_size, job.spec.launch_tier),
         job.spec.preemptible and notice_seconds(job.spec),
         (request.exclusive, request.template, request.override_reservation, request.service, reservations),

@@ -144,6 +144,31 @@ class Held(Frozen):
     """The reserved CPU and memory."""
 
 
+class Fault(Frozen):
+    """Why a reservation's jobs cannot use all that is booked on one node."""
+
+    node: str
+    """The name of the node."""
+    message: str
+    """What has failed or is in the way, and what is still usable. It names no job or project."""
+    usable_gpus: int = 0
+    """How many of the GPUs that are booked on the node can still be used."""
+
+
+class Unused(Frozen):
+    """The time since a job last used a project's active reservation, not counting waiting jobs and outages."""
+
+    seconds: float = 0.0
+    """The time up to `countedAt`."""
+    counted_at: Instant | None = None
+    """When `seconds` was last updated. Unset while the time does not count."""
+    releases_at: Instant | None = None
+    """When the pool releases the reservation unless a job uses it. Set once the holder has been warned."""
+
+    def seconds_at(self, now: float) -> float:
+        return self.seconds + (0.0 if self.counted_at is None else max(now - self.counted_at, 0.0))
+
+
 class ReservationStatus(Status):
     """The observed state of a reservation."""
 
@@ -170,11 +195,15 @@ class ReservationStatus(Status):
     priority: int = 0
     """The priority with which it waits: its holder's, until it is booked for the first time."""
     queue: QueueStatus | None = None
-    """Set while the reservation is queued in a pool with `queue`."""
+    """Set while the reservation is queued in a pool with `queue`, or capacity is held for it because of `faults`."""
     preempts_jobs: bool = False
     """Whether `preempts` covers preemptible jobs. False until a reservation from 0.4.0 or earlier is changed."""
     lends: bool | None = None
     """True while preemptible jobs may borrow what the project is not using."""
+    faults: tuple[Fault, ...] | None = None
+    """Set while the booking cannot be honored in full, and no other capacity fits."""
+    unused: Unused | None = None
+    """Set while no job is using a project's active reservation. Borrowers do not count."""
 
 
 def holder_of(project: str, spec: ReservationSpec) -> str | None:
@@ -227,6 +256,11 @@ class Reservation(ManagedResource[ReservationSpec, ReservationStatus]):
         return self.status.phase == "pending" and not self.status.booked_generation and not self.deleting
 
     @property
+    def is_queued(self) -> bool:
+        """Whether the reservation needs capacity, because it has no booking or cannot use all of it."""
+        return bool(self.status.faults) or (self.status.phase == "pending" and not self.status.allocations)
+
+    @property
     def active_since(self) -> float | None:
         """When the reservation became active, or None if it has not started or has ended.
 
@@ -245,6 +279,8 @@ class Reservation(ManagedResource[ReservationSpec, ReservationStatus]):
 
     def window(self, now: float) -> tuple[float, float | None]:
         """Return the start and end if booked now. A reservation that has already started keeps its start time."""
-        spec, begun = self.spec, self.active_since
-        start = spec.start if spec.start is not None else begun if begun is not None else now
+        spec = self.spec
+        start = spec.start if spec.start is not None else self.active_since
+        if start is None:
+            start = now
         return start, spec.end if spec.duration_seconds is None else start + spec.duration_seconds

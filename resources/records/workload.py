@@ -25,6 +25,8 @@ class WorkloadTask(TypedDict):
     startedAt: float | None
     ranSeconds: float | None
     exit: Exit | None
+    deadline: NotRequired[float]
+    """When a running task has to leave its reservation, if other work needs the node."""
     peakMemoryBytes: NotRequired[int]
     """Only if it is known, and the caller can access the project."""
 
@@ -72,6 +74,8 @@ class WorkloadRow(TypedDict):
     phase: str
     reason: str
     """The reason of the job's Ready condition, or the more specific `ProjectLimit` or `NodeUnavailable`."""
+    closedBy: NotRequired[str]
+    """`Reservation` or `Maintenance`, if that is what a waiting job is waiting for."""
     finite: bool
     """False for a service or a cron job."""
     verdict: str
@@ -106,3 +110,10 @@ class BookingRow(TypedDict):
     gpus: int
     start: float | None
     end: float | None
+    fault: NotRequired[str]
+    """What has failed on the node, and what is still usable."""
+    usableGpus: NotRequired[int]
+    unusedSeconds: NotRequired[float]
+    """For how long no job has used the reservation."""
+    releasesAt: NotRequired[float]
+    """When the pool releases it, unless a job uses it."""

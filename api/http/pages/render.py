@@ -19,6 +19,7 @@ from rmctl.api.http.access import roles
 from rmctl.resources.commands import command
 from rmctl.resources.durations import format_age
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.permitted_commands import for_member, permitted_step
 from rmctl.resources.registry import BY_NAME, kind_named, kind_of_plural
 
 if TYPE_CHECKING:
@@ -43,6 +44,7 @@ NAVIGATION = (
     ("", "Overview"),
     ("bundles", "Bundles"),
     ("jobs", "Jobs"),
+    ("reservations", "Calendar"),
     ("routes", "Routes"),
     ("volumes", "Volumes"),
     ("fleet", "Fleet"),
@@ -132,7 +134,9 @@ def _templates() -> Environment:
         "instant": _instant,
         "log_address": log_url,
         "breakable": breakable,
-        "marked": format_code,
+        "marked": pass_context(_marked),
+        "for_reader": pass_context(_for_reader),
+        "permitted": pass_context(_permitted),
         "may_open": pass_context(_may_open),
         "money": "{:,.2f}".format,
     }
@@ -154,6 +158,20 @@ def _may_open(context: Any, href: str) -> bool:
     word = path.removeprefix(f"{HOME}/").partition("/")[0]
     kind = kind_named(word) or kind_of_plural(word)
     return kind is None or kind.namespaced
+
+
+def _for_reader(context: Any, text: str) -> str:
+    caller = context.get("caller")
+    return for_member(text) if caller and caller.sees_members else text
+
+
+def _marked(context: Any, text: str) -> Markup:
+    return format_code(_for_reader(context, text))
+
+
+def _permitted(context: Any, step: str) -> str:
+    caller = context.get("caller")
+    return permitted_step(step, is_member=True) if caller and caller.sees_members else step
 
 
 def _instant(at: float) -> str:

@@ -14,6 +14,7 @@ from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from tests.simulation import stories
+from tests.simulation.capacity.booking_end_features import short_booking
 from tests.simulation.workloads.features import Feature, register
 from tests.support.builders import a_bundle, a_job_entry
 
@@ -25,14 +26,20 @@ HOLDER, HELD = Ref("bundle", "held", "default"), Ref("reservation", "held", "def
 """Each member of the reservation is as large as one job, and a node has capacity for only one."""
 TEAM = Ref("reservation", "team", "team")
 TEAM_WORK = Ref("bundle", "teamwork", "team")
+MAX_UNUSED_SECONDS = 8
 
 
 def reserve_and_submit(mix: Mix) -> None:
     """The reservation, its holder and preemptible work arrive, and then something happens to them."""
+    for opening, probability in ((damaged_booking, 0.3), (no_show, 0.3)):
+        if mix.world.traits.select(opening.__name__, probability):
+            opening(mix)
     steps = mix.pick(_any_order, _any_order, _any_order, _behind_fillers, _preempted_gang)(mix)
     for trait, probability in ((project_holder, 0.4), (dated_drain, 0.3), (extended_booking, 0.15)):
         if mix.world.traits.select(trait.__name__, probability):
             steps.insert(mix.pick(0, len(steps)), partial(trait, mix))
+    if mix.world.traits.select("short_booking", 0.3):
+        steps.insert(0, partial(short_booking, mix))
     for step in steps:
         step()
         mix.world.scheduler.sleep(mix.pick(0.0, 1.0, 2.0))
@@ -67,6 +74,47 @@ def project_holder(mix: Mix) -> None:
         step()
         mix.world.scheduler.sleep(mix.pick(0.0, 3.0))
     stories.write(mix.world, partial(stories.put, TEAM_WORK, a_bundle(entry)))
+
+
+def damaged_booking(mix: Mix) -> None:
+    """The booked node is lost while the others are full and a job is queued. Then the others become free."""
+    world, ref = mix.world, Ref("reservation", "confirmed", "default")
+    occupants, latecomer = Ref("bundle", "occupants", "default"), Ref("bundle", "latecomer", "default")
+    _reserve(mix, ref, mix.pick(0, 0, 40), None, {})
+    world.scheduler.sleep(1.0)
+    mix.apply_manifest(occupants, a_bundle(_entry(mix, "occupant", count=world.profile.nodes - 1)))
+    world.scheduler.sleep(2.0)
+    mix.apply_manifest(latecomer, a_bundle(_entry(mix, "latecomer", count=2), priority=mix.pick(0, 100)))
+    for node in [claim.node for claim in world.watcher.allocations.values() if claim.owner == ref]:
+        link = world.node(node).link
+        link.cut()
+        world.disturb()
+        world.scheduler.sleep(world.lost_seconds + 8)
+        stories.write(world, partial(stories.delete, occupants))
+        world.scheduler.sleep(6.0)
+        link.restore()
+        world.disturb()
+    for done in (occupants, latecomer, ref):
+        stories.write(world, partial(stories.delete, done))
+
+
+def no_show(mix: Mix) -> None:
+    """A member's booking has borrowers, and perhaps a job that arrives around the time of its release."""
+
+    def limit_unused_time(tx: Tx) -> None:
+        pool = resources.get(tx, Ref("pool", "local"))
+        resources.replace(tx, pool, document=pool.document | {"queue": mix.pool["queue"]})
+
+    limits = {"maxDurationSeconds": 60, "horizonSeconds": 60, "maxGpuHours": 1, "maxUnusedSeconds": MAX_UNUSED_SECONDS}
+    mix.pool["queue"]["memberReservations"] = limits
+    stories.write(mix.world, limit_unused_time)
+    _reserve(mix, Ref("reservation", "idle", "user--ana"), 0, 25, {"forProject": True, "sharedWith": ["guest"]})
+    _submit_fillers(mix)
+    mix.world.scheduler.sleep(mix.pick(3.0, MAX_UNUSED_SECONDS, MAX_UNUSED_SECONDS + 1.0, MAX_UNUSED_SECONDS + 4.0))
+    visit = Ref("bundle", "visit", "guest")
+    stories.write(mix.world, partial(stories.put, visit, a_bundle(_entry(mix, "visit"))))
+    mix.world.scheduler.sleep(mix.pick(3.0, MAX_UNUSED_SECONDS + 4.0))
+    stories.write(mix.world, partial(stories.delete, visit))
 
 
 def _holder_steps(mix: Mix, size: int, delay: int, seconds: int | None, terms: Document) -> list[Callable[[], None]]:
@@ -116,14 +164,17 @@ def drain_holder(mix: Mix) -> None:
 def dated_drain(mix: Mix) -> None:
     """A booking that reaches past the date is made before or after the drain is scheduled."""
     node = mix.pick(*(node.name for node in mix.world.nodes))
+    has_end = mix.world.traits.select("maintenance_end", 0.5)
 
     def schedule(tx: Tx) -> None:
         drain = resources.by_name(tx, Drain, node)
         if drain is None or not drain.is_active:
-            drains.request(tx, node, {"startAt": rfc3339(int(tx.now) + 10), "timeoutMs": 20_000, "whenEmpty": "keep"})
+            spec = {"startAt": rfc3339(int(tx.now) + 10), "timeoutMs": 20_000, "whenEmpty": "keep"}
+            drains.request(tx, node, spec | ({"endAt": rfc3339(int(tx.now) + 16)} if has_end else {}))
 
     ref = Ref("reservation", f"later{mix.next_version()}", "default")
-    steps = [partial(stories.write, mix.world, schedule), partial(_reserve, mix, ref, 8, 8, {})]
+    delay = mix.pick(8, 18, 18) if has_end else 8
+    steps = [partial(stories.write, mix.world, schedule), partial(_reserve, mix, ref, delay, 8, {})]
     for step in mix.pick(steps, steps[::-1]):
         step()
         mix.world.scheduler.sleep(1.0)
