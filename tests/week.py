@@ -73,10 +73,18 @@ class WeekFleet(ElasticFleet):
     def _start_server(self) -> None:
         self.cloud = CloudWorld(self.clock)
         self._client = SimulatedCloud(self.cloud, region=REGIONS["aws"])
+        self._paces: dict[str, float] = {}
         super()._start_server()
 
     def reconnect(self, agent: Agent) -> None:
         self._connect(agent)
+
+    def keep_pace(self) -> None:
+        """Record the heartbeat interval that each node's jobs ask for, as its stream does."""
+        for name in self.agents:
+            if (seconds := self.facts.watched.pace_of(name)) != self._paces.get(name, 0.0):
+                self._paces[name] = seconds
+                self.facts.pace(name, seconds)
 
 
 class Week:
@@ -110,6 +118,7 @@ class Week:
         self._at(2.5 * DAY, partial(self.fleet.cloud.sold_out_tiers.add, "spot"))
         self._at(2.5 * DAY, partial(self._reclaim_spot, 0.4))
         self._at(2.5 * DAY + HOUR, self.fleet.cloud.sold_out_tiers.clear)
+        self._at(3.5 * DAY - MINUTE, lambda: None)  # heartbeats at short steps, so that the standbys count as steady
         self._at(3.5 * DAY, self._lose_zone)
         self._at(3.5 * DAY + 2 * HOUR, self._restore_zone)
         self._at(4.5 * DAY, lambda: self.fleet.apply("pool/local", {"tiers": tiers(NEW_IMAGE)}))
@@ -129,7 +138,7 @@ class Week:
         fleet.apply("pool/local", {"tiers": tiers(OLD_IMAGE), "disruption": {"improve": improve}})
         policy = {"sameNode": "forbid", "sameAz": "forbid", "bothInterruptible": "forbid"}
         for name in CHANNELS:
-            fleet.apply(f"bundle/{name}", a_bundle(encoder(), resiliencePolicy=policy))
+            fleet.apply(f"bundle/{name}", a_bundle(encoder(), resiliencePolicy=policy, failover={"afterSeconds": 10}))
         shape = {"instanceType": SMALL["instanceType"], "region": REGIONS["aws"]}
         spares = {"pool": "local", "targetCount": SPARES, "shape": shape, "tiers": ["reserved", "on-demand"]}
         fleet.apply("spare-pool/live", spares)
@@ -213,6 +222,8 @@ class Week:
 
     def _run_background_tasks(self) -> None:
         fleet = self.fleet
+        fleet.keep_pace()
+        fleet.manager.overdue_detector.check()
         fleet.manager.silence_detector.enqueue_silent_nodes()
         self._sweeper.step()
         if self._has_stragglers():
