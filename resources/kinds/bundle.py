@@ -52,8 +52,15 @@ class ResiliencePolicy(Frozen):
     """`forbid` keeps the backup out of the primary's zones, if possible."""
     same_cloud: Flag = "allow"
     """`forbid` keeps the backup away from the primary's cloud providers, if possible."""
+    both_interruptible: Flag = "allow"
+    """`forbid` keeps one replica off interruptible tiers such as spot, if possible, even if that costs more."""
     essential: Bool = True
     """If false, a permanent job failure in the backup replica does not mark the bundle as broken."""
+
+    @property
+    def rules(self) -> dict[str, Flag]:
+        """The placement rules that the manifest states, by field name."""
+        return self.model_dump(by_alias=True, exclude_unset=True, exclude={"pool", "essential"})
 
 
 class IntraReplicaPlacement(Frozen):

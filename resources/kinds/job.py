@@ -59,6 +59,8 @@ class Forbid(Frozen):
     """`forbid` avoids the primary's zones."""
     same_cloud: Flag = "allow"
     """`forbid` avoids the primary's cloud providers."""
+    both_interruptible: Flag = "allow"
+    """`forbid` avoids interruptible tiers while the primary uses one."""
 
 
 class JobSpec(EntryFields, Work, Spec):

@@ -70,8 +70,8 @@ class BundlePresenter(Presenter[Bundle]):
             if record.current and record.unjudged and not rollout.is_active:
                 yield Fact("Requests", f"{record.entry}: {record.unjudged}", wide=True)
         if policy is not None:
-            flags = policy.model_dump(by_alias=True, exclude_unset=True, include={"same_node", "same_az", "same_cloud"})
-            rules = joined(policy.pool and f"pool {policy.pool}", *(f"{flag} {value}" for flag, value in flags.items()))
+            flags = (f"{flag} {value}" for flag, value in policy.rules.items())
+            rules = joined(policy.pool and f"pool {policy.pool}", *flags)
             yield Fact("Backup", rules or "anywhere")
         if policy is not None and (active := status.active) is not None:
             cause = f" since {rfc3339(int(active.since))}: {active.message}" if active.message else ""

@@ -480,8 +480,7 @@ def _forbidden(spec: BundleSpec) -> Document | None:
     policy = spec.resilience_policy
     if policy is None:
         return None
-    flags = {"sameNode": policy.same_node, "sameAz": policy.same_az, "sameCloud": policy.same_cloud}
-    return {flag: value for flag, value in flags.items() if value == "forbid"} or None
+    return {flag: value for flag, value in policy.rules.items() if value == "forbid"} or None
 
 
 def _unless(default: str, value: str) -> str | None:
