@@ -47,7 +47,7 @@ def closed_tiers(job: Job, status: JobStatus, pool: Pool, supply: Supply, now: f
         return {tier.name: reason for tier in elastic}
     if job.spec.launch_tier is not None and status.attempt > 1:
         return {tier.name: "the job has already launched the one instance that launchTier allows" for tier in elastic}
-    if status.retry is not None and status.retry.unproven:
+    if status.retry is not None and status.retry.unproven and not job.spec.states_retry:
         reason = f"a retry launches no instance for an unproven version; to launch one, run `{retry_command(job)}`"
         return {tier.name: reason for tier in elastic}
     if not status.launches and not status.refusals:

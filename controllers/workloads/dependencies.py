@@ -177,6 +177,8 @@ def progress_of(job: Job) -> Progress:
         return "unobserved"
     if status.run_fingerprint != run_fingerprint(spec):
         return "outdated"
+    if job.is_retried and spec.retries_until_end:
+        return "failing"
     if ending_of(job) is not None or status.retry is not None:  # a try changes nothing until it has succeeded
         return "completed" if status.phase == "completed" else "dropped"
     if is_serving(job) and not status.kept:

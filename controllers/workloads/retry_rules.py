@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Literal
 
 from rmctl.controllers.runtime.reader import Reader
@@ -10,8 +10,8 @@ from rmctl.controllers.workloads.dependencies import list_dependents
 from rmctl.controllers.workloads.rollout.proof import has_proven, job_version
 from rmctl.controllers.workloads.rollout.spec_fields import entries
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job
+from rmctl.resources.kinds.bundle import Bundle, BundleSpec
+from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobSpec
 from rmctl.resources.kinds.job_fields.dependencies import EntryKey
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.template import Template
@@ -19,6 +19,7 @@ from rmctl.resources.model import updated
 from rmctl.resources.values import changed
 
 POLICY_FIELDS = frozenset({"onRuntimeFailure", "maxRestartsPerHour", "failurePolicies"})
+NEVER_READY = "no version of it was ever ready for a minute"
 Proof = Literal["thisVersion", "otherVersion"]
 
 
@@ -45,10 +46,11 @@ def keeps_trying(job: Job, reader: Reader) -> bool:
 def would_retry_help(job: Job, reader: Reader) -> bool:
     """Return True if only the lack of `afterRestartLimit: retry` keeps the job from being tried again."""
     requirements = job.spec.requirements
-    if requirements.on_runtime_failure == "drop" or keeps_trying(job, reader) or find_proof(job, reader) is None:
+    if requirements.on_runtime_failure == "drop" or keeps_trying(job, reader):
         return False
     spec = updated(job.spec, requirements=updated(requirements, after_restart_limit="retry"))
-    return keeps_trying(changed(job, spec=spec), reader)
+    is_eligible = spec.retries_until_end or find_proof(job, reader) is not None
+    return is_eligible and keeps_trying(changed(job, spec=spec), reader)
 
 
 def explain_final_limit(job: Job, reader: Reader) -> str:
@@ -56,19 +58,33 @@ def explain_final_limit(job: Job, reader: Reader) -> str:
     spec = job.spec
     if spec.runs_to_completion or spec.node_service:
         return "it is not a service of a bundle"
-    if spec.single_use or spec.owner:
-        return "it is singleUse" if spec.single_use else "it is in a personal project"
     bundle = reader.by_name(Bundle, spec.bundle, job.project)
     entry = None if bundle is None else entries(bundle.name, bundle.document).get(spec.entry)
     if bundle is None or entry is None:
         return "its entry has been removed"
-    if bundle.spec.delete_after_seconds is not None:
-        return "its bundle sets deleteAfterSeconds"
+    dependents = (other.spec for other in list_dependents(reader, job.project, spec.bundle))
+    if exception := find_exception(spec, bundle.spec, dependents):
+        return exception
     if spec.requirements.after_restart_limit == "fail":
         return "it sets afterRestartLimit: fail"
     if spec.requirements.after_restart_limit is None and (policy := _find_stated_policy(job, entry, reader)):
         return policy
-    return "another job awaits it as `ended`" if _is_awaited_as_ended(job, reader) else ""
+    return ""
+
+
+def find_exception(spec: JobSpec, bundle: BundleSpec, dependents: Iterable[JobSpec]) -> str | None:
+    """Return why even `retry` does not apply to a service that has been ready, as a clause to follow "because"."""
+    if spec.single_use:
+        return "it is singleUse"
+    if spec.retries_until_end:
+        return None
+    if spec.owner:
+        return "it is in a personal project"
+    if bundle.delete_after_seconds is not None:
+        return "its bundle sets deleteAfterSeconds"
+    if _is_awaited_as_ended(spec, dependents):
+        return "another job awaits it as `ended`"
+    return None
 
 
 def _find_stated_policy(job: Job, entry: Document, reader: Reader) -> str | None:
@@ -89,12 +105,12 @@ def _find_stated_policy(job: Job, entry: Document, reader: Reader) -> str | None
     return None
 
 
-def _is_awaited_as_ended(job: Job, reader: Reader) -> bool:
-    own = EntryKey(job.spec.bundle, job.spec.entry)
+def _is_awaited_as_ended(spec: JobSpec, dependents: Iterable[JobSpec]) -> bool:
+    own = EntryKey(spec.bundle, spec.entry)
     return any(
-        goal == "ended" and EntryKey.parse(name, other.spec.bundle) == own
-        for other in list_dependents(reader, job.project, own.bundle)
-        for name, goal in other.spec.after.items()
+        goal == "ended" and EntryKey.parse(name, other.bundle) == own
+        for other in dependents
+        for name, goal in other.after.items()
     )
 
 

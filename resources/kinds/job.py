@@ -318,6 +318,15 @@ class JobSpec(EntryFields, Work, Spec):
         """When the grace period that follows `endDateTime` is over."""
         return None if self.end_date_time is None else self.end_date_time + self.stop_grace_seconds
 
+    @property
+    def states_retry(self) -> bool:
+        return self.requirements.after_restart_limit == "retry"
+
+    @property
+    def retries_until_end(self) -> bool:
+        """An end time bounds the cost of a version that never works, and ends the job for whatever waits for that."""
+        return self.states_retry and self.end_date_time is not None
+
     def is_over(self, at: float) -> bool:
         return self.end_date_time is not None and at >= whole_milliseconds(self.end_date_time)
 
@@ -399,7 +408,8 @@ class Retry(Frozen):
     ready_since: Instant | None = None
     """When the try became ready."""
     unproven: bool = False
-    """Whether only another version of the entry was ready for a minute. Such a try launches no instance."""
+    """Whether this version has never been ready for a minute. Such a try takes no spare, and launches an instance only
+    with `afterRestartLimit: retry`."""
 
 
 class Blocker(Frozen):

@@ -25,7 +25,12 @@ from rmctl.controllers.messages import despite_protection, retry_command
 from rmctl.controllers.planning.improvement.survey import needs_gpus
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.disruption.policy import Subject
-from rmctl.controllers.workloads.retry_rules import explain_final_limit, find_proof, would_retry_help
+from rmctl.controllers.workloads.retry_rules import (
+    NEVER_READY,
+    explain_final_limit,
+    find_proof,
+    would_retry_help,
+)
 from rmctl.controllers.workloads.rollout.cause import helpful_undo
 from rmctl.resources import conditions
 from rmctl.resources.commands import Name, command, quoted
@@ -60,7 +65,7 @@ from rmctl.store.db.transaction import Tx
 OUTPUT_LINES = 5
 MAX_RUNS = 5
 UNPROVEN = {
-    None: "no version of it was ever ready for a minute",
+    None: NEVER_READY,
     "otherVersion": "this version had not been ready for a minute when the job was dropped",
 }
 RUN_PROBLEMS = ("RunFailed", "RunMissed")
@@ -440,12 +445,19 @@ def final_limit(tx: Tx, job: Job) -> Section:
     """Say why a service that has reached its restart limit is not tried again."""
     verdict, cause = job.status.verdict, ""
     if verdict is not None and verdict.reason == "RestartCeiling" and job.status.retry is None:
-        unproven = UNPROVEN.get(find_proof(job, Reader(tx, 0.0)), "")
-        cause = "" if job.spec.runs_to_completion else explain_final_limit(job, Reader(tx, 0.0)) or unproven
+        cause = "" if job.spec.runs_to_completion else _explain_lack_of_retry(job, Reader(tx, 0.0))
     text = f"final, because {cause}. Otherwise, a service is tried again every {RETRY_INTERVAL_SECONDS / 60:g} minutes"
     if cause and would_retry_help(job, Reader(tx, 0.0)):
         text = f"final, because {cause}. To keep trying, set `afterRestartLimit: retry` in its requirements"
     return Section("final-limit", "Restart limit", (text,) if cause else ())
+
+
+def _explain_lack_of_retry(job: Job, reader: Reader) -> str:
+    if cause := explain_final_limit(job, reader):
+        return cause
+    if not job.spec.retries_until_end:
+        return UNPROVEN.get(find_proof(job, reader), "")
+    return "it has reached its endDateTime" if job.status.ended else "it was dropped before `retry` applied to it"
 
 
 def launch_sections(tx: Tx, job: Job) -> list[Section]:

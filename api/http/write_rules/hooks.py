@@ -23,6 +23,7 @@ from rmctl.api.http.write_rules import (
 )
 from rmctl.api.http.write_rules.interruptible_replicas import warn_of_interruptible_replicas
 from rmctl.api.http.write_rules.outdated_instances import warn_of_instances
+from rmctl.api.http.write_rules.retry_exceptions import warn_of_retry_exceptions
 from rmctl.api.http.write_rules.unjudged_rollouts import warn_of_unjudged_rollout
 from rmctl.controllers.admission.alert import validate_alert
 from rmctl.controllers.admission.bundle import validate_bundle
@@ -144,7 +145,11 @@ HOOKS = {
         deletion_warnings=affected_jobs.warn_of_protected_jobs,
         kept_counts=scaled_counts.find_kept,
         with_kept_fields=pulled_images.with_live_pulls,
-        advice=lambda *write: (*volumes.describe_existing_data(*write), *warn_of_interruptible_replicas(*write)),
+        advice=lambda *write: (
+            *volumes.describe_existing_data(*write),
+            *warn_of_interruptible_replicas(*write),
+            *warn_of_retry_exceptions(*write),
+        ),
         option_warnings=warn_of_unjudged_rollout,
         revivable=True,
         has_user=True,

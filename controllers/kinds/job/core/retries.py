@@ -9,10 +9,11 @@ from rmctl.controllers.kinds.job.core import restart_policy
 from rmctl.controllers.kinds.job.core.decision import MAX_RECOVERY_SECONDS, RECOVERY_MARGIN_SECONDS, DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import Running
 from rmctl.controllers.kinds.job.core.restart_policy import NO_EXCLUSION, InstanceEnd, Recovery, without_failures
-from rmctl.controllers.kinds.job.core.transitions import to_pending
+from rmctl.controllers.kinds.job.core.transitions import to_failed, to_pending
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
+from rmctl.controllers.workloads.retry_rules import NEVER_READY
 from rmctl.controllers.workloads.rollout.proof import PROOF_SECONDS, program_version, ready_since
-from rmctl.resources.kinds.job import RETRY_INTERVAL_SECONDS, Job, Retry
+from rmctl.resources.kinds.job import RETRY_INTERVAL_SECONDS, Job, JobStatus, Retry
 from rmctl.resources.model import updated
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
@@ -27,7 +28,7 @@ def try_again(builder: DecisionBuilder) -> DecisionBuilder:
     if builder.wanted_allocation is not None:
         return _recover_if_stable(builder, retry)
     if not builder.view.keeps_trying:
-        return builder.with_status(retry=None)
+        return changed(builder, status=_without_retry(builder.job, status, builder.view.final_limit))
     if status.phase != "dropped" or not builder.job.spec.active:
         return builder
     if builder.now < retry.at:
@@ -59,11 +60,36 @@ def recovered(builder: DecisionBuilder) -> DecisionBuilder:
 def with_first_try(builder: DecisionBuilder, end: InstanceEnd, recovery: Recovery) -> Recovery:
     """Schedule a try if `recovery` has just marked a service that keeps trying."""
     verdict = recovery.status.verdict
-    if verdict is None or verdict.reason != "RestartCeiling" or not builder.view.keeps_trying:
+    if verdict is None or verdict.reason != "RestartCeiling":
         return recovery
-    if builder.view.proof is None:
-        return recovery
+    cause = builder.view.final_limit
+    if builder.view.proof is None and not builder.job.spec.retries_until_end:
+        cause = cause or NEVER_READY
+    if cause:
+        return changed(recovery, status=_without_retry(builder.job, recovery.status, cause))
     return changed(recovery, status=updated(recovery.status, retry=_next_try(builder, end)))
+
+
+def _without_retry(job: Job, status: JobStatus, cause: str) -> JobStatus:
+    """Make the failure final. If the job asked to be retried, its verdict says why it is not."""
+    if status.verdict is None or not job.spec.states_retry:
+        return updated(status, retry=None)
+    message = f"{status.verdict.message}; `retry` does not apply, because {cause}"
+    return to_failed(status, updated(status.verdict, message=message))
+
+
+def keeps_cloud_instance(builder: DecisionBuilder) -> bool:
+    """Return True if a failed job that states `retry` holds its capacity on a cloud instance until the next try.
+
+    Otherwise each try could cost a launch and a boot, until `machinesPerJobPerHour` kept the job down for an hour.
+    """
+    spec = builder.job.spec
+    pool = builder.view.pool
+    if builder.status.retry is None or not (spec.active and spec.states_retry) or pool is None:
+        return False
+    elastic = {tier.name for tier in pool.spec.tiers if tier.scale_out == "elastic"}
+    nodes = (builder.view.fleet.node(allocation.node) for allocation in builder.ended_allocations)
+    return any(node is not None and node.tier in elastic for node in nodes)
 
 
 def after_failed_try(builder: DecisionBuilder, end: InstanceEnd) -> Recovery:

@@ -1,6 +1,7 @@
 """Keeps a service with `afterRestartLimit: retry` off the hot spares, once one of them has not helped it.
 
 Its crashes then have a cause that all nodes share, such as a lost source, and every spare that it takes is replaced.
+The same is assumed of a version that crashes before it has ever been ready for a minute.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from rmctl.resources.records.exits import FAILURE_CAUSES
 
 
 def record_exit(builder: DecisionBuilder, row: Instance) -> DecisionBuilder:
-    if builder.job.spec.requirements.after_restart_limit != "retry" or LastExit.of(row).cause not in FAILURE_CAUSES:
+    if not builder.job.spec.states_retry or LastExit.of(row).cause not in FAILURE_CAUSES:
         return builder
     if row.ready_at is not None and row.at - row.ready_at >= PROOF_SECONDS:
         return builder.with_status(crashed_on_spare=None)
@@ -38,8 +39,17 @@ def forget_once_stable(builder: DecisionBuilder) -> DecisionBuilder:
 
 def avoided_spares(builder: DecisionBuilder) -> dict[str, str]:
     """Return the spares to exclude from the job's placement, each with the reason."""
-    spare = builder.status.crashed_on_spare
-    if spare is None:
+    reason = explain_avoidance(builder)
+    if reason is None:
         return {}
-    reason = f"the job crashed on the hot spare {spare}, and has not been ready for a minute since"
     return {node.name: reason for node in builder.view.fleet.pool(builder.job.spec.pool) if node.unconsumed_spare}
+
+
+def explain_avoidance(builder: DecisionBuilder) -> str | None:
+    """Return why the job avoids spares, or None."""
+    if (spare := builder.status.crashed_on_spare) is not None:
+        return f"the job crashed on the hot spare {spare}, and has not been ready for a minute since"
+    is_unproven = builder.view.keeps_trying and builder.view.proof != "thisVersion"
+    if is_unproven and builder.status.consecutive_failures and builder.job.spec.states_retry:
+        return "the job has crashed, and its version has never been ready for a minute"
+    return None

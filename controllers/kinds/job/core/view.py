@@ -27,7 +27,7 @@ from rmctl.controllers.workloads.dependencies import (
     replica_dependencies,
 )
 from rmctl.controllers.workloads.disruption.policy import Budget, co_located, is_same_group, is_serving
-from rmctl.controllers.workloads.retry_rules import Proof, find_proof, keeps_trying
+from rmctl.controllers.workloads.retry_rules import Proof, explain_final_limit, find_proof
 from rmctl.controllers.workloads.rollout.inputs import latest_restart
 from rmctl.controllers.workloads.start_needs import find_missing_secret
 from rmctl.placement import FleetView
@@ -253,8 +253,8 @@ class JobView:
     """The co-located jobs that were started with `onDisconnect: stop`. Read only on a lost node."""
     volume_rival: Ref | None = None
     """A job that is being deleted, and may still be writing to one of this job's volumes."""
-    keeps_trying: bool = False
-    """The restart limit is not final for this job. Read only once it has been restarted."""
+    final_limit: str = "it has not been restarted"
+    """Why the restart limit is final for this job, or empty. Read only if the job may reach its limit."""
     proof: Proof | None = None
     """Which version of its entry has been ready for a minute. Read only if it keeps trying."""
     essential_peers: Sequence[tuple[Job, JobView]] = ()
@@ -262,6 +262,10 @@ class JobView:
 
     Their instances may have ended too, even if those jobs have not been reconciled yet.
     """
+
+    @property
+    def keeps_trying(self) -> bool:
+        return not self.final_limit
 
     def node(self, name: str) -> NodeState:
         return self.nodes.get(name) or NodeState(name, silent=True, lost=True, abandoned=True, connected=False)
@@ -482,8 +486,9 @@ def _observe_instances(job: Job, reader: FleetReader) -> JobView:
         effects=effects,
         nodes=nodes,
         fleet=reader.fleet(),
-        keeps_trying=_may_reach_limit(job) and keeps_trying(job, reader),
     )
+    if _may_reach_limit(job):
+        view = changed(view, final_limit=explain_final_limit(job, reader))
     if view.keeps_trying:
         view = changed(view, proof=find_proof(job, reader))
     draining = [name for name in names if _is_draining(name, reader)]
@@ -494,7 +499,7 @@ def _observe_instances(job: Job, reader: FleetReader) -> JobView:
 
 def _may_reach_limit(job: Job) -> bool:
     """A limit of 0 is reached without any restart, but is final unless the job says otherwise."""
-    return bool(job.status.restarts.at or job.status.retry) or job.spec.requirements.after_restart_limit == "retry"
+    return bool(job.status.restarts.at or job.status.retry) or job.spec.states_retry
 
 
 def _with_departures(view: JobView, draining: Sequence[str], reader: FleetReader) -> JobView:

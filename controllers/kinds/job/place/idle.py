@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.kinds.job.core import messages, queue_fields, restart_fields
+from rmctl.controllers.kinds.job.core import messages, queue_fields, restart_fields, retries
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import InstanceId
 from rmctl.controllers.kinds.job.core.restart_policy import completes
@@ -34,6 +34,8 @@ def decide_if_idle(builder: DecisionBuilder) -> DecisionBuilder | None:
     is_due = status.retry is not None and status.retry.at <= builder.now
     is_trying = is_due and spec.active and status.phase != "dropped"
     if (verdict := status.verdict) is not None and not is_trying:
+        if retries.keeps_cloud_instance(builder):
+            idle = builder.without_instance().keeping_allocations().transition(queue_fields.lose_place)
         return _failed(idle, verdict)
     if status.ended:
         return ended(idle, "" if status.ever_ran else " without having run")

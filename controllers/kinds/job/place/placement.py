@@ -215,7 +215,7 @@ def _schedule(builder: DecisionBuilder, pool: Pool) -> DecisionBuilder:
     view = builder.view
     status = builder.status
     provisioner = view.provisioner(pool).for_job(builder.job, status, builder.now)
-    if status.consecutive_failures > 1 and status.crashed_on_spare is None:
+    if status.consecutive_failures > 1 and spare_crashes.explain_avoidance(builder) is None:
         builder = _prefer_spare_to_failed_node(builder, provisioner)
     departure = plan_departure(builder, provisioner.policy)
     left_behind = dict.fromkeys((*departure.allocation_ids, *shared_node.stale_allocations(builder)))
