@@ -21,6 +21,7 @@ from rmctl.placement.node import NodeView
 from rmctl.placement.policy import Level, Ranking
 from rmctl.placement.request import Request
 
+BOTH_INTERRUPTIBLE = "bothInterruptible"
 Criterion = Callable[[Request, NodeView, PlanContext], int]
 
 
@@ -65,16 +66,18 @@ def _scales(levels: tuple[Level, ...]) -> tuple[tuple[str, int], ...]:
 
 
 def violations(request: Request, node: NodeView) -> tuple[str, ...]:
-    """Return the resilience flags (sameNode, sameAz, sameCloud) that placing the job on this node would violate.
+    """Return the resilience flags, such as sameNode, that placing the job on this node would violate.
 
     The flags keep a bundle's two replicas apart.
     """
     if not any(request.forbid):
         return ()
-    return find_violated_flags(request, node.name, node.zone, node.cloud)
+    return find_violated_flags(request, node.name, node.zone, node.cloud, interruptible=node.interruptible)
 
 
-def find_violated_flags(request: Request, name: str | None, zone: str, cloud: str) -> tuple[str, ...]:
+def find_violated_flags(
+    request: Request, name: str | None, zone: str, cloud: str, *, interruptible: bool
+) -> tuple[str, ...]:
     """Return the resilience flags that the job would violate on this node, in this zone and cloud.
 
     `name` is the node's name, or None for an instance that has not been launched yet.
@@ -84,6 +87,7 @@ def find_violated_flags(request: Request, name: str | None, zone: str, cloud: st
         ("sameNode", name in forbid.nodes),
         ("sameAz", forbid.may_share_zone(zone, cloud)),
         ("sameCloud", cloud in forbid.clouds),
+        (BOTH_INTERRUPTIBLE, interruptible and forbid.interruptible),
     )
     return tuple(flag for flag, is_violated in flags if is_violated)
 
@@ -93,7 +97,7 @@ def resilience(request: Request, node: NodeView, context: PlanContext) -> int:
 
     Each violated resilience flag costs a third of the score. Siblings on the same node cost up to another third.
     """
-    score = (3 - len(violations(request, node))) * SCALE // 3
+    score = max(3 - len(violations(request, node)), 0) * SCALE // 3
     if not request.members:
         return score
     siblings = len({claim.owner for claim in node.claims.values()} & request.members)

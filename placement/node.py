@@ -96,6 +96,7 @@ class NodeView:
     zone: str = ""
     cloud: str = ""
     """The kind of the node's tier: aws, oci or local-servers."""
+    interruptible: bool = False
     booted: bool = True
     labels: Mapping[str, tuple[str, str]] = field(default_factory=dict)
     """Maps each key to (value, source). Labels with the system prefix are honored only if their source is "system"."""

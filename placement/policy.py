@@ -63,6 +63,9 @@ class TierPolicy:
     kind: str = "local-servers"
     packing: Packing = "binpack"
     elastic: bool = False
+    interruptible: bool = False
+    reserved: bool = False
+    """Whether it launches into a capacity reservation, whose size `max_nodes` states."""
     shapes: tuple[Shape, ...] = ()
     zones: tuple[str, ...] = ()
     max_nodes: int | None = None

@@ -88,7 +88,8 @@ def _in_best_zones(request: Request, context: PlanContext, shape: Shape) -> NewM
         return NewMachine(shape, _with_fewest_members(zones, context), ())
     best = tuple(zone for zone in zones if not request.forbid.may_share_zone(zone, tier.kind)) or zones
     best = _with_fewest_members(best, context)
-    return NewMachine(shape, best, find_violated_flags(request, None, best[0] if best else "", tier.kind))
+    violated = find_violated_flags(request, None, best[0] if best else "", tier.kind, interruptible=tier.interruptible)
+    return NewMachine(shape, best, violated)
 
 
 def _with_fewest_members(zones: tuple[str, ...], context: PlanContext) -> tuple[str, ...]:

@@ -34,6 +34,8 @@ class Forbid(NamedTuple):
     clouds: frozenset[str] = frozenset()
     zone_clouds: frozenset[str] = frozenset()
     """The clouds that `zones` belong to."""
+    interruptible: bool = False
+    """Whether the other replica may be reclaimed, and this one must therefore not be."""
 
     def may_share_zone(self, zone: str, cloud: str) -> bool:
         """Return True if a node in this zone and cloud might be in the same zone as the other replica.

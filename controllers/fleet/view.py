@@ -496,6 +496,7 @@ class Fleet:
             tier=tier,
             zone=node.status.zone or node.spec.zone or (facts.inventory.zone if facts else ""),
             cloud=tiers.get(tier, ""),
+            interruptible=node.spec.is_interruptible(self._pools.get(node.spec.pool)),
             booted=facts is not None,
             labels={
                 key: (value, "system" if key.startswith("rmctl/") else "person") for key, value in node.labels.items()

@@ -171,6 +171,7 @@ def _view(
                 tier=tier,
                 zone=status.zone or spec.zone or "",
                 cloud="" if tier_spec is None else tier_spec.kind,
+                interruptible=spec.is_interruptible(pool),
                 booted=status.boot_id is not None,
                 labels={
                     key: (value, "system" if key.startswith("rmctl/") else "person") for key, value in labels.items()

@@ -44,6 +44,7 @@ def node_of(machine: LaunchRequest) -> NodeView:
         tier=machine.tier,
         zone=str(machine.spec.get("zone") or ""),
         cloud=str(machine.spec["provider"]),
+        interruptible=machine.interruptible,
         booted=False,
         labels={key: (value, "system") for key, value in machine.labels.items()},
         capacity=Amounts.named(machine.amounts),

@@ -312,6 +312,8 @@ def _tier(tier: Tier, scheduling: Scheduling, supply: Supply, budget: float | No
         kind=tier.kind,
         packing=tier.packing_strategy,
         elastic=elastic,
+        interruptible=not tier.durable,
+        reserved=tier.launch_mode == "reserved",
         shapes=tuple(
             _affordable(_available(tier, shape, supply), shape.price_per_hour or 0.0, budget, supply.spent)
             for shape in supply.shapes(tier)
@@ -355,7 +357,7 @@ def _owners(ref: Ref, spec: JobSpec, names: Sequence[str]) -> frozenset[str]:
 
 
 def _forbid(spec: JobSpec, others: Sequence[SiblingSpec], fleet: FleetView) -> Forbid:
-    """Return the other replica's nodes, zones and clouds that the job must avoid. Only backups carry the rules."""
+    """Return the other replica's failure domains that the job must avoid. Only backups carry the rules."""
     if not others:
         return NO_FORBID
     names = fleet.nodes_of_any(other.owner for other in others)
@@ -367,7 +369,19 @@ def _forbid(spec: JobSpec, others: Sequence[SiblingSpec], fleet: FleetView) -> F
         zones=frozenset(node.zone for node in zoned),
         zone_clouds=frozenset(node.cloud for node in zoned),
         clouds=frozenset(node.cloud for node in nodes if node.cloud) if flags.same_cloud == "forbid" else frozenset(),
+        interruptible=flags.both_interruptible == "forbid" and any(_is_reclaimable(job, fleet) for job in others),
     )
+
+
+def _is_reclaimable(job: SiblingSpec, fleet: FleetView) -> bool:
+    """A moving job counts where it is going, or its other replica would follow it to durable capacity.
+
+    An allocation's ID ends in its run generation and attempt.
+    """
+    claims = fleet.claims_of(job.owner)
+    newest = max(claims, key=lambda claim: [(len(part), part) for part in claim.allocation.split(".")], default=None)
+    node = None if newest is None else fleet.node(newest.node)
+    return node is not None and node.interruptible
 
 
 def _spare(spec: JobSpec, *, ever_ran: bool) -> SparePreference:

@@ -161,6 +161,7 @@ class Provisioner:
             devices=planned_devices(shape),
             labels=planned.labels,
             price=shape.price_per_hour,
+            interruptible=not tier.durable,
             max_nodes=tier.max_nodes,
             spend=self.pool.spec.limits.spend_per_hour,
             is_last_good=tier is not self.pool.spec.tier(tier.name),

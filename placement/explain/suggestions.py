@@ -315,6 +315,7 @@ def node_to_add(request: Request, fleet: FleetView, tier: TierPolicy) -> NodeVie
         pool=request.pool,
         tier=tier.name,
         cloud=tier.kind,
+        interruptible=tier.interruptible,
         zone=peer_zones[0] if peer_zones else "",
         capacity=Amounts(size * 1000, size, requested.memory_mib, requested.counted),
         labels={key: ("" if value == ANY_VALUE else value, "system") for key, value in request.labels.items()}
@@ -381,7 +382,7 @@ def enlarge_tier(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
     requested = diagnosis.request.asked
     for tier in diagnosis.policy.tiers if diagnosis.policy.provisioning and not requested.counted else ():
         nodes = sum(node.tier == tier.name for node, _ in diagnosis.nodes)
-        if tier.max_nodes is not None and nodes >= tier.max_nodes:
+        if tier.max_nodes is not None and nodes >= tier.max_nodes and not tier.reserved:
             policy = _with_tier(diagnosis.policy, replace(tier, max_nodes=nodes + 1))
             yield diagnosis.trial(f"tier {tier.name} allowed {nodes + 1} nodes", _edit_pool(diagnosis), policy=policy)
         too_small = next((shape.capacity for shape in tier.shapes if not shape.capacity.covers(requested)), None)

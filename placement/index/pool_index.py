@@ -148,7 +148,8 @@ class PoolIndex:
         spare = node.spare if node.unconsumed_spare else None
         matched = frozenset(requirement for requirement in self._labels if _meets(node, requirement))
         images = node.images & self._images
-        key = (node.tier, node.zone, node.cloud, node.booted, node.no_schedule, matched, images, spare, state)
+        domain = (node.tier, node.zone, node.cloud, node.interruptible)
+        key = (*domain, node.booted, node.no_schedule, matched, images, spare, state)
         node_class = self._classes.get(key)
         if node_class is None:
             exemplar = replace(

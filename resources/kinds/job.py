@@ -62,6 +62,10 @@ class Forbid(Frozen):
     both_interruptible: Flag = "allow"
     """`forbid` avoids interruptible tiers while the primary uses one."""
 
+    @property
+    def has_rules(self) -> bool:
+        return "forbid" in (self.same_node, self.same_az, self.same_cloud, self.both_interruptible)
+
 
 class JobSpec(EntryFields, Work, Spec):
     """One job of a bundle or node service: its entry merged with its template and its owner's settings."""

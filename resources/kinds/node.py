@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from rmctl.resources import conditions
-from rmctl.resources.kinds.pool import InstanceShape, Machine, RootVolume
+from rmctl.resources.kinds.pool import InstanceShape, Machine, PoolSpec, RootVolume
 from rmctl.resources.model import Bool, Frozen, Instant, Number, Text
 from rmctl.resources.reasons import UNHEARD
 from rmctl.resources.records.agent_report import UNRESPONSIVE_PHASES, NodeFacts
@@ -85,6 +85,15 @@ class NodeSpec(Spec):
     taints: tuple[Taint, ...] = ()
     """Restrictions on the work that the node accepts. A dedicated node accepts only its tenant's reservations, their
     jobs, and node services."""
+
+    def is_interruptible(self, pool: PoolSpec | None) -> bool:
+        """Return True if the node may be reclaimed. An instance keeps its launch mode when its tier's changes."""
+        tier = None
+        if pool is not None:
+            tier = pool.tier(self.tier) if self.tier else pool.fixed_tier
+        if self.instance is not None and (tier is None or tier.reliability is None):
+            return self.instance.launch_mode == "spot"
+        return tier is not None and not tier.durable
 
 
 class Amount(Frozen):

@@ -41,6 +41,7 @@ class LaunchRequest:
     spend: float | None = None
     is_last_good: bool = False
     """The tier's rollout has halted, so the instance gets the tier's earlier settings."""
+    interruptible: bool = False
 
     def describe(self) -> str:
         settings = " with its last good settings" if self.is_last_good else ""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 from unittest.mock import patch
@@ -88,6 +89,22 @@ def roll(fleet: ElasticFleet) -> None:
         started = state(fleet).started
         play(fleet, pause=600)
         idle_rounds = idle_rounds + 1 if state(fleet).started == started else 0
+
+
+def let_planner_finish(fleet: ElasticFleet, holds: Callable[[], bool] = lambda: True) -> None:
+    """Like `roll`, for boots of any length. `holds` must be true after every step."""
+    idle_steps = 0
+    for _ in range(200):
+        sweep(fleet)
+        assert holds()
+        states = [pool.status.improvement for pool in fleet.list("pool")]
+        is_acting = any(each and each.current for each in states)
+        idle_steps = 0 if is_acting else idle_steps + 1
+        if idle_steps > 4:
+            return
+        seconds = 45 if is_acting else 150
+        fleet.advance(seconds, step=seconds)
+    raise AssertionError(f"the planner has not finished: {history(fleet)}")
 
 
 def cost(fleet: ElasticFleet) -> float:

@@ -20,23 +20,35 @@ def warn_of_interruptible_replicas(tx: Tx, bundle: Bundle, lookups: Lookups) -> 
         return
     specs = [job.spec for job in expected_jobs(bundle.ref, bundle.spec, lookups) if job.spec.role == "primary"]
     vcpu = sum(spec.requirements.required_capacity for spec in specs if not (spec.node or spec.node_selector))
-    pools = dict.fromkeys((bundle.spec.pool, policy.pool or bundle.spec.pool))
-    tiers = [_first_tier_with_capacity(resources.by_name(tx, Pool, name), vcpu) for name in pools]
-    names = [tier.name for tier in tiers if tier is not None and not tier.durable]
-    if vcpu and len(names) == len(tiers):
-        yield (
-            f"both replicas would start in tier {' or '.join(dict.fromkeys(names))}, so they could be reclaimed "
-            "together. Set resiliencePolicy.pool to a pool whose tiers are all durable. If the backup has started "
-            f"by then, also run {quoted('restart', bundle.ref)}"
-        )
+    backup_pool = policy.pool or bundle.spec.pool
+    primary, backup = (
+        _list_usable_tiers(resources.by_name(tx, Pool, name), vcpu) for name in (bundle.spec.pool, backup_pool)
+    )
+    if not (vcpu and primary and backup) or primary[0].durable or backup[0].durable:
+        return
+    has_rule = policy.both_interruptible == "forbid"
+    if any(tier.durable for tier in backup):
+        if has_rule:
+            return
+        remedy = "Set resiliencePolicy.bothInterruptible to forbid"
+    else:
+        remedy = f"Add durable capacity, such as an on-demand tier, to pool {backup_pool}"
+        if not has_rule:
+            remedy += ", and set resiliencePolicy.bothInterruptible to forbid"
+    names = " or ".join(dict.fromkeys((primary[0].name, backup[0].name)))
+    yield (
+        f"both replicas would start in tier {names}, so they could be reclaimed together. {remedy}. "
+        f"If the backup has started by then, also run {quoted('restart', bundle.ref)}"
+    )
 
 
-def _first_tier_with_capacity(pool: Pool | None, vcpu: float) -> Tier | None:
+def _list_usable_tiers(pool: Pool | None, vcpu: float) -> list[Tier]:
     if pool is None:
-        return None
+        return []
+    usable = []
     for tier in pool.spec.tiers:
         status = pool.status.tier(tier.name) or TierStatus(name=tier.name)
         can_launch = tier.scale_out == "elastic" and (tier.max_nodes is None or status.nodes < tier.max_nodes)
         if can_launch or status.free_capacity >= vcpu:
-            return tier
-    return None
+            usable.append(tier)
+    return usable

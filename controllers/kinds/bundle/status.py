@@ -34,6 +34,7 @@ MIGRATION_TARGETS: Mapping[Reason, str] = {
     "SameNode": "another node",
     "SameAz": "a node in another zone",
     "SameCloud": "a node in another cloud",
+    "InterruptiblePrimary": "a durable node",
 }
 COMPLIANT_MESSAGE = "both replicas comply with the policy"
 DOWN_PHASES = ("backoff", "dropped")
@@ -472,6 +473,12 @@ def resilience_condition(bundle: Bundle, jobs: Sequence[Job], domains: Mapping[s
     if shared == "SameCloud" and not any(d.pool_spans_clouds for d in _domains_of(services, "backup", domains)):
         misplaced = []  # a migration stays within the pool
         fallback = ". Set resiliencePolicy.pool to a pool in another cloud, or sameCloud to allow"
+    if policy is not None and shared == "InterruptiblePrimary":
+        reclaimable = {domain.node for domain in domains.values() if not domain.durable}
+        misplaced = [(job, reason) for job, reason in misplaced if job.status.node in reclaimable]
+        if misplaced and policy.both_interruptible == "allow":
+            misplaced = []  # a migration would choose the same tier
+            fallback = ". To prevent that, set resiliencePolicy.bothInterruptible to forbid"
     for text, job in on_one_node(bundle, [job for job in services if job.status.retry is None]):
         violations.append(("SameNode", text))
         if not job.spec.node:

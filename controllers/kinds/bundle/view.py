@@ -224,7 +224,8 @@ def _domain(name: str, reader: FleetReader) -> Domain | None:
     pool = reader.by_name(Pool, node.spec.pool)
     spec = None if pool is None else pool.spec
     tier = None if spec is None else spec.tier(node.spec.tier) if node.spec.tier else spec.fixed_tier
-    cloud, durable = ("", True) if tier is None else (tier.kind, tier.durable)
+    cloud = "" if tier is None else tier.kind
+    durable = not node.spec.is_interruptible(spec)
     spans_clouds = spec is not None and any(other.kind != cloud for other in spec.tiers)
     return Domain(name, node.status.zone or node.spec.zone or "", cloud, durable, spans_clouds)
 

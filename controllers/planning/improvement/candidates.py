@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import NamedTuple
 
 from rmctl.controllers.planning.explanation import request_of
@@ -16,6 +15,7 @@ from rmctl.controllers.planning.improvement.relocation import (
     refuse_empty,
     size_of,
 )
+from rmctl.controllers.planning.improvement.spare_replacement import return_spare
 from rmctl.controllers.planning.improvement.survey import NoAction, Survey, is_on_demand, needs_gpus, price_of
 from rmctl.controllers.workloads.disruption.policy import co_located, is_available
 from rmctl.placement import NodeView, Request
@@ -67,28 +67,37 @@ def list_candidates(survey: Survey, reason: Reason, only: str = "") -> Iterator[
 
 
 def _separate(survey: Survey, _only: str) -> Iterator[Source]:
-    """A standby may restart while the active replica is ready. An active job moves only to spread its entry."""
-    for bundle in _degraded_bundles(survey):
-        jobs, active = survey.jobs_of(bundle.ref), bundle.status.active.role if bundle.status.active else "primary"
-        is_covered = all(
-            is_available(job) for job in jobs if job.spec.role == active and not job.spec.runs_to_completion
-        )
-        for job in sorted(jobs, key=lambda job: job.spec.role == active):
-            node, is_standby = job.status.node, job.spec.role != active
-            if node is not None and (is_standby or job.spec.member > 1):
-                refs = [job.ref, *(other.ref for other in co_located(job, jobs) if other.status.node == node)]
-                group = survey.check_jobs(node, refs, may_restart=is_standby and is_covered)
-                yield node, group if isinstance(group, NoAction) else partial(_move_apart, survey, node, group)
+    """Bundles that no move would help come last, so that they hide no obstacle."""
+    unhelped = []
+    for bundle, node, message in _degraded_bundles(survey):
+        sources = _misplaced_jobs(survey, bundle) if survey.count_broken_rules([bundle.ref]) else iter(())
+        if (first := next(sources, None)) is None:
+            unhelped.append((node, NoAction(f"{bundle.ref} is degraded: {message}")))
+        else:
+            yield from chain([first], sources)
+    yield from unhelped
 
 
-def _degraded_bundles(survey: Survey) -> Iterator[Bundle]:
-    owners = (owner for node in survey.view.pool(survey.pool.name) for owner in node.owners)
-    sizes = Counter(owner.partition(".")[0] for owner in owners)
-    for project, name in sorted(key.split("/", 1) for key, size in sizes.items() if size > 1):
+def _degraded_bundles(survey: Survey) -> Iterator[tuple[Bundle, str, str]]:
+    """Yield each degraded bundle that has a job in the pool, with that job's node and the condition's message."""
+    nodes = {owner.partition(".")[0]: node.name for node in survey.view.pool(survey.pool.name) for owner in node.owners}
+    for project, name in sorted(key.split("/", 1) for key in nodes):
         bundle = survey.reader.by_name(Bundle, name, project)
         degraded = bundle and conditions.find(bundle.status.conditions, "ResilienceDegraded")
-        if bundle and degraded and degraded.status == "True" and survey.count_broken_rules([bundle.ref]):
-            yield bundle
+        if bundle and degraded and degraded.status == "True":
+            yield bundle, nodes[f"{project}/{name}"], degraded.message
+
+
+def _misplaced_jobs(survey: Survey, bundle: Bundle) -> Iterator[Source]:
+    """A standby may restart while the active replica is ready. An active job moves only to spread its entry."""
+    jobs, active = survey.jobs_of(bundle.ref), bundle.status.active.role if bundle.status.active else "primary"
+    is_covered = all(is_available(job) for job in jobs if job.spec.role == active and not job.spec.runs_to_completion)
+    for job in sorted(jobs, key=lambda job: job.spec.role == active):
+        node, is_standby = job.status.node, job.spec.role != active
+        if node is not None and job.spec.pool == survey.pool.name and (is_standby or job.spec.member > 1):
+            refs = [job.ref, *(other.ref for other in co_located(job, jobs) if other.status.node == node)]
+            group = survey.check_jobs(node, refs, may_restart=is_standby and is_covered)
+            yield node, group if isinstance(group, NoAction) else partial(_move_apart, survey, node, group)
 
 
 def _move_apart(survey: Survey, node: str, jobs: Sequence[Job]) -> Iterator[Action | NoAction]:
@@ -192,6 +201,14 @@ def _save(reason: Reason, survey: Survey, only: str) -> Iterator[Source]:
         yield name, jobs if isinstance(jobs, NoAction) else partial(empty, survey, survey.nodes[name], jobs)
 
 
+def _earlier_tier(survey: Survey, only: str) -> Iterator[Source]:
+    yield from _save("earlierTier", survey, only)
+    for node in survey.instances:
+        if only in ("", node.name) and survey.reservations_for_spare(node):
+            problem = survey.check_source(node.name)
+            yield node.name, NoAction(problem) if problem else partial(return_spare, survey, node)
+
+
 def _consolidate(survey: Survey, node: Node, jobs: Sequence[Job]) -> Iterator[Action | NoAction]:
     relocation = Relocation(survey, "consolidate", node.name, jobs)
     yield (deletion := relocation.onto_nodes(relocation.refuse_idle_instance))
@@ -219,6 +236,6 @@ SOURCES: Mapping[Reason, Callable[[Survey, str], Iterator[Source]]] = {
     "makeRoom": _make_room,
     "return": partial(_save, "return"),
     "spot": partial(_save, "spot"),
-    "earlierTier": partial(_save, "earlierTier"),
+    "earlierTier": _earlier_tier,
     "consolidate": partial(_save, "consolidate"),
 }

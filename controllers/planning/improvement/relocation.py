@@ -9,7 +9,7 @@ from itertools import takewhile
 from rmctl.controllers.fleet.improvement import plan_launch
 from rmctl.controllers.messages import counted
 from rmctl.controllers.planning.explanation import request_of
-from rmctl.controllers.planning.improvement.survey import REST_SECONDS, NoAction, Survey, moment, needs_gpus, price_of
+from rmctl.controllers.planning.improvement.survey import NoAction, Survey, needs_gpus, price_of
 from rmctl.controllers.planning.improvement.zone_spread import find_forbidden_zone
 from rmctl.controllers.scheduling.placement_requests import amounts_of, asks_of, owner_of
 from rmctl.controllers.scheduling.provisioner import node_name
@@ -27,6 +27,7 @@ from rmctl.resources.records.messages import abridged
 MAX_NAMED_TARGETS = 3
 LEAVING = "the job is leaving it"
 NO_TYPE = "no instance type suits its jobs"
+RESERVATION_FULL = "its reservation is full"
 LAUNCH_IN_EARLIER_TIER: tuple[Reason, ...] = ("spot", "earlierTier")
 Filter = Callable[[NodeView], str | None]
 """Returns why a node is not a target, or None."""
@@ -86,17 +87,11 @@ class Relocation:
         return result or NoAction("no much cheaper type suits its jobs")
 
     def onto_earlier_tier(self, names: Sequence[str]) -> Action | NoAction:
-        """Like `onto_new_instance`, in one of these tiers, and without raising the bill.
-
-        Only a launch shows whether a type is in stock, so a tier that has refused one is left alone for a while.
-        """
-        survey, problem = self._survey, None
+        """Like `onto_new_instance`, in one of these tiers, and without raising the bill."""
+        problem = None
         for tier in (each for each in self._elastic_tiers() if each.name in names):
-            last = next((past for past, launch in self._refusals() if launch.tier == tier.name), None)
-            if last is not None and survey.now < (until := (last.since or 0.0) + REST_SECONDS):
-                problem = problem or NoAction(
-                    f"{last.message}; tier {tier.name} will be tried again at {moment(until)}"
-                )
+            if refusal := self._survey.explain_recent_refusal(tier.name):
+                problem = problem or NoAction(refusal)
                 continue
             if closed := self._find_closure(tier):
                 problem = problem or NoAction(f"tier {tier.name} cannot launch an instance: {closed}")
@@ -126,11 +121,13 @@ class Relocation:
 
         In the source's tier, the types below `max_price` come first, and then its own type. If that tier only lacks
         headroom or stock, the replacement waits, because a later tier would raise the bill until the next replacement.
-        If no type fits all the jobs, the action moves only some of them.
+        A full reservation is the exception. If no type fits all the jobs, the action moves only some of them.
         """
         spec, problem = self._source.spec, None
         for tier in self._elastic_tiers():
             if tier.name == spec.tier:
+                if tier.reserved and (detour := self._leave_full_reservation(tier)):
+                    return detour
                 own_first = sorted(tier.shapes, key=lambda shape: shape.instance_type != spec.instance_type)
                 shapes = [*_cheaper_shapes(tier, max_price), *own_first]
                 if in_own_tier := self._launch(tier, shapes) or self._launch_for_some(tier):
@@ -143,6 +140,47 @@ class Relocation:
             if problem is None and (for_some := self._launch_for_some(tier)):
                 return for_some
         return problem or self._lost_durability or self._explain_lack_of_types()
+
+    def _leave_full_reservation(self, own: TierPolicy) -> Action | NoAction | None:
+        """Free one reserved instance through a later tier, from which `earlierTier` brings the jobs back afterwards.
+
+        Returns None if the replacement should be tried in the reservation.
+        """
+        is_full = self._is_at_max_nodes(own)
+        if not (is_full or self._was_first_replacement_refused(own)):
+            return None
+        tiers = self._survey.provisioner.policy.tiers
+        later = [tier for tier in tiers[tiers.index(own) + 1 :] if tier.elastic]
+        durable = [tier for tier in later if not tier.interruptible]
+        may_return = "earlierTier" in self._survey.pool.spec.disruption.improve
+        for tier in durable if may_return else ():
+            if isinstance(action := self._launch(tier, self._shapes_elsewhere(tier)), Action):
+                return action
+        if not is_full:
+            return None
+        problem = f"tier {own.name} cannot launch an instance: {RESERVATION_FULL}"
+        if not later:
+            return NoAction(f"{problem} (add an on-demand tier after it, which a drain needs too)")
+        if not durable:
+            return NoAction(f"{problem}, and the later tiers are interruptible")
+        if not may_return:
+            return NoAction(f"{problem} (with earlierTier, the first replacement would use a later tier)")
+        return NoAction(f"{problem}, and no later durable tier can take the jobs")
+
+    def _was_first_replacement_refused(self, own: TierPolicy) -> bool:
+        """A reservation may be smaller than `maxNodes`. A refusal may have other causes, so it counts only once."""
+        rollout = self._survey.rollouts.get(own.name)
+        if rollout is None or rollout.replaced:
+            return False
+        return any(
+            launch.tier == own.name and (past.since or 0.0) >= rollout.since for past, launch in self._refusals()
+        )
+
+    def _is_at_max_nodes(self, tier: TierPolicy) -> bool:
+        return tier.max_nodes is not None and self._size_of(tier) >= tier.max_nodes
+
+    def _size_of(self, tier: TierPolicy) -> int:
+        return sum(node.tier == tier.name for node in self._survey.view.pool(self._survey.pool.name))
 
     def _launch_for_some(self, tier: TierPolicy) -> Action | NoAction | None:
         """Fill one instance, largest jobs first. Returns None unless the tier has a type for each of the others too."""
@@ -182,7 +220,7 @@ class Relocation:
     def _may_be_interrupted_in(self, tier: str | None) -> bool:
         """A replacement may return to an interruptible tier, unless the scheduler tries the source's tier first."""
         source = self._source
-        if not self._survey.is_durable(source):
+        if source.spec.is_interruptible(self._survey.pool.spec):
             return True
         names = (each.name for each in self._survey.pool.spec.tiers)
         allowed = (*takewhile(lambda name: name != source.spec.tier, names), source.spec.tier)
@@ -237,11 +275,12 @@ class Relocation:
         return problem
 
     def _find_launch_obstacle(self, tier: TierPolicy, shape: Shape) -> str | None:
-        size = sum(node.tier == tier.name for node in self._survey.view.pool(self._survey.pool.name))
-        if tier.max_nodes is not None and size >= tier.max_nodes:
+        if self._is_at_max_nodes(tier):
             if self._reason == "earlierTier":  # a full tier is the aim
                 return "it has reached maxNodes"
-            return f"it has reached maxNodes, and needs headroom (raise maxNodes to {size + 1})"
+            if tier.reserved:
+                return RESERVATION_FULL
+            return f"it has reached maxNodes, and needs headroom (raise maxNodes to {self._size_of(tier) + 1})"
         if shape.budget is not None:
             return f"{shape.closed}, and needs headroom (raise spendPerHour to {shape.budget:g})"
         return shape.closed or None
@@ -320,7 +359,7 @@ class Relocation:
                 yield name, "its tier's rollout has halted"
             elif is_replacing and name in survey.outdated:
                 yield name, "it is outdated"
-            elif not survey.is_durable(node) and not self._may_be_interrupted_in(node.spec.tier):
+            elif view.interruptible and not self._may_be_interrupted_in(node.spec.tier):
                 yield name, "it is interruptible"
             elif refusal := refuse(view):
                 yield name, refusal

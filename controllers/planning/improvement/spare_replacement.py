@@ -1,14 +1,18 @@
-"""Plans the replacement of an outdated spare, which stays available until its successor has joined."""
+"""Plans the replacement of a spare, which stays available until its successor has joined."""
 
 from __future__ import annotations
+
+from collections.abc import Iterator
 
 from rmctl.controllers.fleet.improvement import plan_launch
 from rmctl.controllers.kinds.spare_pool.refill import LaunchObstacle, ZoneUse, next_spare
 from rmctl.controllers.planning.improvement.survey import NoAction, Survey, price_of
 from rmctl.controllers.scheduling.provisioner import node_name
+from rmctl.placement import Provision
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.kinds.pool_improvement import Action, PlannedLaunch
-from rmctl.resources.kinds.spare_pool import SparePool, SparePoolSpec, SpareShape
+from rmctl.resources.kinds.pool_improvement import Action, PlannedLaunch, Reason
+from rmctl.resources.kinds.spare_pool import SparePoolSpec, SpareShape
+from rmctl.resources.model import updated
 from rmctl.resources.quantities import format_price
 
 
@@ -17,7 +21,7 @@ def replace_spare(survey: Survey, node: Node) -> Action | NoAction:
     pool, why = survey.pool, survey.outdated[node.name]
     if problem := survey.check_source(node.name) or survey.check_edge(node.name, terminates=True):
         return NoAction(f"{why}, but {problem}")
-    spares = survey.reader.by_name(SparePool, pool.name)
+    spares = survey.spare_pool
     if pool.spec.elastic_tier is None:
         return NoAction(f"{why}, but the pool has no elastic tier for its spares")
     if spares is not None:
@@ -25,20 +29,56 @@ def replace_spare(survey: Survey, node: Node) -> Action | NoAction:
     else:  # an operator has made it a spare
         shape = SpareShape.model_construct(instance_type=node.spec.instance_type or "", region="")
         spec = SparePoolSpec(pool=pool.name, target_count=1, shape=shape)
-    instance_type = spec.shape.instance_type
-    node_tiers = [each.tier for each in survey.view.pool(pool.name)]
-    others = [each for each in survey.view.pool(pool.name) if each.name != node.name]
+    if isinstance(spare := _next_spare(survey, spec, node), LaunchObstacle):
+        return NoAction(f"the spare's replacement cannot be launched: {spare.message}")
+    return _replacement(survey, "outdated", node, spare, f" ({why})")
+
+
+def return_spare(survey: Survey, node: Node) -> Iterator[Action | NoAction]:
+    """Yield an option for each reservation that the spare should be in."""
+    assert survey.spare_pool is not None
+    for tier in survey.reservations_for_spare(node):
+        if refusal := survey.explain_recent_refusal(tier):
+            yield NoAction(refusal)
+            continue
+        spec = updated(survey.spare_pool.spec, tiers=(tier,))
+        spare = _next_spare(survey, spec, node)
+        if isinstance(spare, Provision):
+            yield _replacement(survey, "earlierTier", node, spare)
+        elif spare.reason != "AtMaxNodes":
+            yield NoAction(spare.message.removesuffix(spare.hint))
+        elif (idle := _find_idle_instance(survey, tier)) is not None:
+            summary = f"drain {idle}, which is idle, so that the spare {node.name} can use its reservation"
+            yield Action(reason="earlierTier", node=idle, summary=summary)
+        else:
+            yield NoAction(f"tier {tier} cannot launch an instance: it has reached maxNodes")
+
+
+def _find_idle_instance(survey: Survey, tier: str) -> str | None:
+    """A spare is always a new instance, and a reserved tier often has no idle timeout."""
+    names = (node.name for node in survey.instances if node.spec.tier == tier and not survey.owners_on(node.name))
+    unused = (name for name in names if survey.check_jobs(name, ()) == [] and not survey.reader.volumes_on(name))
+    return next((name for name in unused if not survey.check_edge(name, terminates=True)), None)
+
+
+def _next_spare(survey: Survey, spec: SparePoolSpec, replaced: Node) -> Provision | LaunchObstacle:
+    nodes = survey.view.pool(survey.pool.name)
+    others = [each for each in nodes if each.name != replaced.name]
     zones = ZoneUse(
         [each.zone for each in others if each.unconsumed_spare], [each.zone for each in others if each.in_use]
     )
-    if isinstance(spare := next_spare(survey.provisioner, spec, node_tiers, zones, survey.now), LaunchObstacle):
-        return NoAction(f"the spare's replacement cannot be launched: {spare.message}")
-    name = node_name(spare.tier, f"{pool.uid} {survey.state.started}")
+    return next_spare(survey.provisioner, spec, [each.tier for each in nodes], zones, survey.now)
+
+
+def _replacement(survey: Survey, reason: Reason, node: Node, spare: Provision, note: str = "") -> Action:
+    name = node_name(spare.tier, f"{survey.pool.uid} {survey.state.started}")
     zone = next(iter(spare.zones), "")
-    launch = PlannedLaunch(node=name, tier=spare.tier, instance_type=instance_type, zone=zone, is_spare=True)
+    launch = PlannedLaunch(
+        node=name, tier=spare.tier, instance_type=spare.shape.instance_type, zone=zone, is_spare=True
+    )
     machine = plan_launch(launch, survey.provisioner)
     assert machine is not None
     saving = round(price_of(node) - (machine.price or 0.0), 6)
     gain = f", {'saves' if saving > 0 else 'adds'} {format_price(abs(saving))}" if saving else ""
-    summary = f"replace the spare {node.name} with {machine.describe()}{gain} ({why})"
-    return Action(reason="outdated", node=node.name, summary=summary, launch=launch, saving_per_hour=saving)
+    summary = f"replace the spare {node.name} with {machine.describe()}{gain}{note}"
+    return Action(reason=reason, node=node.name, summary=summary, launch=launch, saving_per_hour=saving)

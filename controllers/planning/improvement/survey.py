@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
+from itertools import takewhile
 from typing import NamedTuple
 
 from rmctl.controllers.cloud.instance_description import GPU
@@ -21,7 +22,7 @@ from rmctl.controllers.scheduling.backlog import is_unschedulable
 from rmctl.controllers.scheduling.placement_requests import asks_of, owner_of
 from rmctl.controllers.workloads.disruption.policy import cost_of_move, is_available, is_movable
 from rmctl.placement import Claim
-from rmctl.placement.criteria import violations
+from rmctl.placement.criteria import BOTH_INTERRUPTIBLE, violations
 from rmctl.placement.loans import bookings_on
 from rmctl.resources import conditions
 from rmctl.resources.commands import quoted
@@ -36,6 +37,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool, Tier
 from rmctl.resources.kinds.pool_improvement import ImprovementStatus, PlannedLaunch, Reason
+from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.resources.kinds.tier_rollout import TierRollout
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
@@ -130,14 +132,18 @@ class Survey:
         )
 
     def count_broken_rules(self, bundles: Iterable[Ref]) -> int:
-        """Count the `forbid` flags that backups violate, and the entries with `count` that are all on one node."""
+        """Count the `forbid` flags that backups violate, and the entries with `count` that are all on one node.
+
+        `bothInterruptible` counts for primaries too, so that either replica can leave one job at a time.
+        """
         broken = 0
         for jobs in map(self.jobs_of, set(bundles)):
             members = defaultdict(list)
             for job in jobs:
                 for node in filter(None, map(self.view.node, self.view.nodes_of(owner_of(job.ref)))):
-                    if job.spec.role == "backup":
-                        broken += len(violations(request_of(job, jobs, self.view, self.now), node))
+                    if job.spec.role == "backup" or node.interruptible:
+                        flags = violations(request_of(job, jobs, self.view, self.now), node)
+                        broken += len(flags) if job.spec.role == "backup" else flags.count(BOTH_INTERRUPTIBLE)
                     if not job.spec.co_locate_with and not job.spec.runs_to_completion:
                         members[job.spec.role, job.spec.entry].append(node.name)
             broken += sum(len(nodes) > 1 and len(set(nodes)) == 1 for nodes in members.values())
@@ -151,9 +157,7 @@ class Survey:
         durable: dict[str, list[bool]] = {"primary": [], "backup": []}
         for job in jobs:
             for node in filter(None, map(self.view.node, self.view.nodes_of(owner_of(job.ref)))):
-                pool = self.reader.by_name(Pool, node.pool)
-                tier = None if pool is None else pool.spec.tier(node.tier)
-                durable[job.spec.role].append(tier is None or tier.durable)
+                durable[job.spec.role].append(not node.interruptible)
         return lacks_durable_replica(durable["primary"], durable["backup"])
 
     def jobs_of(self, bundle: Ref) -> Sequence[Job]:
@@ -166,11 +170,6 @@ class Survey:
 
     def owners_on(self, node: str) -> list[Ref]:
         return sorted({each.owner for each in self.reader.allocations(node=node) if not each.service})
-
-    def is_durable(self, node: Node) -> bool:
-        tier = self.pool.spec.tier(node.spec.tier or "") if node.spec.tier else self.pool.spec.fixed_tier
-        is_spot = node.spec.instance is not None and node.spec.instance.launch_mode == "spot"
-        return not is_spot if tier is None or tier.reliability is None else tier.durable
 
     def cheaper_tiers(self, node: Node, reason: Reason) -> list[str]:
         """Return the tiers onto which `earlierTier`, or its case `return` or `spot`, may empty an instance."""
@@ -185,8 +184,28 @@ class Survey:
         own = self.pool.spec.tier(node.spec.tier or "")
         return () if own is None else tiers[: tiers.index(own)]
 
+    @cached_property
+    def spare_pool(self) -> SparePool | None:
+        return self.reader.by_name(SparePool, self.pool.name)
+
+    def reservations_for_spare(self, node: Node) -> list[str]:
+        """Return the reserved tiers that both the pool and its spare pool prefer to the tier of an unused spare."""
+        if not node.is_spare or self.spare_pool is None:
+            return []
+        listed = takewhile(lambda tier: tier.name != node.spec.tier, self.spare_pool.spec.tiers_in(self.pool.spec))
+        return [tier.name for tier in listed if tier.launch_mode == "reserved" and tier in self._tiers_before(node)]
+
+    def explain_recent_refusal(self, tier: str) -> str | None:
+        """Only a launch shows whether a type is in stock, so a tier that has refused one is left alone for a while."""
+        refused = (past for past in self.state.history if past.is_refused and past.launch and past.launch.tier == tier)
+        last = next(refused, None)
+        if last is None or self.now >= (until := (last.since or 0.0) + REST_SECONDS):
+            return None
+        return f"{last.message}; tier {tier} will be tried again at {moment(until)}"
+
     def describe_unused_reservation(self) -> str | None:
-        """Name a reserved tier that has unused instances while a later tier is running jobs."""
+        """Name a reserved tier that has unused instances while a later tier has jobs, or spares that could use it."""
+        wanted_by_spares = {name for node in self.instances for name in self.reservations_for_spare(node)}
         tiers = self.pool.spec.tiers
         nodes = self.view.pool(self.pool.name)
         for index, tier in enumerate(tiers):
@@ -194,7 +213,8 @@ class Survey:
                 continue
             later = {each.name for each in tiers[index + 1 :] if each.scale_out == "elastic"}
             used = sum(node.tier == tier.name for node in nodes if node.in_use or node.unconsumed_spare)
-            if used < tier.max_nodes and any(node.in_use and node.tier in later for node in nodes):
+            is_wanted = tier.name in wanted_by_spares or any(node.in_use and node.tier in later for node in nodes)
+            if used < tier.max_nodes and is_wanted:
                 return f"tier {tier.name} has {counted(tier.max_nodes - used, 'unused reserved instance')}"
         return None
 

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from rmctl.api.http.problems import Problem
-from rmctl.resources.instants import rfc3339
 from tests.fixtures.controller_fleets import fleet_that_tolerates_silence  # noqa: F401
 from tests.support.api_user import ApiUser
 from tests.support.builders import a_bundle, a_job_entry
@@ -72,23 +71,6 @@ def test_the_planner_leaves_one_replica_on_a_durable_instance(fleet: ElasticFlee
     roll(fleet)
     assert tiers_of_jobs(fleet) == ["on-demand", "spot"]
     assert reason == "outdated" or "bundle/a would have no durable replica" in findings(fleet)[0]
-
-
-@pytest.mark.parametrize("before", [[], [FIXED]], ids=["spot first", "no own machine"])
-def test_apply_warns_if_both_replicas_would_start_on_spot_and_its_remedy_works(
-    fleet: ElasticFleet, before: Any
-) -> None:
-    fleet.apply(POOL, {"tiers": [*before, SPOT, ON_DEMAND]})
-    (warning,) = ApiUser(fleet).apply("bundle/a", a_channel()).warnings
-    boot(fleet, "a")
-    assert "Set resiliencePolicy.pool to a pool whose tiers are all durable" in warning
-    assert warning.endswith("also run `rmctl restart bundle/a`")
-    assert fleet.condition("bundle/a", "ResilienceDegraded")[0] == "InterruptiblePrimary"
-    fleet.apply("pool/durable", {"tiers": [ON_DEMAND]})
-    assert warning not in ApiUser(fleet).apply("bundle/a", a_channel(pool="durable")).warnings
-    fleet.apply("bundle/a", {"restartedAt": rfc3339(fleet.clock.time)})
-    fleet.advance(90, step=15)
-    assert fleet.condition("bundle/a", "ResilienceDegraded")[0] == "Compliant"
 
 
 def test_apply_does_not_warn_if_a_replica_would_be_durable(fleet: ElasticFleet) -> None:

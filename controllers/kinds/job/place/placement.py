@@ -202,7 +202,7 @@ def _primaries_to_avoid(builder: DecisionBuilder) -> list[Sibling]:
     spec = builder.job.spec
     if spec.role != "backup" or builder.status.ever_ran:
         return []
-    if "forbid" not in (spec.forbid.same_node, spec.forbid.same_az, spec.forbid.same_cloud):
+    if not spec.forbid.has_rules:
         return []
     return [sibling for sibling in builder.view.siblings if sibling.job.spec.role == "primary"]
 
