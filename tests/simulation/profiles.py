@@ -243,6 +243,7 @@ MIXED: dict[str, Any] = {
 }
 PROVIDER_FAILURES = (
     "sold_out_zone", "sold_out_type", "outage", "late_launch_failure", "broken_image", "refused_terminations",
+    "full_reservation", "sold_out_tier", "dead_zone",
 )  # fmt: skip
 DELETING = {**OPERATIONS, "delete": 5.0, "again": 5.0}
 PROFILES = {

@@ -20,6 +20,7 @@ from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
 from tests.simulation.batch.batch_mix import LAWS, BatchMix
 from tests.simulation.clouds.cloud_mix import CloudMix
+from tests.simulation.clouds.relaunch_laws import RelaunchLaws
 from tests.simulation.final_checks import FinalChecks
 from tests.simulation.health.readiness_laws import ReadinessLaws
 from tests.simulation.health.recovery_laws import lost_specs
@@ -154,6 +155,7 @@ class World:
         mix = mix_of(self.groups) if self.groups else mix
         self.mix = mix(self) if self.profile.mixed else None
         feature_laws = LAWS if self.profile.batch else COMPOSE_LAWS if self.profile.compose else ()
+        feature_laws = (EndTimeLaws,) if isinstance(self.mix, CloudMix) else feature_laws
         feature_laws = (FailoverLaws, TrafficLaws, RequestLaws) if self.profile.traffic else feature_laws
         feature_laws = LAB_LAWS if self.profile.lab else feature_laws
         feature_laws = (*LAB_LAWS, ChargeLaws) if self.profile.charges else feature_laws
@@ -162,6 +164,8 @@ class World:
         self.readiness = ReadinessLaws(self)
         self.feature_laws = [*(laws(self) for laws in feature_laws), self.data_laws, DrillLaws(self), self.readiness]
         self.feature_laws += (PhaseLaws(self), LossLaws(self))
+        if self.machines.cloud is not None:
+            self.feature_laws.append(RelaunchLaws(self))
         self.watcher = Watcher(self)
         self.final_checks = FinalChecks(self)
 

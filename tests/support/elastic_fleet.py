@@ -194,6 +194,7 @@ class ElasticFleet:
         self.image_volumes: dict[str, tuple[str, ...]] = {}
         """The `VOLUME` paths of each image."""
         self.storage = Storage(lambda name: self.agents[name].copies if name in self.agents else None)
+        self.boot_seconds: float = BOOT_SECONDS
         self.becomes_ready = True
         self.applies_effects = True
         self.devices: Mapping[str, tuple[Device, ...]] = {}
@@ -324,7 +325,7 @@ class ElasticFleet:
             if (
                 machine.boots
                 and machine.id not in self._booted
-                and self.clock.time >= machine.launched_at + BOOT_SECONDS
+                and self.clock.time >= machine.launched_at + self.boot_seconds
             ):
                 self._booted.add(machine.id)
                 self._connect(self._agent_of(machine))

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from tests.simulation import stories
+from tests.simulation.clouds import supply_features
 from tests.simulation.model.hardware import GPU, GPU_MODEL, LARGE, SMALL, STOCK_IMAGE_ID, subnet_in, zones_of
 from tests.simulation.workloads import features
 from tests.simulation.workloads.features import Feature, register
@@ -188,6 +189,9 @@ def broken_image(mix: CloudMix) -> None:
 def refused_terminations(mix: CloudMix) -> None:
     """Some providers return NOT_FOUND when the caller lacks permission."""
     mix.cloud.termination_refusal = mix.pick("PROTECTED", "INVALID", "NOT_FOUND", "LATER", "CREDENTIALS")
+
+
+TRAITS += supply_features.TRAITS
 
 
 # Actions

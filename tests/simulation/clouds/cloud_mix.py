@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from rmctl.resources.canonical_json import Document
@@ -28,6 +29,8 @@ class CloudMix(Mix):
         self.tiers: list[Document] = []
         """The elastic tiers."""
         self.limits: Document = {}
+        self.scenarios: list[Callable[[], None]] = []
+        """Run in turn after the actions."""
         super().__init__(world)
         self.pool |= {"tiers": [*a_pool()["tiers"], *self.tiers], "limits": self.limits}
 
@@ -65,17 +68,20 @@ class CloudMix(Mix):
         """In some runs, actions begin while instances are still launching."""
         self.world.scheduler.sleep(1.0)
         if self.pick(True, True, True, False):
-            self._wait_for_nodes()
+            self.wait_for_nodes()
             super().await_startup()
 
     def run(self) -> None:
         """Provider failures persist until the invariants have had time to check the server's reaction."""
         super().run()
-        self._wait_for_nodes()
+        for scenario in self.scenarios:
+            self.wait_for_nodes()
+            scenario()
+        self.wait_for_nodes()
         while self.cloud.termination_refusal is not None and self._laws.idle.pending():
             self.world.scheduler.sleep(2.0)
 
-    def _wait_for_nodes(self) -> None:
+    def wait_for_nodes(self) -> None:
         while self._laws.supply.pending():
             self.world.scheduler.sleep(2.0)
 

@@ -151,7 +151,9 @@ class SupplyLaws:
             or offer.instance_type.name in refusals
             or "QUOTA" in refusals.values()
             or (tier.machine is not None and (tier.machine.image or STOCK_IMAGE_ID) in cloud.broken_images)
-            or (cloud.full | cloud.failing).intersection(offer.zones)
+            or (cloud.full | cloud.failing | cloud.dead_zones).intersection(offer.zones)
+            or tier.name in cloud.sold_out_tiers
+            or tier.launch_mode == "reserved"
         )
 
     def _write_off(self, tier: str | None, zone: str | None = None) -> None:

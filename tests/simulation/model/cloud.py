@@ -101,6 +101,11 @@ class CloudWorld:
         """Number of launches that reused a client token with a different request."""
         self.full: set[str] = set()
         """Zones without capacity."""
+        self.sold_out_tiers: set[str] = set()
+        self.reservation_sizes: dict[str, int] = {}
+        """How many instances each capacity reservation holds. Any other reservation is unlimited."""
+        self.dead_zones: set[str] = set()
+        """Zones that accept a launch, but whose instances never reach the server."""
         self.failing: set[str] = set()
         """Zones that accept a launch and then terminate the instance before it boots."""
         self.refused_types: dict[tuple[str, str], RejectionCode] = {}
@@ -206,14 +211,17 @@ class CloudWorld:
             return self.instances[machine]
         zone = self._zone_for(request)
         refusal = self.refused_types.get((request.region, request.instance_type))
-        self.refusals += zone in self.full or refusal is not None
-        if zone in self.full:
+        is_full = zone in self.full or request.tier in self.sold_out_tiers or self._is_reservation_full(request)
+        self.refusals += is_full or refusal is not None
+        if is_full:
             raise CallFailed("NO_CAPACITY", "simulated: no capacity")
         if refusal is not None:
             raise CallFailed(refusal, f"simulated: {refusal} for {request.instance_type}")
         now, fails = self.environment.monotonic(), zone in self.failing
+        is_broken = request.image in self.broken_images or zone in self.dead_zones
         machine = self._create((token, request, tags))
         self._tokens[token_key] = (parameters, machine)
+        boot_spread = max(self.odds.boot_seconds - self.odds.least_boot_seconds, 0.0)
         self.instances[machine] = SimInstance(
             machine,
             request.region,
@@ -221,12 +229,19 @@ class CloudWorld:
             dict(tags),
             launched_at=self.environment.now(),
             listed_from=now + self._up_to(self.odds.lag_seconds),
-            runs_from=now + max(self.odds.least_boot_seconds, self._up_to(self.odds.boot_seconds)),
-            boots=not (self._chance(self.odds.stillborn) or request.image in self.broken_images or fails),
+            runs_from=now + self.odds.least_boot_seconds + self._up_to(boot_spread),
+            boots=not (self._chance(self.odds.stillborn) or is_broken or fails),
             zone=zone,
             fails_at=now + LATE_FAILURE_SECONDS if fails else math.inf,
         )
         return self.instances[machine]
+
+    def _is_reservation_full(self, request: MachineRequest) -> bool:
+        size = self.reservation_sizes.get(request.capacity_reservation or "")
+        if size is None:
+            return False
+        running = (instance.request for instance in self.instances.values() if not self.is_off(instance))
+        return sum(other.capacity_reservation == request.capacity_reservation for other in running) >= size
 
     def _zone_for(self, request: MachineRequest) -> str:
         """Return the subnet's zone, or else the requested zone, or else any zone with capacity."""

@@ -21,7 +21,7 @@ from tests.simulation.capacity import preemption_features, reservation_features
 from tests.simulation.capacity.node_selectors import SelectorLaws
 from tests.simulation.capacity.preemption_laws import MakingWayLaws, PreemptionLaws
 from tests.simulation.capacity.reservation_laws import ReservationLaws
-from tests.simulation.clouds import cloud_features, spare_features
+from tests.simulation.clouds import cloud_features, spare_features, supply_features
 from tests.simulation.clouds.cloud_mix import CloudMix
 from tests.simulation.clouds.launch_laws import LaunchLaws
 from tests.simulation.disruptions import handover_features, protection_features
@@ -119,6 +119,7 @@ _VOLUMES: dict[str, Any] = {
     "settings": {"volumes": True},
 }
 _CLOUD = {"cloud": a_fast_cloud, "nodes": 2, "capacity_milli": 2000, "settle_seconds": 1200.0}
+_CLOUD_TRAITS = _own(cloud_features.TRAITS, cloud_features, supply_features)
 _BATCH_MODULES = batch_features.MODULES[1:]
 
 GROUPS = (
@@ -150,7 +151,7 @@ GROUPS = (
     Group(
         "planner",
         tuple(f"{reason} actions" for reason in improvement_mix.REASONS),
-        [*_own(cloud_features.TRAITS, cloud_features), *_own(improvement_mix.TRAITS, improvement_mix)],
+        [*_CLOUD_TRAITS, *_own(improvement_mix.TRAITS, improvement_mix)],
         _own(improvement_mix.ACTIONS, improvement_mix),
         core=("busy_machines", "movable_web"),
         opening=improvement_mix.outdate_every_tier,
@@ -162,7 +163,7 @@ GROUPS = (
     Group(
         "clouds",
         ("instances booted",),
-        _own(cloud_features.TRAITS, cloud_features),
+        _CLOUD_TRAITS,
         _own(cloud_features.ACTIONS, cloud_features),
         mix=CloudMix,
         settings=_CLOUD,
@@ -170,7 +171,7 @@ GROUPS = (
     Group(
         "spares",
         ("spares taken",),
-        [*_own(cloud_features.TRAITS, cloud_features), *spare_features.TRAITS],
+        [*_CLOUD_TRAITS, *spare_features.TRAITS],
         spare_features.ACTIONS,
         core=("two_spares",),
         mix=CloudMix,
