@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
+from tests.simulation.jobs import late_sources
 from tests.simulation.workloads.features import Feature, register
 from tests.support.builders import a_bundle, a_job_entry
 
@@ -122,3 +123,13 @@ def _schedule_event(mix: CloudMix) -> None:
     mix.apply_manifest(Ref("bundle", "event", "default"), a_bundle(entry, **times))
     world.counts["ends"] += 1
     world.run_fault("event", partial(world.scheduler.sleep, seconds))
+
+
+@register(TRAITS, 0.1)
+def late_source(mix: CloudMix) -> None:
+    mix.scenarios.append(partial(late_sources.lose_and_regain_source, mix))
+
+
+@register(TRAITS, 0.5, requires=("backup", "spot"))
+def durable_replica(mix: CloudMix) -> None:
+    mix.bundle["resiliencePolicy"]["bothInterruptible"] = "forbid"

@@ -51,7 +51,7 @@ class RetryLaws(Laws):
         if job is None or job.status.verdict is None or job.status.retry is None:
             return
         self.world.counts["tries"] += 1
-        if not self._sets_no_limit(job):
+        if not (self._sets_no_limit(job) or job.spec.requirements.after_restart_limit == "retry"):
             self.world.fail(f"{job.ref} sets a limit, but is tried again")
 
     def _sets_no_limit(self, job: Job) -> bool:

@@ -192,7 +192,15 @@ class ImprovementLaws(Laws):
             nodes, own = [self._nodes[other.status.node] for other in primaries], self._nodes[job.status.node]
             yield job.spec.forbid.same_node == "forbid" and own in nodes
             yield job.spec.forbid.same_az == "forbid" and own.status.zone in {node.status.zone for node in nodes}
+        yield from self._jobs_reclaimable_together(placed)
         yield from (len(nodes) > 1 and len(set(nodes)) == 1 for nodes in entries.values())
+
+    def _jobs_reclaimable_together(self, placed: Sequence[Job]) -> Iterator[bool]:
+        ruled = {job.spec.bundle for job in self._jobs() if job.spec.forbid.both_interruptible == "forbid"}
+        instances = ((job, self._nodes[job.status.node].spec.instance) for job in placed if job.spec.bundle in ruled)
+        on_spot = [job.spec for job, instance in instances if instance and instance.launch_mode == "spot"]
+        for spec in on_spot:
+            yield any(other.bundle == spec.bundle and other.role != spec.role for other in on_spot)
 
     def _jobs(self) -> list[Job]:
         return list(self.world.watcher.jobs.values())
