@@ -135,6 +135,33 @@ def test_a_channel_that_is_edited_during_an_outage_returns_with_its_source(studi
     assert studio.launches == launches
 
 
+def test_an_edited_channel_gets_an_instance_if_it_has_lost_its_own(studio: Studio) -> None:
+    fleet = studio.fleet
+    studio.source = "first"
+    studio.apply()
+    studio.run(300)
+    studio.source = None
+    studio.apply(url="second")
+    studio.run(600)
+    fleet.cloud.end(fleet.cloud.live_instances[0].id, "RECLAIMED")
+    fleet.audit.settle()
+    studio.source = "second"
+    studio.run(BACK_SECONDS + 120)
+    assert studio.is_on_air
+    assert studio.launches == 2
+
+
+def test_stopping_a_failed_job_returns_the_instance_that_it_holds(studio: Studio) -> None:
+    fleet = studio.fleet
+    studio.apply(endDateTime=studio.after(7200))
+    studio.run(660)
+    (node,) = fleet.agents
+    assert fleet.condition(PRIMARY, "Unschedulable") == ("Placed", f"{node}, capacity held for the next start")
+    fleet.apply(PRIMARY, {"active": False})
+    studio.run(240)
+    assert not fleet.cloud.live_instances
+
+
 @pytest.mark.parametrize("loss", ["terminated", "drained"])
 def test_a_version_that_was_never_ready_replaces_its_lost_instance_but_takes_no_spare(
     studio: Studio, loss: str

@@ -76,7 +76,9 @@ def _failed(builder: DecisionBuilder, verdict: Verdict) -> DecisionBuilder:
     if builder.status.ended:
         stalled = (verdict.reason, set_later_end(verdict.message))
     dropped = builder.blocked_by("Dropped", verdict.message).transition(back_to_failed)
-    return dropped.report(ready, stalled=stalled, next_reconcile=None if retry is None else retry.at)
+    if retry is None:
+        return dropped.report(ready, stalled=stalled)
+    return dropped.report(ready, placed_on=dropped.kept_on, stalled=stalled, next_reconcile=retry.at)
 
 
 def _find_late_success(builder: DecisionBuilder) -> str | None:
