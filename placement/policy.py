@@ -73,6 +73,10 @@ class TierPolicy:
     """
     closed: str = ""
     """The reason this tier cannot currently launch an instance for any job, or empty."""
+    reserved: bool = False
+    """Whether it launches into a capacity reservation."""
+    avoided_zones: frozenset[str] = frozenset()
+    """The zones that seem to be down."""
 
 
 class Ranking(NamedTuple):

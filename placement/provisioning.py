@@ -15,6 +15,7 @@ from rmctl.placement.policy import PoolPolicy, Shape
 from rmctl.placement.request import ANY_VALUE, CONTAINER, PERMISSION_PREFIX, PROCESS, Request, driver_label, label_text
 from rmctl.placement.services import Service, expected_service_claims
 from rmctl.placement.wording import pinned, port_in_use, shortage, unselected
+from rmctl.placement.zones import without_avoided
 from rmctl.resources.ports import find_conflict
 
 MAX_NAMED_TYPES = 4
@@ -94,6 +95,7 @@ def _in_best_zones(request: Request, context: PlanContext, shape: Shape) -> NewM
 def _with_fewest_members(zones: tuple[str, ...], context: PlanContext) -> tuple[str, ...]:
     if not zones or not context.member_zones:
         return zones
+    zones = without_avoided(zones, context.tier)
     fewest = min(map(context.member_zones.count, zones))
     return tuple(zone for zone in zones if context.member_zones.count(zone) == fewest)
 

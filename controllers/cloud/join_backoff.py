@@ -36,7 +36,7 @@ def track(
     if any(node.status.boot_id is not None for node in current):
         return JoinHistory(settings=history.settings, joined=(*history.joined, history.settings)[-MAX_REMEMBERED:])
     for node in current:
-        if _has_missed_deadline(node, tier, server_started_at, now):
+        if has_missed_deadline(node, tier, server_started_at, now):
             history = _with_miss(history, node, now)
     return history
 
@@ -52,7 +52,7 @@ def _current_history(pool: Pool, tier: Tier) -> JoinHistory:
     return JoinHistory(settings=settings, joined=status.joins.joined)
 
 
-def _has_missed_deadline(node: Node, tier: Tier, server_started_at: float, now: float) -> bool:
+def has_missed_deadline(node: Node, tier: Tier, server_started_at: float, now: float) -> bool:
     """An instance that was terminated, or that had no server to join, says nothing about the settings."""
     machine = node.status.machine
     if machine is None or machine.booting_since is None or node.deleting or ENDED_ANNOTATION in node.annotations:
@@ -78,6 +78,15 @@ def find_backoff(pool: Pool, name: str) -> JoinHistory | None:
     if tier is None or status is None or status.joins is None or status.joins.backed_off_at is None:
         return None
     return status.joins if status.joins.settings == settings_digest(tier) else None
+
+
+def is_untried(pool: Pool, name: str) -> bool:
+    """Return True if no instance with the settings that `pool` specifies for the tier is known to have joined."""
+    tier = pool.spec.tier(name)
+    if tier is None:
+        return False
+    history = _current_history(pool, tier)
+    return history.settings not in history.joined
 
 
 def restrict(policy: TierPolicy, pool: Pool) -> TierPolicy:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from rmctl.controllers.cloud import join_backoff
+from rmctl.controllers.cloud import avoided_zones, join_backoff, last_good
 from rmctl.controllers.cloud.catalog_report import catalog_conditions, catalog_status
 from rmctl.controllers.cloud.failed_launches import last_failure
 from rmctl.controllers.cloud.provider_requests import CREDENTIALS_BACKOFF_SECONDS, UNREACHABLE_BACKOFF_SECONDS
@@ -149,8 +149,10 @@ class PoolController:
         recommendations = _within_hour((*resource.status.recommendations, *view.recommendations), facts.now)
         tiers = tuple(_tier(resource, tier, view, facts.now) for tier in resource.spec.tiers)
         troubles = _troubles(resource, view, tiers)
+        avoided = avoided_zones.track(resource, view.nodes, view.server_started_at, facts.now)
+        remarks = (*troubles.values(), *avoided_zones.describe(resource, avoided, view.supply))
         pool_conditions = (
-            *_conditions(resource, view, cap, silent, unhealthy_nodes, troubles.values()),
+            *_conditions(resource, view, cap, silent, unhealthy_nodes, remarks),
             *_provider_state(resource, troubles),
             *_audit_state(view),
             *_churn(resource, reclaims, recommendations),
@@ -176,11 +178,13 @@ class PoolController:
             spend=_spend(resource, view),
             reclaims=reclaims,
             recommendations=recommendations,
+            avoided_zones=avoided,
             improvement=outcome.status,
         )
         checks = [*outcome.checks]
         checks += [reclaim.at + HOUR - facts.now for reclaim in reclaims]
         checks += [recommendation.at + HOUR - facts.now for recommendation in recommendations]
+        checks += [each.since + avoided_zones.AVOID_SECONDS - facts.now for each in avoided]
         checks += [entry.until - facts.now for entry in view.launch_backoffs]
         checks += [_refused_at(tier.refused) + HOUR - facts.now for tier in tiers if tier.refused is not None]
         checks += [at - facts.now for at in status.join_backoffs.values() if at is not None]
@@ -356,8 +360,10 @@ def _tier(pool: Pool, tier: Tier, view: PoolView, now: float) -> TierStatus:
     if failure is not None and failure.code == BOOT_TIMEOUT:
         failed_boot = FailedBoot(at=failure.at, reason=failure.reason)
     joins = None
+    joined_settings = None
     if tier.scale_out == "elastic":
         joins = join_backoff.track(pool, tier, launched, view.supply, view.server_started_at, now)
+        joined_settings = last_good.track(pool, tier, joins, view.nodes, view.supply)
     return TierStatus(
         name=tier.name,
         nodes=len(nodes),
@@ -375,6 +381,7 @@ def _tier(pool: Pool, tier: Tier, view: PoolView, now: float) -> TierStatus:
         failed_boot=failed_boot,
         failed_launch=failure,
         joins=joins,
+        joined_settings=joined_settings,
     )
 
 
@@ -394,7 +401,7 @@ def _conditions(
     cap: float,
     silent: Silence,
     unhealthy_nodes: Silence,
-    troubles: Iterable[str],
+    remarks: Iterable[str],
 ) -> Iterable[Condition]:
     queued = 0 if view.queue is None else view.queue.queued_jobs
     waiting = _describe_waiting(view)
@@ -412,7 +419,7 @@ def _conditions(
     open_tiers = [tier for tier in reachable if not tier.lacks_machine]
     obstacles = {tier.name: obstacle for tier in reachable if (obstacle := _obstacle(tier, view.supply))}
     notes += "".join(f"; tier {name} cannot launch instances: {obstacle}" for name, obstacle in obstacles.items())
-    all_notes = notes + "".join(f"; {text}" for text in troubles)
+    all_notes = notes + "".join(f"; {text}" for text in remarks)
     can_launch = any(tier.name not in obstacles for tier in open_tiers)
     if not view.nodes and open_tiers:
         state = "launches instances on demand" if can_launch else "cannot launch instances"
@@ -463,7 +470,10 @@ def _obstacle(tier: Tier, supply: Supply) -> str | None:
 
 
 def _shortage(pool: Pool, view: PoolView, tiers: Sequence[Tier]) -> Reason:
-    """Return the CapacityShort reason. If every tier is blocked for all jobs, use the first one's, otherwise NoFit."""
+    """Return the CapacityShort reason, which is NoFit unless every tier is blocked for all jobs.
+
+    A full tier is meant to overflow into the others, so `maxNodes` is the reason only if all of them have reached it.
+    """
     policy = policy_of(pool.spec, supply=view.supply)
     reasons: list[Reason] = []
     for tier in tiers:
@@ -473,7 +483,9 @@ def _shortage(pool: Pool, view: PoolView, tiers: Sequence[Tier]) -> Reason:
             reasons.append("AtMaxNodes")
         elif shapes and all(shape.closed for shape in shapes):
             reasons.append("SpendCeiling" if any(shape.budget is not None for shape in shapes) else "OutOfStock")
-    return reasons[0] if reasons and len(reasons) == len(tiers) else "NoFit"
+    if not reasons or len(reasons) < len(tiers):
+        return "NoFit"
+    return next((reason for reason in reasons if reason != "AtMaxNodes"), "AtMaxNodes")
 
 
 def _describe_waiting(view: PoolView) -> str:

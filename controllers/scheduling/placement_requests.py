@@ -319,6 +319,7 @@ def _tier(tier: Tier, scheduling: Scheduling, supply: Supply, budget: float | No
         zones=supply.zones(tier, tier.launch_locations),
         max_nodes=tier.max_nodes,
         by_price=tier.chooses_cheapest,
+        reserved=tier.launch_mode == "reserved",
     )
 
 

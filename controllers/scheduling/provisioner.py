@@ -14,6 +14,7 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from rmctl.controllers.cloud import join_backoff, last_good
+from rmctl.controllers.cloud.avoided_zones import zones_to_avoid
 from rmctl.controllers.cloud.instance_description import describe, planned_devices, planned_shape
 from rmctl.controllers.cloud.launch_limits import SpareLimit, closed_tiers, spare_limits
 from rmctl.controllers.cloud.supply import Supply
@@ -22,6 +23,8 @@ from rmctl.controllers.scheduling.placement_requests import policy_of
 from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.placement import FleetView, Placed, Plan, PoolPolicy, Provision, Request, Unschedulable, place, plan
 from rmctl.placement.claims import granted_devices
+from rmctl.placement.context import context_of
+from rmctl.placement.zones import choose_zone
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.kinds.pool import InstanceShape, Pool, Tier
@@ -65,6 +68,8 @@ class Provisioner:
         policy = policy_of(pool.spec, self.scheduling, archived=pool.deleting, supply=supply)
         if pool.status.join_backoffs:
             policy = replace(policy, tiers=tuple(join_backoff.restrict(tier, pool) for tier in policy.tiers))
+        if avoided := zones_to_avoid(self.pool, self.supply):
+            policy = replace(policy, tiers=tuple(replace(tier, avoided_zones=avoided) for tier in policy.tiers))
         if self.closed:
             tiers = (replace(tier, closed=tier.closed or self.closed.get(tier.name, "")) for tier in policy.tiers)
             policy = replace(policy, tiers=tuple(tiers))
@@ -128,7 +133,7 @@ class Provisioner:
                 return Assignment(pinned, better, better.outcome)
         if isinstance(outcome, Placed):
             return Assignment(request, result, outcome)
-        machine = self.launch(outcome, identity)
+        machine = self.launch(self._in_one_zone(outcome, request, fleet), identity)
         devices = granted_devices(request, node_of(machine), binpack=True)
         return Assignment(request, result, Placed(machine.node, outcome.tier, outcome.violated, devices), machine)
 
@@ -165,6 +170,13 @@ class Provisioner:
             spend=self.pool.spec.limits.spend_per_hour,
             is_last_good=tier is not self.pool.spec.tier(tier.name),
         )
+
+    def _in_one_zone(self, provision: Provision, request: Request, fleet: FleetView) -> Provision:
+        """Choose among the zones that the job's own rules have left."""
+        tier = next(tier for tier in self.policy.tiers if tier.name == provision.tier)
+        peer_zones = context_of(request, fleet, tier).peer_zones
+        zones = choose_zone(provision.zones, tier, fleet.pool(request.pool), peer_zones=peer_zones)
+        return provision._replace(zones=zones)
 
     def _later_spares(self, request: Request, outcome: Placed | Provision, fleet: FleetView) -> Iterator[Alternative]:
         """Yield the ready spares in later elastic tiers, if a job that prefers spares would get no ready, new node."""

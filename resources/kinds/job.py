@@ -936,6 +936,9 @@ class JobStatus(Status):
     """The generation whose files were last written for a running instance."""
     next_node: str | None = None
     """The node that has pre-pulled the image for the next run. Cleared once that run is scheduled."""
+    awaited_node: str | None = None
+    """The booting instance to which the job or its move was last assigned. Until the job runs, it prefers that
+    instance to another boot."""
     data_node: str | None = None
     """The node that holds the job's named volumes. The job cannot run on any other node."""
     volumes: tuple[str, ...] = ()

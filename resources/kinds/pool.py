@@ -16,6 +16,7 @@ from rmctl.resources.kinds.catalog_status import CatalogStatus
 from rmctl.resources.kinds.job_entry import Probe
 from rmctl.resources.kinds.pool_improvement import ImprovementStatus, Reason
 from rmctl.resources.kinds.pool_queue import PoolQueueStatus, QueuePolicy, broken_queue_rules
+from rmctl.resources.kinds.tier_rollout import LastGoodSettings
 from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int, Number, Text, merged_by, updated
 from rmctl.resources.records.permissions import check_permission
 from rmctl.resources.resource import ManagedResource, Spec, Status
@@ -587,6 +588,22 @@ class TierStatus(Frozen):
     """The last launch that failed. Cleared when a later instance joins, or the tier's launch settings change."""
     joins: JoinHistory | None = None
     """For an elastic tier, whether its instances have ever joined."""
+    joined_settings: LastGoodSettings | None = None
+    """The tier's launch settings, once an instance with their image has joined the pool. If the tier changes while it
+    has no instances, they become its last good settings."""
+
+
+class AvoidedZone(Frozen):
+    """A zone that seems to be down, and that gets new instances only if there is no other."""
+
+    zone: str
+    """The name of the zone."""
+    reason: Literal["Silent", "NeverJoined"]
+    """`Silent`: none of its instances responds. `NeverJoined`: its last instance did not join in time."""
+    node: str
+    """One of those instances."""
+    since: Instant
+    """When the silence was noticed, or the instance was launched."""
 
 
 class Reclaim(Frozen):
@@ -639,6 +656,8 @@ class PoolStatus(Status):
     """The instances that providers reclaimed within the last hour."""
     recommendations: tuple[Recommendation, ...] = ()
     """The rebalance recommendations received within the last hour."""
+    avoided_zones: tuple[AvoidedZone, ...] = ()
+    """The zones that launches avoid."""
     improvement: ImprovementStatus | None = None
     """The actions of `disruption.improve`, and the tiers' rollouts."""
 

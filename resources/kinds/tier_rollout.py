@@ -49,6 +49,11 @@ class TierHalt(Frozen):
     """When the rollout halted. The new instances that existed then accept no new jobs."""
     settings: LastGoodSettings | None = None
     """The settings of `node`, if it had joined."""
+    boot_error: str | None = None
+    """Why the launch of `node` failed, if it did not join."""
+    suspect_zone: str | None = None
+    """Set while the zone of a `node` that did not join may be the cause, rather than its settings. It is empty if the
+    provider chose the zone."""
 
 
 class TierObstacle(Frozen):

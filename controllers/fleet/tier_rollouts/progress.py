@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from rmctl.controllers.cloud import join_backoff, last_good
 from rmctl.controllers.cloud.outdated import find_difference, settings_of
+from rmctl.controllers.fleet.node_loss import is_reclaimed
 from rmctl.controllers.fleet.tier_rollouts.view import (
     REMOVED,
     RolloutView,
     continuing_rollouts,
     entry_of,
+    has_image,
+    image_in,
     is_active_service,
     is_passive,
     is_pinned,
@@ -32,6 +35,10 @@ from rmctl.resources.records.machine import BOOT_TIMEOUT
 READY_TIMEOUT_SECONDS = 600.0
 EARLIER_CRASH_SECONDS = 600.0
 """The period before a rollout in which a crash means that the job was already crashing."""
+HALT_DELAY_SECONDS = 30.0
+"""How long before a halt the job that was waiting for the instance may have launched another."""
+
+Step = Callable[[TierRollout, RolloutView, float], TierRollout]
 
 
 def advance(pool: Pool, view: RolloutView, now: float) -> tuple[TierRollout, ...]:
@@ -75,7 +82,7 @@ def _begin(
         if previous.unproven:
             return updated(previous, since=now, phase="rolling", replaced=0)
         return TierRollout(tier=tier, version=version, since=now, phase="rolling")
-    if previous is None and not outdated:
+    if previous is None and not outdated and tier not in view.previous_settings:
         return None
     abandoned = set(previous.abandoned if previous else ())
     if is_return:
@@ -85,10 +92,11 @@ def _begin(
     changed = [node for node in outdated if find_difference(node, pool.spec, view.supply, node.created_at)]
     if is_return:
         good = None
-    elif previous is not None and previous.completed_at and previous.unproven and previous.instances and not changed:
+    elif previous is not None and _is_watching_same_image(previous, view) and not changed:
         return updated(previous, version=version)  # only a type or a zone was added
     elif previous is None or good is None or _is_proven(previous, view):
-        good = last_good.capture([node for node in changed if node.name not in abandoned] or changed)
+        captured = last_good.capture([node for node in changed if node.name not in abandoned] or changed)
+        good = captured or view.previous_settings.get(tier) or (None if _has_joined_settings(pool, tier) else good)
     rollout = TierRollout(
         tier=tier,
         version=version,
@@ -101,10 +109,23 @@ def _begin(
     return _as_passive(rollout, previous, view) if is_passive(pool) else rollout
 
 
+def _is_watching_same_image(rollout: TierRollout, view: RolloutView) -> bool:
+    is_watching = bool(rollout.completed_at and rollout.unproven and rollout.instances)
+    return is_watching and rollout.tier not in view.previous_settings
+
+
+def _has_joined_settings(pool: Pool, tier: str) -> bool:
+    """Settings that nothing has ever joined with do not supersede the last good ones."""
+    status = pool.status.tier(tier)
+    return status is not None and status.joined_settings is not None
+
+
 def _as_passive(rollout: TierRollout, previous: TierRollout | None, view: RolloutView) -> TierRollout:
     """Nothing is replaced, so the rollout is complete. It watches the entries that have run only on earlier images."""
     running = [job for job in view.jobs.values() if job.status.started_at and job.status.node in view.instances]
-    on_old = {entry_of(job) for job in running if job.status.node in view.outdated}
+    old_image = "" if rollout.last_good is None else image_in(rollout.last_good)
+    old_nodes = view.outdated | {name for name, node in view.instances.items() if has_image(node, old_image)}
+    on_old = {entry_of(job) for job in running if job.status.node in old_nodes}
     on_old.update(previous.unproven if previous else ())
     new_instances = _new_instances(rollout, view)
     on_new = {entry_of(job) for job in running if job.status.node in new_instances}
@@ -143,24 +164,35 @@ def _is_still_current(halt: TierHalt, tier: Tier | None, view: RolloutView) -> b
 def _follow(
     pool: Pool, rollout: TierRollout | None, outdated: int, view: RolloutView, now: float
 ) -> TierRollout | None:
-    if rollout is None or not rollout.is_watching:
+    if rollout is None:
+        return None
+    is_untried = rollout.last_good is not None and join_backoff.is_untried(pool, rollout.tier)
+    if not (rollout.is_watching or is_untried):
         return rollout
     abandoned = tuple(name for name in rollout.abandoned if name in view.instances)
     rollout = updated(rollout, outdated=outdated, abandoned=abandoned, instances=_new_instances(rollout, view))
     if rollout.halt is not None:
-        return _follow_fallback(pool, rollout, view)
-    is_untried = rollout.is_passive and join_backoff.find_backoff(pool, rollout.tier) is not None
-    machine_steps = (_follow_boots, _follow_losses) if rollout.completed_at is None or is_untried else ()
+        return _follow_suspect_zone(_follow_fallback(pool, rollout, view), view)
+    machine_steps: tuple[Step, ...] = ()
+    if rollout.completed_at is None:
+        machine_steps = (_follow_boots, _follow_losses)
+    elif is_untried:
+        machine_steps = (_follow_boots,)
     for step in (_follow_crashes, _follow_rejections, *machine_steps, _follow_canary):
         if (halt := (rollout := step(rollout, view, now)).halt) is not None:
             return _halted(rollout, halt, view, now)
     action = pool.status.improvement and pool.status.improvement.current  # its jobs may yet become the canary
     if action is None:
-        started = (job for job in view.arrivals if job.status.started_at and job.belongs_to not in view.updating)
+        started = (job for job in view.arrivals if _has_started(job, view) and job.belongs_to not in view.updating)
         rollout = _with_canary(rollout, [job for job in started if is_unproven(job, rollout)], now)
     if outdated or rollout.canary is not None or (action and action.tier == rollout.tier):
         return rollout
     return _completed(rollout, now)
+
+
+def _has_started(job: Job, view: RolloutView) -> bool:
+    node = view.instances.get(job.status.node or "")
+    return bool(job.status.started_at) and node is not None and node.status.boot_id is not None
 
 
 def _halted(rollout: TierRollout, halt: TierHalt, view: RolloutView, now: float) -> TierRollout:
@@ -188,7 +220,7 @@ def _completed(rollout: TierRollout, now: float) -> TierRollout:
         completed_at=rollout.completed_at or now,
         unproven=unproven,
         instances=rollout.instances if unproven else (),
-        ignored=(),
+        ignored=tuple(name for name in rollout.ignored if name in rollout.instances),
         retried=rollout.retried if rollout.abandoned else (),
         obstacle=None,
     )
@@ -216,6 +248,42 @@ def _follow_fallback(pool: Pool, rollout: TierRollout, view: RolloutView) -> Tie
         if is_new and entry.code == "INVALID" and rollout.fallback is not None:
             return updated(rollout, last_good=updated(rollout.fallback, problem=entry.reason))
     return rollout
+
+
+def _follow_suspect_zone(rollout: TierRollout, view: RolloutView) -> TierRollout:
+    """Blame the new settings once the old ones have joined in the same zone. Lift the halt if they are not to blame."""
+    halt = rollout.halt
+    if halt is None or halt.suspect_zone is None or rollout.last_good is None:
+        return rollout
+    in_zone = _instances_in(halt.suspect_zone, view)
+    new = [node for node in in_zone if node.name in rollout.instances]
+    later = (node for node in in_zone if node.created_at >= (halt.at or 0.0) - HALT_DELAY_SECONDS)
+    old = [node for node in later if node not in new and has_image(node, image_in(rollout.last_good))]
+    has_joined_late = any(node.name == halt.node and node.status.boot_id is not None for node in new)
+    if has_joined_late or _is_silent(in_zone) or any(_find_boot_timeout(node, view) for node in old):
+        excused = (node.name for node in new if _find_boot_timeout(node, view))
+        return updated(rollout, halt=None, ignored=tuple(sorted({*rollout.ignored, *excused})))
+    if any(node.status.boot_id is not None for node in old):
+        return updated(rollout, halt=updated(halt, suspect_zone=None))
+    return rollout
+
+
+def _instances_in(zone: str, view: RolloutView) -> list[Node]:
+    return [node for node in view.instances.values() if (node.spec.zone or "") == zone]
+
+
+def _is_silent(nodes: Sequence[Node]) -> bool:
+    joined = [node for node in nodes if node.status.boot_id is not None and not is_reclaimed(node)]
+    return bool(joined) and all(node.status.phase in ("silent", "lost") for node in joined)
+
+
+def _find_boot_timeout(node: Node, view: RolloutView) -> str | None:
+    """A launch that the provider refuses or takes back says nothing about the settings, so only a timeout counts."""
+    machine = node.status.machine
+    if node.status.phase != "booting" or machine is None:
+        return None
+    timeouts = (entry.reason for entry in view.supply.launch_backoffs if entry.code == BOOT_TIMEOUT)
+    return machine.problem if machine.problem in timeouts else None
 
 
 def _follow_crashes(rollout: TierRollout, view: RolloutView, _now: float) -> TierRollout:
@@ -257,13 +325,13 @@ def _is_first_try(job: Job, rollout: TierRollout, view: RolloutView) -> bool:
 
 
 def _follow_boots(rollout: TierRollout, view: RolloutView, _now: float) -> TierRollout:
-    """A launch that the provider refuses or takes back says nothing about the settings, so only a timeout counts."""
-    timeouts = {entry.reason for entry in view.supply.launch_backoffs if entry.code == BOOT_TIMEOUT}
     for node in (view.instances[name] for name in rollout.instances if name not in rollout.ignored):
-        machine = node.status.machine
-        if node.status.phase == "booting" and machine is not None and machine.problem in timeouts:
-            message = f"{node.name} did not start: {machine.problem}"
-            return updated(rollout, halt=TierHalt(reason="TimedOut", node=node.name, message=message))
+        error = _find_boot_timeout(node, view)
+        zone = node.spec.zone or ""
+        if error is not None and not _is_silent(_instances_in(zone, view)):
+            halt = TierHalt(reason="TimedOut", node=node.name, message=f"{node.name} did not start: {error}")
+            suspect_zone = None if rollout.last_good is None else zone
+            return updated(rollout, halt=updated(halt, boot_error=error, suspect_zone=suspect_zone))
     return rollout
 
 

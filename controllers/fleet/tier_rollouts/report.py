@@ -13,6 +13,7 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.tier_rollout import PROVING_SECONDS, TierRollout
+from rmctl.resources.reasons import Reason
 from rmctl.resources.records.event import Event
 
 STALL_SECONDS = 300.0
@@ -53,9 +54,11 @@ def with_stall(
     ]
     if not (message := ". ".join((*halts, *stalls))):
         return tuple(reported)
-    unready = condition("Ready", False, "RolloutFailed" if halts else "UpdateBlocked", message)
+    has_failed = any(rollout.halt is not None and rollout.halt.suspect_zone is None for rollout in rollouts)
+    reason: Reason = "RolloutFailed" if has_failed else "UpdateBlocked"
+    unready = condition("Ready", False, reason, message)
     others = (unready if (each.type, each.status) == ("Ready", "True") else each for each in reported)
-    return (*others, condition("Stalled", True, "RolloutFailed" if halts else "UpdateBlocked", message))
+    return (*others, condition("Stalled", True, reason, message))
 
 
 def _describe_halt(pool: Pool, rollout: TierRollout) -> str:
@@ -63,6 +66,9 @@ def _describe_halt(pool: Pool, rollout: TierRollout) -> str:
     assert rollout.halt is not None
     good, tier = rollout.last_good, pool.spec.tier(rollout.tier)
     sentences = [f"the rollout of tier {rollout.tier} has halted: {rollout.halt.message}"]
+    if (zone := rollout.halt.suspect_zone) is not None:
+        where = f"zone {zone}" if zone else "its zone"
+        sentences.append(f"The cause may be {where} or the new settings")
     if good is not None and tier is not None and good.problem:
         sentences.append(f"New instances use its current settings, because the last good ones failed: {good.problem}")
     elif good is not None and tier is not None:
@@ -75,7 +81,7 @@ def _describe_halt(pool: Pool, rollout: TierRollout) -> str:
 def events(before: Sequence[TierRollout], after: Sequence[TierRollout]) -> Iterator[Event]:
     halts = {rollout.tier: rollout.halt for rollout in before}
     for rollout in after:
-        if rollout.halt is not None and rollout.halt != halts.get(rollout.tier):
+        if rollout.halt is not None and rollout.halt.suspect_zone is None and rollout.halt != halts.get(rollout.tier):
             yield Event("RolloutFailed", f"tier {rollout.tier}: {rollout.halt.message}", "Warning")
 
 

@@ -17,9 +17,9 @@ from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.durations import HOUR
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, LastExit, Refusal
-from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.node import InstanceDescription, Node
 from rmctl.resources.kinds.pool import Pool, Tier
-from rmctl.resources.kinds.tier_rollout import TierRollout
+from rmctl.resources.kinds.tier_rollout import LastGoodSettings, TierRollout
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import ROLLOUT_HALTED
@@ -70,6 +70,8 @@ class RolloutView:
     """During a halt, the pool's unschedulable jobs."""
     disposable: frozenset[str] = frozenset()
     """During a halt, the new instances without jobs, data, or any cordon but the halt's."""
+    previous_settings: Mapping[str, LastGoodSettings] = field(default_factory=dict)
+    """The `joinedSettings` of the tiers whose machine image has just changed."""
 
 
 def _pool_in_rollout(tx: Tx, job: Job) -> list[Ref]:
@@ -119,7 +121,9 @@ def observe(pool: Pool, reader: FleetReader) -> RolloutView:
         versions.pop(tier.name, None)
         if not supply.obstacle(tier):
             versions[tier.name] = _version_of(tier, supply)
+    previous_settings = dict(_previous_settings(pool, supply))
     has_changed = any(versions.get(rollout.tier, rollout.version) != rollout.version for rollout in rollouts)
+    has_changed = has_changed or bool(previous_settings)
     if not (outdated or has_changed or any(rollout.is_watching for rollout in rollouts)):
         return RolloutView(supply, instances, versions=versions)
     exits = [(row.uid, LastExit.of(row)) for row in reader.failed_instances(reader.now - HOUR) if row.node in instances]
@@ -146,7 +150,24 @@ def observe(pool: Pool, reader: FleetReader) -> RolloutView:
     view = RolloutView(
         supply, instances, frozenset(outdated), versions, crashes, jobs, pinned, empty, updating, arrivals, rejections
     )
-    return _with_halts(view, pool, reader)
+    return _with_halts(replace(view, previous_settings=previous_settings), pool, reader)
+
+
+def _previous_settings(pool: Pool, supply: Supply) -> Iterator[tuple[str, LastGoodSettings]]:
+    for status in pool.status.tiers:
+        tier = pool.spec.tier(status.name)
+        if status.joined_settings is None or tier is None or tier.scale_out != "elastic" or supply.obstacle(tier):
+            continue
+        if image_in(status.joined_settings) != image_of(tier, supply):
+            yield tier.name, status.joined_settings
+
+
+def image_in(settings: LastGoodSettings) -> str:
+    return machine_image(InstanceDescription.model_validate(settings.instance))
+
+
+def has_image(node: Node, image: str) -> bool:
+    return node.spec.instance is not None and _machine_image(node.spec.instance) == image
 
 
 def _with_previous_image(pool: Pool, instances: Mapping[str, Node], supply: Supply) -> Iterator[str]:

@@ -139,6 +139,8 @@ RUN: Stage = (
     eviction.warn_of_reservation_end,
     gang.start_together,
     gang.cancel_obsolete_starts,
+    # After the evictions, since an evicted job needs the instance that its move was waiting for.
+    launches.forget_awaited_node,
 )
 """Places, starts or tracks the desired instance, and sets the phase and the conditions."""
 

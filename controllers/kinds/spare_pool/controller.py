@@ -9,7 +9,7 @@ from rmctl.controllers.fleet.changes import AddNode, RequestDrain, RequireUncons
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.spares import spare_changed, spare_pool_of
 from rmctl.controllers.kinds.spare_pool import coverage, report
-from rmctl.controllers.kinds.spare_pool.refill import MAX_CONCURRENT_LAUNCHES, ZoneUse, launch_spares
+from rmctl.controllers.kinds.spare_pool.refill import MAX_CONCURRENT_LAUNCHES, launch_spares
 from rmctl.controllers.kinds.spare_pool.spares import ObservedSpare, surplus
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision, Facts
@@ -51,8 +51,6 @@ class SparePoolView:
     node_tiers: Sequence[str] = ()
     """The tier of each of the pool's nodes."""
     check_seconds: float = 60.0
-    busy_zones: Sequence[str] = ()
-    """The zone of each node that has jobs."""
     dependents: Sequence[coverage.Dependent] = ()
     fleet: FleetView = field(default_factory=FleetView)
 
@@ -79,7 +77,6 @@ class SparePoolController:
             provisioner=None if pool is None else reader.provisioner(pool),
             node_tiers=[node.spec.tier or "" for node in nodes],
             check_seconds=reader.scheduling().spare_seconds,
-            busy_zones=[_zone_of(node) for node in nodes if node.name in allocated],
             dependents=coverage.observe(allocations, reader) if resource.spec.target_count else (),
             fleet=reader.fleet(),
         )
@@ -100,9 +97,9 @@ def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision
     retained = [spare for spare in effective if spare not in excess]
     provisioning = sum(not spare.ready for spare in retained)
     awaited = [seconds for spare in view.spares if (seconds := spare.seconds_to_await(now))]
-    zones = ZoneUse([_zone_of(spare.node) for spare in retained], view.busy_zones)
+    nodes = tuple(view.fleet.pool(spec.pool))
     count = min(spec.target_count - len(retained) - len(awaited), MAX_CONCURRENT_LAUNCHES - provisioning)
-    machines, obstacle = launch_spares(resource, status, view.provisioner, view.node_tiers, count, now, zones=zones)
+    machines, obstacle = launch_spares(resource, status, view.provisioner, view.node_tiers, count, now, nodes=nodes)
     if any(now < spare.node.created_at + HOUR for spare in excess):
         suggested = max(len(effective), status.suggested_target or 0)
         status = updated(status, replaced_at=(*status.replaced_at, now), suggested_target=suggested)
@@ -138,10 +135,6 @@ def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision
         enqueue=(Ref("pool", spec.pool),) if changed else (),
         requeue_after=max(min((*checks, *awaited)), 0.0),
     )
-
-
-def _zone_of(node: Node) -> str:
-    return node.status.zone or node.spec.zone or ""
 
 
 def _terminate_all(resource: SparePool, view: SparePoolView) -> Decision:

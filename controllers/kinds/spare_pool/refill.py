@@ -7,8 +7,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from rmctl.controllers.cloud.join_backoff import describe, find_backoff
+from rmctl.controllers.scheduling.conversions import node_of
 from rmctl.controllers.scheduling.provisioner import Provisioner
-from rmctl.placement import Provision
+from rmctl.placement import NodeView, Provision
+from rmctl.placement.zones import choose_zone
 from rmctl.resources.commands import quoted
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import rfc3339
@@ -37,18 +39,6 @@ class LaunchObstacle:
         return self.until is None
 
 
-@dataclass(frozen=True)
-class ZoneUse:
-    """The zone of each of a pool's spares, and of each of its other nodes."""
-
-    spares: Sequence[str] = ()
-    nodes: Sequence[str] = ()
-
-    def choose(self, zones: Sequence[str]) -> tuple[str, ...]:
-        """Return the zone with the fewest spares, and then with the fewest nodes that would fail along with one."""
-        return tuple(sorted(zones, key=lambda zone: (self.spares.count(zone), self.nodes.count(zone)))[:1])
-
-
 def launch_spares(
     resource: SparePool,
     status: SparePoolStatus,
@@ -57,7 +47,7 @@ def launch_spares(
     count: int,
     now: float,
     *,
-    zones: ZoneUse,
+    nodes: Sequence[NodeView],
 ) -> tuple[tuple[LaunchRequest, ...], LaunchObstacle | None]:
     """Launch up to `count` instances in the spare pool's tiers. `node_tiers` has the tier of each existing node."""
     if count <= 0:
@@ -71,7 +61,7 @@ def launch_spares(
     fields = {"region": resource.spec.shape.region, "spare": tag}
     machines: list[LaunchRequest] = []
     for number in range(count):
-        result = next_spare(provisioner, resource.spec, [*node_tiers, *(each.tier for each in machines)], zones, now)
+        result = next_spare(provisioner, resource.spec, [*node_tiers, *(each.tier for each in machines)], nodes, now)
         if isinstance(result, LaunchObstacle):
             return tuple(machines), result
         if status.next_attempt_at is not None and now < status.next_attempt_at:
@@ -79,7 +69,7 @@ def launch_spares(
             return (), LaunchObstacle("BackingOff", message, status.next_attempt_at)
         machines.append(provisioner.launch(result, f"{resource.uid} {status.ordered + number}", fields))
         provisioner = provisioner.after(machines[-1])
-        zones = replace(zones, spares=(*zones.spares, *result.zones))
+        nodes = (*nodes, node_of(machines[-1]))
     return tuple(machines), None
 
 
@@ -98,12 +88,15 @@ def _check_failures(resource: SparePool, status: SparePoolStatus, provisioner: P
 
 
 def next_spare(
-    provisioner: Provisioner, spec: SparePoolSpec, node_tiers: Sequence[str], zones: ZoneUse, now: float
+    provisioner: Provisioner, spec: SparePoolSpec, node_tiers: Sequence[str], nodes: Sequence[NodeView], now: float
 ) -> Provision | LaunchObstacle:
-    """Return a launch in the first tier that allows one, or else the obstacles of them all."""
+    """Return a launch in the first tier that allows one, or else the obstacles of them all.
+
+    The zone is chosen with regard to `nodes`.
+    """
 
     def try_tier(tier: Tier) -> Provision | LaunchObstacle:
-        return _spare_in_tier(provisioner, tier, spec.shape.instance_type, node_tiers.count(tier.name), zones, now)
+        return _spare_in_tier(provisioner, tier, spec.shape.instance_type, node_tiers.count(tier.name), nodes, now)
 
     tiers = spec.tiers_in(provisioner.pool.spec)
     if not tiers:
@@ -122,7 +115,7 @@ def next_spare(
 
 
 def _spare_in_tier(
-    provisioner: Provisioner, tier: Tier, instance_type: str, nodes: int, zones: ZoneUse, now: float
+    provisioner: Provisioner, tier: Tier, instance_type: str, size: int, nodes: Sequence[NodeView], now: float
 ) -> Provision | LaunchObstacle:
     """Apply the same policy that schedules jobs, and translate any rejection into spare pool terms."""
     pool, supply = provisioner.pool, provisioner.supply
@@ -130,7 +123,7 @@ def _spare_in_tier(
     shape = next((shape for shape in policy.shapes if shape.instance_type == instance_type), None)
     if tier.kind not in provisioner.scheduling.clouds:
         return LaunchObstacle("NoAccess", f"tier {tier.name}: the server settings have no [{tier.kind}] section")
-    is_full = policy.max_nodes is not None and nodes >= policy.max_nodes
+    is_full = policy.max_nodes is not None and size >= policy.max_nodes
     if (joins := find_backoff(pool, tier.name)) and (policy.closed or (is_full and policy.max_nodes != tier.max_nodes)):
         message = f"tier {tier.name}: {policy.closed or describe(pool, joins)}"
         return LaunchObstacle("BackingOff", message, max(joins.next_launch_at or 0.0, now + RECHECK_SECONDS))
@@ -142,7 +135,7 @@ def _spare_in_tier(
         message = f"tier {tier.name} no longer offers {instance_type}: change shape.instanceType"
         return LaunchObstacle("InvalidShape", message)
     if is_full:
-        message = f"tier {tier.name} is at its cap ({nodes} of {policy.max_nodes} nodes)"
+        message = f"tier {tier.name} is at its cap ({size} of {policy.max_nodes} nodes)"
         remedy = "enlarge its reservation and maxNodes" if tier.launch_mode == "reserved" else "raise its maxNodes"
         return LaunchObstacle("AtMaxNodes", f"{message}: {remedy}, or lower targetCount")
     if shape.budget is not None:
@@ -150,4 +143,5 @@ def _spare_in_tier(
     if shape.closed:
         until = min((entry.until for entry in supply.backoffs(tier, instance_type)), default=None)
         return LaunchObstacle("InvalidShape" if until is None else "BackingOff", shape.closed, until)
-    return Provision(tier.name, shape, zones.choose(policy.zones if shape.zones is None else shape.zones))
+    zones = policy.zones if shape.zones is None else shape.zones
+    return Provision(tier.name, shape, choose_zone(zones, policy, nodes, is_spare=True))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rmctl.controllers.fleet.improvement import plan_launch
-from rmctl.controllers.kinds.spare_pool.refill import LaunchObstacle, ZoneUse, next_spare
+from rmctl.controllers.kinds.spare_pool.refill import LaunchObstacle, next_spare
 from rmctl.controllers.planning.improvement.survey import NoAction, Survey, price_of
 from rmctl.controllers.scheduling.provisioner import node_name
 from rmctl.resources.kinds.node import Node
@@ -28,10 +28,7 @@ def replace_spare(survey: Survey, node: Node) -> Action | NoAction:
     instance_type = spec.shape.instance_type
     node_tiers = [each.tier for each in survey.view.pool(pool.name)]
     others = [each for each in survey.view.pool(pool.name) if each.name != node.name]
-    zones = ZoneUse(
-        [each.zone for each in others if each.unconsumed_spare], [each.zone for each in others if each.in_use]
-    )
-    if isinstance(spare := next_spare(survey.provisioner, spec, node_tiers, zones, survey.now), LaunchObstacle):
+    if isinstance(spare := next_spare(survey.provisioner, spec, node_tiers, others, survey.now), LaunchObstacle):
         return NoAction(f"the spare's replacement cannot be launched: {spare.message}")
     name = node_name(spare.tier, f"{pool.uid} {survey.state.started}")
     zone = next(iter(spare.zones), "")

@@ -11,7 +11,15 @@ from threading import RLock
 from typing import Any, Literal
 
 from rmctl.controllers.cloud.provider_requests import CloudInstance, MachineRequest, RejectionCode
-from rmctl.controllers.providers.machines.cloud import EFFECT_TAG, NODE_TAG, CallFailed, Cloud, FailureKind, has_tags
+from rmctl.controllers.providers.machines.cloud import (
+    EFFECT_TAG,
+    NODE_TAG,
+    TIER_TAG,
+    CallFailed,
+    Cloud,
+    FailureKind,
+    has_tags,
+)
 from rmctl.store.environment import Environment
 from tests.simulation.model.hardware import SUBNET_ZONES, zones_of
 
@@ -211,7 +219,7 @@ class CloudWorld:
             return self.instances[machine]
         zone = self._zone_for(request)
         refusal = self.refused_types.get((request.region, request.instance_type))
-        is_full = zone in self.full or request.tier in self.sold_out_tiers or self._is_reservation_full(request)
+        is_full = zone in self.full or tags.get(TIER_TAG) in self.sold_out_tiers or self._is_reservation_full(request)
         self.refusals += is_full or refusal is not None
         if is_full:
             raise CallFailed("NO_CAPACITY", "simulated: no capacity")

@@ -126,6 +126,7 @@ CHANGED_VALUES: dict[str, Any] = {
     "restarted_at": 7.0,
     "files_generation": 7,
     "next_node": "n",
+    "awaited_node": "n",
     "data_node": "n",
     "volumes": ("b.primary.data",),
     "resuming": True,

@@ -11,10 +11,12 @@ from collections.abc import Iterable
 from rmctl.controllers.fleet.changes import AddNode
 from rmctl.controllers.kinds.job.core.conversions import placement_request
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core.instances import Running
 from rmctl.controllers.kinds.job.core.restart_policy import FAILURE, LOSS, RULES, completes
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.scheduling.provisioner import Assignment
 from rmctl.controllers.workloads.disruption.policy import Request
+from rmctl.placement import FleetView
 from rmctl.placement.context import context_of
 from rmctl.placement.filters import first_rejection
 from rmctl.resources.durations import HOUR
@@ -44,7 +46,23 @@ def record(builder: DecisionBuilder, assignment: Assignment) -> DecisionBuilder:
     """
     if assignment.machine is not None:
         builder = builder.adding(changes=(AddNode(assignment.machine),))
+    if needs_boot(assignment, builder.view.fleet):
+        builder = builder.with_status(awaited_node=assignment.placed.node)
     return record_node(builder, assignment.placed.node, is_new=assignment.machine is not None)
+
+
+def needs_boot(assignment: Assignment, fleet: FleetView) -> bool:
+    node = fleet.node(assignment.placed.node)
+    return node is None or not node.booted
+
+
+def forget_awaited_node(builder: DecisionBuilder) -> DecisionBuilder:
+    """Once the job is running, its next placement starts from the first tier again."""
+    name = builder.status.awaited_node
+    if name is None or builder.active_move is not None or not isinstance(builder.wanted_state, Running):
+        return builder
+    node = builder.view.fleet.node(name)
+    return builder.with_status(awaited_node=None) if node is None or node.booted else builder
 
 
 def record_node(builder: DecisionBuilder, node: str, *, is_new: bool) -> DecisionBuilder:

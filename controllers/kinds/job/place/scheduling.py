@@ -67,6 +67,14 @@ def attempt(
     seed = seed_of(builder.job.ref, builder.status.attempt)
     with fleet.with_claims(held):
         result = schedule(asks, fleet, provisioner, seed=seed, ranked=MAX_RANKED_IN_SUMMARY)
+    if isinstance(result, Granted) and (returning := _with_awaited_nodes(candidates, result, fleet)):
+        other_asks = [_ask(candidate, fleet, excluded, is_move=is_move) for candidate in returning]
+        with fleet.with_claims(held):
+            other = schedule(other_asks, fleet, provisioner, seed=seed, ranked=MAX_RANKED_IN_SUMMARY)
+        if isinstance(other, Granted) and _is_no_worse(other, result):
+            candidates = returning
+            asks = other_asks
+            result = other
     if isinstance(result, Granted) and (replacement := _find_taken_replacement(provisioner.pool, result)):
         sparing = {**excluded, replacement: FOR_PLANNED_MOVES}
         other_asks = [_ask(candidate, fleet, sparing, is_move=is_move) for candidate in candidates]
@@ -112,6 +120,19 @@ def _ask(candidate: Candidate, fleet: FleetView, excluded: Mapping[str, str], *,
     return Ask(changed(request, **candidate.overrides) if candidate.overrides else request, identity, candidate.prefer)
 
 
+def _with_awaited_nodes(candidates: Sequence[Candidate], granted: Granted, fleet: FleetView) -> list[Candidate] | None:
+    """Make each job that would wait for another boot prefer the instance that it was waiting for. None if none would.
+
+    The reason for that instance's tier, such as a backoff, may have expired since, but a boot takes minutes.
+    """
+    returning = list(candidates)
+    for index, (candidate, assignment) in enumerate(zip(candidates, granted.assignments, strict=True)):
+        awaited = fleet.node(candidate.builder.status.awaited_node or "")
+        if awaited is not None and awaited.name != assignment.placed.node and launches.needs_boot(assignment, fleet):
+            returning[index] = candidate._replace(prefer=awaited.name)
+    return None if all(new is old for new, old in zip(returning, candidates, strict=True)) else returning
+
+
 def _find_taken_replacement(pool: Pool, granted: Granted) -> str | None:
     """Return the instance that the planner has launched for its action if the placement would use it."""
     action = pool.status.improvement.current if pool.status.improvement else None
@@ -122,7 +143,7 @@ def _find_taken_replacement(pool: Pool, granted: Granted) -> str | None:
 
 
 def _is_no_worse(other: Granted, granted: Granted) -> bool:
-    """A job does not launch an instance, or break a rule, for the planner's sake."""
+    """Return True if the other placement launches no more instances, and breaks no more rules."""
     return all(
         (new.machine is None or old.machine is not None) and len(new.placed.violated) <= len(old.placed.violated)
         for new, old in zip(other.assignments, granted.assignments, strict=True)

@@ -1,0 +1,339 @@
+"""Launches on instances that take two minutes to boot: in a spot storm, around a dead zone, and with a new image."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rmctl.api.http.operations.promotion import promote
+from rmctl.controllers.planning.replay import DECISIONS, replay
+from rmctl.controllers.providers.machines.cloud import NODE_TAG, TIER_TAG
+from rmctl.resources.durations import HOUR
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.model import updated
+from rmctl.store import events, resources
+from tests.simulation.model.cloud import SimInstance
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.cloud_sites import Reservation
+from tests.support.cloud_stage import Clouds
+from tests.support.elastic_fleet import ZONES, ElasticFleet, a_tier, elastic_fleet, ref_of
+
+POOL = "pool/local"
+BOOT_SECONDS = 120
+TIMEOUT_SECONDS = 300
+STEP_SECONDS = 30
+OLD, NEW = "ami-12c6146b", "ami-03cf127a"
+A, B, C = ZONES
+SPARES = {"pool": "local", "shape": {"instanceType": "m5.large", "region": "eu-central-1"}}
+
+
+@pytest.fixture
+def fleet(tmp_path: Path, clouds: Clouds) -> Iterator[ElasticFleet]:
+    with elastic_fleet(tmp_path, clouds) as fleet:
+        fleet.boot_seconds = BOOT_SECONDS
+        yield fleet
+
+
+def set_tiers(fleet: ElasticFleet, *names: str, image: str = OLD, **fields: Any) -> None:
+    fields = {"machine": {"image": image}, "provisionTimeoutMs": TIMEOUT_SECONDS * 1000, **fields}
+    tiers = [a_tier(name, **fields, **({"launchMode": "spot"} if name == "spot" else {})) for name in names]
+    fleet.apply(POOL, {"tiers": tiers})
+
+
+def add_channel(fleet: ElasticFleet, name: str, vcpu: float = 2, **bundle: Any) -> None:
+    needs = {"requiredCapacity": vcpu, "onRuntimeFailure": "preferSpare", "afterRestartLimit": "retry"}
+    fleet.apply(f"bundle/{name}", a_bundle(a_job_entry(requirements=needs, migrationStrategy="overlap"), **bundle))
+
+
+def start_channels(fleet: ElasticFleet, names: str, vcpu: float = 2) -> None:
+    for name in names:
+        add_channel(fleet, name, vcpu)
+    fleet.advance(BOOT_SECONDS, step=BOOT_SECONDS)
+    assert fleet.is_running()
+
+
+def seconds_until(fleet: ElasticFleet, condition: Callable[[], object], limit: float = 900) -> float:
+    began = fleet.clock.time
+    while not condition():
+        assert fleet.clock.time < began + limit, fleet.condition(POOL)
+        fleet.advance(STEP_SECONDS, step=STEP_SECONDS)
+    return fleet.clock.time - began
+
+
+def instance_of(fleet: ElasticFleet, channel: str) -> SimInstance:
+    node = fleet.get(f"job/{channel}/primary/web").status.node
+    return next(instance for instance in fleet.cloud.instances.values() if instance.tags[NODE_TAG] == node)
+
+
+def launches(fleet: ElasticFleet, field: str) -> list[str]:
+    return [getattr(instance.request, field) for instance in fleet.cloud.instances.values()]
+
+
+def tiers_used(fleet: ElasticFleet) -> list[str]:
+    return [instance.tags[TIER_TAG] for instance in fleet.cloud.instances.values()]
+
+
+def reclaim(fleet: ElasticFleet, instance: SimInstance) -> None:
+    """The job is evicted 30 seconds before the notice ends."""
+    node = instance.tags[NODE_TAG]
+    notice = {"node": node, "kind": "spot-interruption", "deadline": rfc3339(fleet.clock.time + 120)}
+    fleet.apply(f"interruption/{node}", notice)
+
+
+def reclaim_and_wait(fleet: ElasticFleet, *instances: SimInstance, seconds: float = 120) -> None:
+    for instance in instances:
+        reclaim(fleet, instance)
+    fleet.advance(120, step=STEP_SECONDS)
+    for instance in instances:
+        fleet.cloud.end(instance.id, "RECLAIMED")
+    fleet.advance(seconds - 120, step=STEP_SECONDS)
+
+
+# A job keeps the instance that it was waiting for
+
+
+@pytest.mark.parametrize(
+    ("channels", "vcpu"), [("a", 2), ("ab", 1)], ids=["the job that launched it", "a job that was to share it"]
+)
+def test_an_evicted_job_keeps_the_instance_that_its_move_ordered(fleet: ElasticFleet, channels: str, vcpu: int) -> None:
+    set_tiers(fleet, "spot", "on-demand")
+    start_channels(fleet, channels, vcpu)
+    for _ in range(2):
+        reclaim_and_wait(fleet, instance_of(fleet, "a"), seconds=240)
+    reclaim_and_wait(fleet, instance_of(fleet, "a"))
+    assert tiers_used(fleet) == ["spot", "spot", "spot", "on-demand"]
+    assert fleet.is_running()
+    assert {job.status.awaited_node for job in fleet.list("job")} == {None}
+    with fleet.store.read() as tx:
+        decisions = [event for event in events.list_for(tx, limit=10_000) if event.type in DECISIONS]
+        assert {replay(tx, event.id, fleet.manager.fleet).equal for event in decisions} == {True}
+
+
+def test_an_evicted_job_keeps_an_instance_on_which_its_move_was_starting(fleet: ElasticFleet) -> None:
+    set_tiers(fleet, "spot", "on-demand")
+    start_channels(fleet, "a")
+    for _ in range(2):
+        reclaim_and_wait(fleet, instance_of(fleet, "a"), seconds=240)
+    fleet.boot_seconds = 60
+    fleet.becomes_ready = False
+    reclaim_and_wait(fleet, instance_of(fleet, "a"))
+    assert tiers_used(fleet) == ["spot", "spot", "spot", "on-demand"]
+
+
+@pytest.mark.parametrize("change", ["restart", "edit"])
+def test_a_job_that_changes_during_the_boot_keeps_its_instance(fleet: ElasticFleet, change: str) -> None:
+    set_tiers(fleet, "spot", "on-demand")
+    fleet.cloud.sold_out_tiers.add("spot")
+    add_channel(fleet, "a")
+    fleet.cloud.sold_out_tiers.clear()
+    set_tiers(fleet, "spot", "on-demand", maxNodes=9)  # which ends the backoff
+    if change == "restart":
+        fleet.apply("job/a/primary/web", {"restartedAt": rfc3339(fleet.clock.time)})
+    else:
+        add_channel(fleet, "a", vcpu=1.5)
+    assert seconds_until(fleet, fleet.is_running) == BOOT_SECONDS
+    assert tiers_used(fleet) == ["on-demand"]
+
+
+# Zones
+
+
+def kill_zone(fleet: ElasticFleet, zone: str) -> None:
+    fleet.cloud.dead_zones.add(zone)
+    for agent in [agent for agent in fleet.agents.values() if agent.machine.zone == zone]:
+        fleet.disconnect(agent.name)
+
+
+def test_jobs_and_spares_spread_a_tier_and_leave_a_dead_zone(fleet: ElasticFleet) -> None:
+    set_tiers(fleet, "cloud", zones=ZONES)
+    start_channels(fleet, "abcde")
+    assert Counter(launches(fleet, "zone")) == {A: 2, B: 2, C: 1}
+    survivors = {job.name: job.status.instance_id for job in fleet.list("job")}
+    kill_zone(fleet, A)
+    fleet.advance(STEP_SECONDS, step=STEP_SECONDS)
+    assert STEP_SECONDS + seconds_until(fleet, fleet.is_running) <= 210
+    assert sum(survivors[job.name] == job.status.instance_id for job in fleet.list("job")) == 3
+    assert f"; launches avoid {A}, whose instances stopped responding" in fleet.condition(POOL)[1]
+    fleet.apply("spare-pool/local", SPARES | {"targetCount": 2})
+    assert Counter(launches(fleet, "zone")[5:]) == {B: 2, C: 2}
+
+
+def test_a_zone_is_avoided_by_every_tier_for_hours_after_a_launch_never_joined(fleet: ElasticFleet) -> None:
+    set_tiers(fleet, "spot", "on-demand", zones=[A, B])
+    kill_zone(fleet, A)
+    add_channel(fleet, "a")
+    assert seconds_until(fleet, fleet.is_running) == TIMEOUT_SECONDS + BOOT_SECONDS
+    fleet.advance(2 * HOUR, step=HOUR)
+    start_channels(fleet, "bc")
+    assert launches(fleet, "zone") == [A, B, B, B]
+    fleet.cloud.dead_zones.clear()
+    fleet.advance(5 * HOUR, step=HOUR)
+    start_channels(fleet, "d")
+    assert instance_of(fleet, "d").zone == A
+
+
+@pytest.mark.parametrize("end", ["returns", "is reclaimed"])
+def test_a_zone_is_used_again_once_its_silence_is_explained(fleet: ElasticFleet, end: str) -> None:
+    set_tiers(fleet, "cloud", zones=[A, B])
+    start_channels(fleet, "ab")
+    agent = fleet.agents[instance_of(fleet, "a").tags[NODE_TAG]]
+    fleet.disconnect(agent.name)
+    fleet.advance(STEP_SECONDS, step=STEP_SECONDS)
+    assert [each.zone for each in fleet.get(POOL).status.avoided_zones] == [A]
+    if end == "returns":
+        fleet.agents[agent.name] = agent
+        fleet.restart_server()
+    else:
+        fleet.cloud.end(agent.machine.id, "RECLAIMED")
+        fleet.audit.settle()
+    fleet.advance(STEP_SECONDS, step=STEP_SECONDS)
+    assert fleet.get(POOL).status.avoided_zones == ()
+
+
+def test_a_replicas_jobs_share_a_zone_and_its_backup_gets_another(fleet: ElasticFleet) -> None:
+    set_tiers(fleet, "cloud", zones=ZONES)
+    entries = [a_job_entry(name, requirements={"requiredCapacity": 2}) for name in ("web", "db")]
+    fleet.apply("bundle/a", a_bundle(*entries, resiliencePolicy={"sameAz": "forbid"}))
+    assert launches(fleet, "zone") == [A, A, B, B]
+
+
+def test_the_members_of_an_entry_spread_over_the_zones_that_respond(fleet: ElasticFleet) -> None:
+    set_tiers(fleet, "cloud", zones=ZONES)
+    entry = a_job_entry(requirements={"requiredCapacity": 2}, count=3, separateFrom=["web"])
+    fleet.apply("bundle/a", a_bundle(entry, intraReplicaPlacement={"sameAz": "off"}))
+    fleet.advance(BOOT_SECONDS, step=BOOT_SECONDS)
+    kill_zone(fleet, A)
+    fleet.advance(90, step=STEP_SECONDS)
+    assert launches(fleet, "zone") == [A, B, C, B]
+
+
+def test_a_reserved_tier_stays_in_the_zone_of_its_reservation(fleet: ElasticFleet) -> None:
+    machine = {"image": OLD, "capacityReservation": "cr-0123456789abcdef0"}
+    set_tiers(fleet, "reserved", zones=ZONES, launchMode="reserved", machine=machine)
+    fleet.site.reservations[machine["capacityReservation"]] = Reservation("m5.large", B, 3)
+    start_channels(fleet, "a")
+    fleet.advance(600, step=300)
+    start_channels(fleet, "b")
+    fleet.apply("spare-pool/local", SPARES | {"targetCount": 1})
+    assert launches(fleet, "zone") == [B, B, B]
+    assert [launch["Placement"]["AvailabilityZone"] for launch in fleet.site.launches] == [A, B, B, B]
+
+
+# The last good settings
+
+
+def overflow_to_a_new_image(fleet: ElasticFleet) -> None:
+    """The channel loses its spot instance while spot is sold out. The other tier has never had an instance."""
+    set_tiers(fleet, "spot", "on-demand", image=NEW)
+    fleet.cloud.sold_out_tiers.add("spot")
+    reclaim_and_wait(fleet, instance_of(fleet, "a"))
+
+
+def forget_joined_settings(tx: Any) -> None:
+    """Version 0.6.0 did not record them."""
+    pool = resources.get(tx, ref_of(POOL))
+    tiers = tuple(updated(tier, joined_settings=None) for tier in pool.status.tiers)
+    resources.replace_status(tx, pool, updated(pool.status, tiers=tiers))
+
+
+@pytest.mark.parametrize("history", ["none", "outdated", "an upgrade", "an image that was never launched"])
+def test_a_job_that_crashes_in_an_empty_tier_gets_the_last_good_image(fleet: ElasticFleet, history: str) -> None:
+    set_tiers(fleet, "spot", "on-demand")
+    start_channels(fleet, "a")
+    if history == "outdated":
+        fleet.apply(POOL, {"disruption": {"improve": ["outdated"]}})
+    elif history == "an upgrade":
+        fleet.store.write(forget_joined_settings)
+        fleet.restart_server()
+        fleet.advance(1)
+    elif history == "an image that was never launched":
+        set_tiers(fleet, "spot", "on-demand", image="ami-1e749f67")
+    overflow_to_a_new_image(fleet)
+    fleet.exit("job/a/primary/web", 1)
+    seconds_until(fleet, fleet.is_running, limit=180)
+    assert launches(fleet, "image") == [OLD, NEW, OLD]
+    reason, message = fleet.condition(POOL, "Stalled")
+    assert reason == "RolloutFailed"
+    assert message.startswith("the rollout of tier on-demand has halted: job/a/primary/web crashed on on-demand-")
+
+
+@pytest.mark.parametrize("is_sold_out", [True, False], ids=["in the same tier", "in a later tier"])
+def test_after_the_first_boot_timeout_the_job_gets_the_last_good_image(fleet: ElasticFleet, is_sold_out: bool) -> None:
+    set_tiers(fleet, "spot", "on-demand")
+    start_channels(fleet, "a")
+    fleet.cloud.broken_images.add(NEW)
+    set_tiers(fleet, "spot", "on-demand", image=NEW)
+    if is_sold_out:
+        fleet.cloud.sold_out_tiers.add("spot")
+    reclaim_and_wait(fleet, instance_of(fleet, "a"), seconds=TIMEOUT_SECONDS + STEP_SECONDS)
+    assert launches(fleet, "image") == [OLD, NEW, OLD]
+    reason, message = fleet.condition(POOL, "Stalled")
+    assert reason == "UpdateBlocked"
+    assert f"The cause may be zone {A} or the new settings" in message
+    assert seconds_until(fleet, fleet.is_running) <= BOOT_SECONDS
+    reason, message = fleet.condition(POOL, "Stalled")
+    assert reason == "RolloutFailed"
+    assert "did not start: the agent on " in message
+
+
+def test_a_service_that_has_never_run_gets_the_last_good_image_of_an_empty_pool(fleet: ElasticFleet) -> None:
+    set_tiers(fleet, "cloud")
+    start_channels(fleet, "a")
+    fleet.delete("bundle/a")
+    fleet.advance(900, step=300)
+    assert fleet.cloud.live_instances == []
+    fleet.cloud.broken_images.add(NEW)
+    set_tiers(fleet, "cloud", image=NEW)
+    add_channel(fleet, "event")
+    assert seconds_until(fleet, fleet.is_running) == TIMEOUT_SECONDS + BOOT_SECONDS
+    assert fleet.condition(POOL, "Stalled")[0] == "RolloutFailed"
+
+
+def time_out_in_a_zone_that_accepts_nothing_new(fleet: ElasticFleet, *zones: str) -> None:
+    set_tiers(fleet, "cloud", zones=zones)
+    start_channels(fleet, "ab"[: len(zones)])
+    fleet.cloud.dead_zones.add(A)
+    set_tiers(fleet, "cloud", zones=zones, image=NEW)
+    add_channel(fleet, "c")
+    fleet.advance(TIMEOUT_SECONDS + BOOT_SECONDS, step=60)
+
+
+def test_an_image_is_not_blamed_because_the_old_one_has_joined_in_another_zone(fleet: ElasticFleet) -> None:
+    time_out_in_a_zone_that_accepts_nothing_new(fleet, A, B)
+    assert fleet.is_running()
+    assert (instance_of(fleet, "c").zone, instance_of(fleet, "c").request.image) == (B, OLD)
+    assert fleet.condition(POOL, "Stalled")[0] == "UpdateBlocked"
+    fleet.write(lambda tx: promote(tx, ref_of(POOL), "ana"))
+    start_channels(fleet, "d")
+    assert (instance_of(fleet, "d").request.image, fleet.condition(POOL, "Stalled")) == (NEW, None)
+
+
+def test_an_image_is_cleared_if_the_old_one_does_not_join_in_that_zone_either(fleet: ElasticFleet) -> None:
+    time_out_in_a_zone_that_accepts_nothing_new(fleet, A)
+    fleet.advance(TIMEOUT_SECONDS - BOOT_SECONDS, step=60)
+    assert (launches(fleet, "image"), fleet.condition(POOL, "Stalled")) == ([OLD, NEW, OLD], None)
+
+
+def test_an_image_is_cleared_if_its_instance_joins_late(fleet: ElasticFleet) -> None:
+    set_tiers(fleet, "cloud", startupGraceMs=900_000)
+    start_channels(fleet, "a")
+    fleet.boot_seconds = TIMEOUT_SECONDS + 60
+    set_tiers(fleet, "cloud", startupGraceMs=900_000, image=NEW)
+    add_channel(fleet, "b")
+    fleet.advance(TIMEOUT_SECONDS, step=60)
+    assert fleet.condition(POOL, "Stalled")[0] == "UpdateBlocked"
+    fleet.advance(60, step=60)
+    assert fleet.condition(POOL, "Stalled") is None
+
+
+def test_a_shortage_is_not_put_down_to_a_full_reservation(fleet: ElasticFleet) -> None:
+    fleet.apply(POOL, {"tiers": [a_tier("reserved", maxNodes=1), a_tier("on-demand")]})
+    fleet.cloud.sold_out_tiers.add("on-demand")
+    for name in "ab":
+        add_channel(fleet, name)
+    fleet.advance(STEP_SECONDS, step=STEP_SECONDS)
+    assert fleet.condition(POOL, "CapacityShort")[0] == "OutOfStock"
