@@ -64,8 +64,6 @@ class TierPolicy:
     packing: Packing = "binpack"
     elastic: bool = False
     interruptible: bool = False
-    reserved: bool = False
-    """Whether it launches into a capacity reservation, whose size `max_nodes` states."""
     shapes: tuple[Shape, ...] = ()
     zones: tuple[str, ...] = ()
     max_nodes: int | None = None
@@ -76,6 +74,10 @@ class TierPolicy:
     """
     closed: str = ""
     """The reason this tier cannot currently launch an instance for any job, or empty."""
+    reserved: bool = False
+    """Whether it launches into a capacity reservation."""
+    avoided_zones: frozenset[str] = frozenset()
+    """The zones that seem to be down."""
 
 
 class Ranking(NamedTuple):

@@ -313,7 +313,6 @@ def _tier(tier: Tier, scheduling: Scheduling, supply: Supply, budget: float | No
         packing=tier.packing_strategy,
         elastic=elastic,
         interruptible=not tier.durable,
-        reserved=tier.launch_mode == "reserved",
         shapes=tuple(
             _affordable(_available(tier, shape, supply), shape.price_per_hour or 0.0, budget, supply.spent)
             for shape in supply.shapes(tier)
@@ -321,6 +320,7 @@ def _tier(tier: Tier, scheduling: Scheduling, supply: Supply, budget: float | No
         zones=supply.zones(tier, tier.launch_locations),
         max_nodes=tier.max_nodes,
         by_price=tier.chooses_cheapest,
+        reserved=tier.launch_mode == "reserved",
     )
 
 

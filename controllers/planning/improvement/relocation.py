@@ -286,10 +286,10 @@ class Relocation:
         return shape.closed or None
 
     def _zones(self, tier: TierPolicy, shape: Shape) -> Sequence[str]:
-        """Return the zones to try, the source's first. An empty one lets the provider choose."""
+        """Return the zones to try, the source's first unless it is down. An empty one lets the provider choose."""
         survey, own = self._survey, self._source.status.zone or ""
         if zones := tier.zones if shape.zones is None else shape.zones:
-            return sorted(zones, key=lambda zone: zone != own)
+            return sorted(zones, key=lambda zone: (zone in tier.avoided_zones, zone != own))
         spec = survey.pool.spec.tier(tier.name)
         is_same_region = spec is not None and spec.region == self._source.spec.region
         is_spread = any(find_forbidden_zone(survey, job, {}) for job in self._jobs)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rmctl.controllers.fleet.improvement import plan_launch
-from rmctl.controllers.kinds.spare_pool.refill import LaunchObstacle, ZoneUse, next_spare
+from rmctl.controllers.kinds.spare_pool.refill import LaunchObstacle, next_spare
 from rmctl.controllers.planning.improvement.survey import NoAction, Survey, price_of
 from rmctl.controllers.scheduling.provisioner import node_name
 from rmctl.placement import Provision
@@ -64,10 +64,7 @@ def _find_idle_instance(survey: Survey, tier: str) -> str | None:
 def _next_spare(survey: Survey, spec: SparePoolSpec, replaced: Node) -> Provision | LaunchObstacle:
     nodes = survey.view.pool(survey.pool.name)
     others = [each for each in nodes if each.name != replaced.name]
-    zones = ZoneUse(
-        [each.zone for each in others if each.unconsumed_spare], [each.zone for each in others if each.in_use]
-    )
-    return next_spare(survey.provisioner, spec, [each.tier for each in nodes], zones, survey.now)
+    return next_spare(survey.provisioner, spec, [each.tier for each in nodes], others, survey.now)
 
 
 def _replacement(survey: Survey, reason: Reason, node: Node, spare: Provision, note: str = "") -> Action:
