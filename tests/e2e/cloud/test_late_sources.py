@@ -26,6 +26,8 @@ RELEASED_STATUS = Path(__file__).parents[2] / "data" / "dropped-event-0.6.0.json
 """The status of an event's encoder that was never ready, as 0.6.0 stored it at the restart limit."""
 STEP_SECONDS = 60
 BACK_SECONDS = 300 + 2 * STEP_SECONDS
+REPLACEMENT_SECONDS = 120 + 2 * STEP_SECONDS
+"""Noticing that an instance is gone, and booting another."""
 
 
 @dataclass
@@ -119,7 +121,7 @@ def test_a_job_that_awaits_the_end_of_an_event_starts_only_at_its_end_time(studi
     assert studio.fleet.condition(upload)[0] == "Running"
 
 
-@pytest.mark.parametrize("fields", [{}, BACKUP], ids=["alone", "with a backup"])
+@pytest.mark.parametrize("fields", [pytest.param({}, marks=pytest.mark.night), BACKUP], ids=["alone", "with a backup"])
 def test_a_channel_that_is_edited_during_an_outage_returns_with_its_source(studio: Studio, fields: Any) -> None:
     studio.source = "first"
     studio.apply(**fields)
@@ -146,7 +148,7 @@ def test_an_edited_channel_gets_an_instance_if_it_has_lost_its_own(studio: Studi
     fleet.cloud.end(fleet.cloud.live_instances[0].id, "RECLAIMED")
     fleet.audit.settle()
     studio.source = "second"
-    studio.run(BACK_SECONDS + 120)
+    studio.run(BACK_SECONDS + REPLACEMENT_SECONDS)
     assert studio.is_on_air
     assert studio.launches == 2
 
@@ -177,7 +179,7 @@ def test_a_version_that_was_never_ready_replaces_its_lost_instance_but_takes_no_
         fleet.cloud.end(fleet.agents[first].machine.id, "RECLAIMED")
         fleet.audit.settle()
     studio.source = "first"
-    studio.run(BACK_SECONDS + 120)
+    studio.run(BACK_SECONDS + REPLACEMENT_SECONDS)
     assert studio.is_on_air
     assert fleet.get(f"node/{fleet.get(PRIMARY).status.node}").spec.spare is None
     assert (studio.launches, len(fleet.cloud.live_instances)) == (3, 2)

@@ -53,7 +53,7 @@ def running(fleet: ElasticFleet) -> list[tuple[str, str]]:
     return sorted((node.spec.tier, node.spec.instance.machine.image) for node in nodes)
 
 
-@pytest.mark.parametrize("idle_seconds", [60, 0], ids=["terminated", "idle"])
+@pytest.mark.parametrize("idle_seconds", [60, pytest.param(0, marks=pytest.mark.night)], ids=["terminated", "idle"])
 def test_spares_return_to_an_empty_reservation_without_a_gap(fleet: ElasticFleet, idle_seconds: int) -> None:
     fill(fleet, "abc", reserved(maxNodes=3, idleSeconds=idle_seconds), ON_DEMAND)
     add_spares(fleet, 2, "reserved", "on-demand")
@@ -88,7 +88,9 @@ def test_a_spare_stays_if_the_reservation_refuses_its_successor(fleet: ElasticFl
     assert "tier reserved will be tried again at" in findings(fleet)[0]
 
 
-@pytest.mark.parametrize("limit", [{"maxNodes": 2}, {}], ids=["maxNodes", "refused by the provider"])
+@pytest.mark.parametrize(
+    "limit", [{"maxNodes": 2}, pytest.param({}, marks=pytest.mark.night)], ids=["maxNodes", "refused by the provider"]
+)
 def test_a_full_reservation_gets_a_new_image_through_a_durable_tier(fleet: ElasticFleet, limit: Any) -> None:
     fill(fleet, "ab", reserved(**limit), SPOT | {"maxNodes": 0}, ON_DEMAND)
     fleet.apply(POOL, {"tiers": [reserved(NEW_IMAGE["image"], **limit), SPOT, ON_DEMAND]})
@@ -104,7 +106,11 @@ def test_a_full_reservation_gets_a_new_image_through_a_durable_tier(fleet: Elast
 
 @pytest.mark.parametrize(
     ("reasons", "later"),
-    [(["outdated"], [ON_DEMAND]), (["outdated", "earlierTier"], [SPOT]), (["outdated", "earlierTier"], [])],
+    [
+        (["outdated"], [ON_DEMAND]),
+        pytest.param(["outdated", "earlierTier"], [SPOT], marks=pytest.mark.night),
+        pytest.param(["outdated", "earlierTier"], [], marks=pytest.mark.night),
+    ],
     ids=["without earlierTier", "only spot", "no later tier"],
 )
 def test_the_advice_for_a_full_reservation_gets_it_the_new_image(fleet: ElasticFleet, reasons: Any, later: Any) -> None:

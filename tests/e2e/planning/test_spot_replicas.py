@@ -79,7 +79,9 @@ def test_a_primary_that_loses_its_durable_node_joins_its_backup_on_spot_only_if_
     assert tiers(fleet) == [tier, "spot"]
 
 
-@pytest.mark.parametrize("names", [["web"], ["web", "captions"]], ids=["one job", "two jobs"])
+@pytest.mark.parametrize(
+    "names", [["web"], pytest.param(["web", "captions"], marks=pytest.mark.night)], ids=["one job", "two jobs"]
+)
 def test_both_replicas_use_spot_in_a_shortage_until_separate_can_part_them(fleet: ElasticFleet, names: Any) -> None:
     fleet.cloud.full.add(ZONES[1])
     fleet.apply(POOL, {"tiers": [SPOT, ON_DEMAND]})
@@ -122,7 +124,9 @@ def test_separate_names_a_bundle_whose_backup_is_down(fleet: ElasticFleet) -> No
     assert findings(fleet)[0].endswith("bundle/a is degraded: BackupNotRunning: web")
 
 
-@pytest.mark.parametrize("before", [[], [FIXED]], ids=["spot first", "no own machine"])
+@pytest.mark.parametrize(
+    "before", [[], pytest.param([FIXED], marks=pytest.mark.night)], ids=["spot first", "no own machine"]
+)
 def test_apply_offers_the_rule_and_its_remedy_works(fleet: ElasticFleet, before: Any) -> None:
     fleet.apply(POOL, {"tiers": [*before, SPOT, ON_DEMAND]})
     (warning,) = start(fleet, a_channel())
