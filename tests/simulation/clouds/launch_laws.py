@@ -38,6 +38,8 @@ class LaunchLaws(Laws):
         self._wasted: defaultdict[JobVersion, list[str]] = defaultdict(list)
         """The spares that a job has taken, failed on, and not returned to."""
         self._has_failed_launch = False
+        self._silent_zones: set[str | None] = set()
+        """The zones in which a node has stopped responding."""
         self._unreturned = Grace(world, RETURN_SECONDS)
 
     def forking(self, agent: SimAgent, command: StartJob) -> None:
@@ -101,11 +103,13 @@ class LaunchLaws(Laws):
             self._check_zone(node)
         self._nodes[node.name] = node
         self._has_failed_launch |= bool(node.status.machine and node.status.machine.problem) or node.status.reclaimed
+        if node.status.phase in ("silent", "lost"):
+            self._silent_zones.add(node.spec.zone)
         if node.status.braked and not (before and before.status.braked):
             self._check_brake(node)
 
     def _check_zone(self, node: Node) -> None:
-        """A new spare joins another in its zone only if every zone has one, or the provider has given a reason."""
+        """A new spare joins another in its zone only if every zone has one, or has given a reason to avoid it."""
         tier = None if self._pool is None else self._pool.tier(node.spec.tier or "")
         if tier is None or self._has_failed_launch or self.world.counts["with spot"]:
             return
@@ -113,7 +117,7 @@ class LaunchLaws(Laws):
         blocked = self.world.watcher.drains.is_blocked
         usable = (each for each in spares if not (each.status.no_schedule or each.spec.cordoned or each.deleting))
         is_shared = any(each.spec.zone == node.spec.zone and not blocked(each.name) for each in usable)
-        if is_shared and (empty := set(tier.zones) - {each.spec.zone for each in spares}):
+        if is_shared and (empty := set(tier.zones) - self._silent_zones - {each.spec.zone for each in spares}):
             self.world.fail(f"{node.ref} is a second spare in {node.spec.zone}, but {min(empty)} has none")
 
     def _check_brake(self, node: Node) -> None:

@@ -46,13 +46,11 @@ def record(builder: DecisionBuilder, assignment: Assignment) -> DecisionBuilder:
     """
     if assignment.machine is not None:
         builder = builder.adding(changes=(AddNode(assignment.machine),))
-    if needs_boot(assignment, builder.view.fleet):
-        builder = builder.with_status(awaited_node=assignment.placed.node)
     return record_node(builder, assignment.placed.node, is_new=assignment.machine is not None)
 
 
-def needs_boot(assignment: Assignment, fleet: FleetView) -> bool:
-    node = fleet.node(assignment.placed.node)
+def needs_boot(name: str, fleet: FleetView) -> bool:
+    node = fleet.node(name)
     return node is None or not node.booted
 
 
@@ -67,6 +65,8 @@ def forget_awaited_node(builder: DecisionBuilder) -> DecisionBuilder:
 
 def record_node(builder: DecisionBuilder, node: str, *, is_new: bool) -> DecisionBuilder:
     """Record that the job was assigned to this node, if it is a spare or an instance that was launched for the job."""
+    if needs_boot(node, builder.view.fleet) and builder.job.spec.tasks is None:
+        builder = builder.with_status(awaited_node=node)
     previous = builder.status.launches
     if takes_spare(builder, node):
         is_unbounded = builder.job.spec.tasks is not None and builder.job.spec.count is None  # a spare per task

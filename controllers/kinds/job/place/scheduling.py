@@ -128,7 +128,9 @@ def _with_awaited_nodes(candidates: Sequence[Candidate], granted: Granted, fleet
     returning = list(candidates)
     for index, (candidate, assignment) in enumerate(zip(candidates, granted.assignments, strict=True)):
         awaited = fleet.node(candidate.builder.status.awaited_node or "")
-        if awaited is not None and awaited.name != assignment.placed.node and launches.needs_boot(assignment, fleet):
+        if awaited is None or awaited.no_schedule or awaited.name == assignment.placed.node:
+            continue
+        if launches.needs_boot(assignment.placed.node, fleet):
             returning[index] = candidate._replace(prefer=awaited.name)
     return None if all(new is old for new, old in zip(returning, candidates, strict=True)) else returning
 
