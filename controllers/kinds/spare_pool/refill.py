@@ -96,7 +96,7 @@ def next_spare(
     """
 
     def try_tier(tier: Tier) -> Provision | LaunchObstacle:
-        return _spare_in_tier(provisioner, tier, spec.shape.instance_type, node_tiers.count(tier.name), nodes, now)
+        return spare_in_tier(provisioner, tier, spec.shape.instance_type, node_tiers.count(tier.name), nodes, now)
 
     tiers = spec.tiers_in(provisioner.pool.spec)
     if not tiers:
@@ -114,7 +114,7 @@ def next_spare(
     return replace(first_to_clear, message="; ".join(each.message for each in obstacles) + hint, hint=hint)
 
 
-def _spare_in_tier(
+def spare_in_tier(
     provisioner: Provisioner, tier: Tier, instance_type: str, size: int, nodes: Sequence[NodeView], now: float
 ) -> Provision | LaunchObstacle:
     """Apply the same policy that schedules jobs, and translate any rejection into spare pool terms."""

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from rmctl.controllers.fleet.improvement import plan_launch
-from rmctl.controllers.kinds.spare_pool.refill import LaunchObstacle, next_spare
+from rmctl.controllers.kinds.spare_pool.refill import LaunchObstacle, next_spare, spare_in_tier
 from rmctl.controllers.planning.improvement.survey import NoAction, Survey, price_of
 from rmctl.controllers.scheduling.provisioner import node_name
-from rmctl.placement import Provision
+from rmctl.placement import NodeView, Provision
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool_improvement import Action, PlannedLaunch, Reason
 from rmctl.resources.kinds.spare_pool import SparePoolSpec, SpareShape
-from rmctl.resources.model import updated
 from rmctl.resources.quantities import format_price
 
 
@@ -29,7 +28,9 @@ def replace_spare(survey: Survey, node: Node) -> Action | NoAction:
     else:  # an operator has made it a spare
         shape = SpareShape.model_construct(instance_type=node.spec.instance_type or "", region="")
         spec = SparePoolSpec(pool=pool.name, target_count=1, shape=shape)
-    if isinstance(spare := _next_spare(survey, spec, node), LaunchObstacle):
+    nodes = survey.view.pool(pool.name)
+    spare = next_spare(survey.provisioner, spec, [each.tier for each in nodes], _without(nodes, node), survey.now)
+    if isinstance(spare, LaunchObstacle):
         return NoAction(f"the spare's replacement cannot be launched: {spare.message}")
     return _replacement(survey, "outdated", node, spare, f" ({why})")
 
@@ -37,21 +38,23 @@ def replace_spare(survey: Survey, node: Node) -> Action | NoAction:
 def return_spare(survey: Survey, node: Node) -> Iterator[Action | NoAction]:
     """Yield an option for each reservation that the spare should be in."""
     assert survey.spare_pool is not None
+    instance_type = survey.spare_pool.spec.shape.instance_type
+    nodes = survey.view.pool(survey.pool.name)
     for tier in survey.reservations_for_spare(node):
-        if refusal := survey.explain_recent_refusal(tier):
+        if refusal := survey.explain_recent_refusal(tier.name):
             yield NoAction(refusal)
             continue
-        spec = updated(survey.spare_pool.spec, tiers=(tier,))
-        spare = _next_spare(survey, spec, node)
+        size = sum(each.tier == tier.name for each in nodes)
+        spare = spare_in_tier(survey.provisioner, tier, instance_type, size, _without(nodes, node), survey.now)
         if isinstance(spare, Provision):
             yield _replacement(survey, "earlierTier", node, spare)
         elif spare.reason != "AtMaxNodes":
-            yield NoAction(spare.message.removesuffix(spare.hint))
-        elif (idle := _find_idle_instance(survey, tier)) is not None:
+            yield NoAction(spare.message)
+        elif (idle := _find_idle_instance(survey, tier.name)) is not None:
             summary = f"drain {idle}, which is idle, so that the spare {node.name} can use its reservation"
             yield Action(reason="earlierTier", node=idle, summary=summary)
         else:
-            yield NoAction(f"tier {tier} cannot launch an instance: it has reached maxNodes")
+            yield NoAction(f"tier {tier.name} cannot launch an instance: it has reached maxNodes")
 
 
 def _find_idle_instance(survey: Survey, tier: str) -> str | None:
@@ -61,10 +64,8 @@ def _find_idle_instance(survey: Survey, tier: str) -> str | None:
     return next((name for name in unused if not survey.check_edge(name, terminates=True)), None)
 
 
-def _next_spare(survey: Survey, spec: SparePoolSpec, replaced: Node) -> Provision | LaunchObstacle:
-    nodes = survey.view.pool(survey.pool.name)
-    others = [each for each in nodes if each.name != replaced.name]
-    return next_spare(survey.provisioner, spec, [each.tier for each in nodes], others, survey.now)
+def _without(nodes: Sequence[NodeView], replaced: Node) -> list[NodeView]:
+    return [node for node in nodes if node.name != replaced.name]
 
 
 def _replacement(survey: Survey, reason: Reason, node: Node, spare: Provision, note: str = "") -> Action:

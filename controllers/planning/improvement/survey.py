@@ -188,12 +188,12 @@ class Survey:
     def spare_pool(self) -> SparePool | None:
         return self.reader.by_name(SparePool, self.pool.name)
 
-    def reservations_for_spare(self, node: Node) -> list[str]:
+    def reservations_for_spare(self, node: Node) -> list[Tier]:
         """Return the reserved tiers that both the pool and its spare pool prefer to the tier of an unused spare."""
         if not node.is_spare or self.spare_pool is None:
             return []
         listed = takewhile(lambda tier: tier.name != node.spec.tier, self.spare_pool.spec.tiers_in(self.pool.spec))
-        return [tier.name for tier in listed if tier.launch_mode == "reserved" and tier in self._tiers_before(node)]
+        return [tier for tier in listed if tier.launch_mode == "reserved" and tier in self._tiers_before(node)]
 
     def explain_recent_refusal(self, tier: str) -> str | None:
         """Only a launch shows whether a type is in stock, so a tier that has refused one is left alone for a while."""
@@ -205,7 +205,7 @@ class Survey:
 
     def describe_unused_reservation(self) -> str | None:
         """Name a reserved tier that has unused instances while a later tier has jobs, or spares that could use it."""
-        wanted_by_spares = {name for node in self.instances for name in self.reservations_for_spare(node)}
+        wanted_by_spares = {tier.name for node in self.instances for tier in self.reservations_for_spare(node)}
         tiers = self.pool.spec.tiers
         nodes = self.view.pool(self.pool.name)
         for index, tier in enumerate(tiers):
