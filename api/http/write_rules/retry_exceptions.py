@@ -8,6 +8,7 @@ from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.dependencies import list_dependents
+from rmctl.controllers.workloads.expansion.bundle_jobs import template_names
 from rmctl.controllers.workloads.retry_rules import NEVER_READY, find_exception
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import JobSpec
@@ -16,10 +17,10 @@ from rmctl.store.db.transaction import Tx
 
 
 def warn_of_retry_exceptions(tx: Tx, bundle: Bundle, lookups: Lookups) -> Iterator[str]:
+    if not _mentions_retry(bundle, lookups):
+        return
     jobs = expected_jobs(bundle.ref, bundle.spec, lookups, account_of(bundle))
     entries = {job.entry: job.spec for job in jobs if job.spec.states_retry}
-    if not entries:
-        return
     stored = (job.spec for job in list_dependents(Reader(tx, 0.0), bundle.project, bundle.name))
     dependents = [*(job.spec for job in jobs), *(spec for spec in stored if spec.bundle != bundle.name)]
     for index, spec in entries.items():
@@ -31,6 +32,13 @@ def warn_of_retry_exceptions(tx: Tx, bundle: Bundle, lookups: Lookups) -> Iterat
             continue
         remedy = "" if spec.single_use else "; set endDateTime to retry it until then"
         yield f"spec.jobs[{index}].requirements.afterRestartLimit: `retry` {problem}{remedy}"
+
+
+def _mentions_retry(bundle: Bundle, lookups: Lookups) -> bool:
+    """Saves most applies an expansion."""
+    templates = (lookups.template(bundle.project, name) or {} for name in template_names(bundle.spec))
+    documents = (*bundle.document["jobs"], *templates)
+    return any((each.get("requirements") or {}).get("afterRestartLimit") == "retry" for each in documents)
 
 
 def _starts_unattended(spec: JobSpec, now: float) -> bool:

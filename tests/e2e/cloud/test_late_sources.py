@@ -214,6 +214,12 @@ def test_apply_and_the_status_name_the_exception_to_retry(studio: Studio, cause:
     assert studio.fleet.get(PRIMARY).status.retry is None
 
 
+def test_apply_names_the_exception_if_a_template_sets_retry(studio: Studio) -> None:
+    ApiUser(studio.fleet).apply("template/web", {"requirements": RETRY})
+    (warning,) = studio.apply(entry={"requirements": {"requiredCapacity": 1}}, deleteAfterSeconds=60)
+    assert "`retry` does not apply, because its bundle sets deleteAfterSeconds" in warning
+
+
 def test_an_upgrade_revives_no_job_that_has_failed_for_good(studio: Studio) -> None:
     fleet = studio.fleet
     studio.apply(endDateTime=studio.after(7200), deleteAfterSeconds=3600)
