@@ -6,12 +6,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from rmctl.controllers.cloud import avoided_zones, join_backoff, last_good
+from rmctl.controllers.cloud import join_backoff, last_good
 from rmctl.controllers.cloud.catalog_report import catalog_conditions, catalog_status
 from rmctl.controllers.cloud.failed_launches import last_failure
 from rmctl.controllers.cloud.provider_requests import CREDENTIALS_BACKOFF_SECONDS, UNREACHABLE_BACKOFF_SECONDS
 from rmctl.controllers.cloud.supply import Supply
-from rmctl.controllers.fleet import improvement
+from rmctl.controllers.fleet import avoided_zones, improvement
 from rmctl.controllers.fleet.improvement import ImprovementView
 from rmctl.controllers.fleet.node_loss import Silence, is_reclaimed, mass_failure, unhealthy
 from rmctl.controllers.fleet.reader import FleetReader

@@ -14,7 +14,6 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from rmctl.controllers.cloud import join_backoff, last_good
-from rmctl.controllers.cloud.avoided_zones import zones_to_avoid
 from rmctl.controllers.cloud.instance_description import describe, planned_devices, planned_shape
 from rmctl.controllers.cloud.launch_limits import SpareLimit, closed_tiers, spare_limits
 from rmctl.controllers.cloud.supply import Supply
@@ -29,7 +28,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.kinds.pool import InstanceShape, Pool, Tier
 from rmctl.resources.names import label_problem
-from rmctl.resources.records.machine import LaunchRequest
+from rmctl.resources.records.machine import BOOT_TIMEOUT, LaunchRequest
 
 
 class Assignment(NamedTuple):
@@ -68,7 +67,7 @@ class Provisioner:
         policy = policy_of(pool.spec, self.scheduling, archived=pool.deleting, supply=supply)
         if pool.status.join_backoffs:
             policy = replace(policy, tiers=tuple(join_backoff.restrict(tier, pool) for tier in policy.tiers))
-        if avoided := zones_to_avoid(self.pool, self.supply):
+        if avoided := _zones_to_avoid(self.pool, self.supply):
             policy = replace(policy, tiers=tuple(replace(tier, avoided_zones=avoided) for tier in policy.tiers))
         if self.closed:
             tiers = (replace(tier, closed=tier.closed or self.closed.get(tier.name, "")) for tier in policy.tiers)
@@ -212,6 +211,15 @@ class Provisioner:
             idle = was_spare and node.booted and all(claim.service for claim in node.claims.values())
             if idle and node.name not in request.excluded and request.images & spare.images <= node.images:
                 yield Alternative(node.name, f"{node.name} is an idle former spare, and using it saves a launch")
+
+
+def _zones_to_avoid(pool: Pool, supply: Supply) -> frozenset[str]:
+    """A job leaves a launch that has timed out before the pool has recorded the zone, so the backoffs count too."""
+    zones = {each.zone for each in pool.status.avoided_zones}
+    for entry in supply.launch_backoffs:
+        if entry.code == BOOT_TIMEOUT and (tier := pool.spec.tier(entry.tier)) is not None:
+            zones.add(supply.zone_of(tier, entry.place))
+    return frozenset(zones)
 
 
 def node_name(tier: str, identity: str) -> str:

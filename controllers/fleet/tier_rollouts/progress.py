@@ -330,9 +330,18 @@ def _follow_boots(rollout: TierRollout, view: RolloutView, _now: float) -> TierR
         zone = node.spec.zone or ""
         if error is not None and not _is_silent(_instances_in(zone, view)):
             halt = TierHalt(reason="TimedOut", node=node.name, message=f"{node.name} did not start: {error}")
-            suspect_zone = None if rollout.last_good is None else zone
+            suspect_zone = zone if _needs_comparison(rollout, zone, view) else None
             return updated(rollout, halt=updated(halt, boot_error=error, suspect_zone=suspect_zone))
     return rollout
+
+
+def _needs_comparison(rollout: TierRollout, zone: str, view: RolloutView) -> bool:
+    """No job launches the old settings after a replacement has failed, so an old instance that is running suffices."""
+    if rollout.last_good is None:
+        return False
+    if rollout.completed_at is not None:
+        return True
+    return not any(node.name in view.outdated and node.status.phase == "running" for node in _instances_in(zone, view))
 
 
 def _follow_losses(rollout: TierRollout, view: RolloutView, _now: float) -> TierRollout:

@@ -13,7 +13,7 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.tier_rollout import PROVING_SECONDS, TierRollout
-from rmctl.resources.reasons import Reason
+from rmctl.resources.reasons import ReadyReason
 from rmctl.resources.records.event import Event
 
 STALL_SECONDS = 300.0
@@ -55,7 +55,7 @@ def with_stall(
     if not (message := ". ".join((*halts, *stalls))):
         return tuple(reported)
     has_failed = any(rollout.halt is not None and rollout.halt.suspect_zone is None for rollout in rollouts)
-    reason: Reason = "RolloutFailed" if has_failed else "UpdateBlocked"
+    reason: ReadyReason = "RolloutFailed" if has_failed else "UpdateBlocked"
     unready = condition("Ready", False, reason, message)
     others = (unready if (each.type, each.status) == ("Ready", "True") else each for each in reported)
     return (*others, condition("Stalled", True, reason, message))

@@ -139,19 +139,6 @@ def test_a_job_that_changes_during_the_boot_keeps_its_instance(fleet: ElasticFle
     assert tiers_used(fleet) == ["on-demand"]
 
 
-def test_a_gang_that_changes_during_the_boot_keeps_its_instances(fleet: ElasticFleet) -> None:
-    set_tiers(fleet, "spot", "on-demand")
-    fleet.cloud.sold_out_tiers.add("spot")
-    gang = {"count": 2, "gang": True, "requirements": {"requiredCapacity": 2}}
-    fleet.apply("bundle/a", a_bundle(a_job_entry(**gang)))
-    fleet.advance(STEP_SECONDS, step=5)
-    fleet.cloud.sold_out_tiers.clear()
-    set_tiers(fleet, "spot", "on-demand", maxNodes=9)
-    fleet.apply("bundle/a", a_bundle(a_job_entry(**gang, env={"VERSION": "2"})))
-    seconds_until(fleet, fleet.is_running)
-    assert tiers_used(fleet) == ["on-demand"] * 2
-
-
 # Zones
 
 

@@ -11,7 +11,6 @@ from rmctl.controllers.fleet.node_loss import is_machine_ending, is_reclaimed
 from rmctl.resources.durations import HOUR
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import AvoidedZone, Pool
-from rmctl.resources.records.machine import BOOT_TIMEOUT
 
 AVOID_SECONDS = 6 * HOUR
 """Only a launch shows that an empty zone is back, and it costs a job a provision timeout if the zone is not."""
@@ -49,15 +48,6 @@ def _disproves(node: Node, avoided: AvoidedZone) -> bool:
     if avoided.reason == "Silent":
         return is_running or (node.name == avoided.node and is_reclaimed(node))
     return is_running and (node.name == avoided.node or node.created_at > avoided.since)
-
-
-def zones_to_avoid(pool: Pool, supply: Supply) -> frozenset[str]:
-    """A job leaves a launch that has timed out before the pool has recorded the zone, so the backoffs count too."""
-    zones = {each.zone for each in pool.status.avoided_zones}
-    for entry in supply.launch_backoffs:
-        if entry.code == BOOT_TIMEOUT and (tier := pool.spec.tier(entry.tier)) is not None:
-            zones.add(supply.zone_of(tier, entry.place))
-    return frozenset(zones)
 
 
 def describe(pool: Pool, avoided: Sequence[AvoidedZone], supply: Supply) -> Iterator[str]:
