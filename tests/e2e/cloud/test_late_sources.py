@@ -216,7 +216,8 @@ def test_apply_and_the_status_name_the_exception_to_retry(studio: Studio, cause:
 
 def test_apply_names_the_exception_if_a_template_sets_retry(studio: Studio) -> None:
     ApiUser(studio.fleet).apply("template/web", {"requirements": RETRY})
-    (warning,) = studio.apply(entry={"requirements": {"requiredCapacity": 1}}, deleteAfterSeconds=60)
+    bundle = a_bundle({"jobName": "web", "command": ["encode"]}, deleteAfterSeconds=60)
+    (warning,) = ApiUser(studio.fleet).apply(BUNDLE, bundle).warnings
     assert "`retry` does not apply, because its bundle sets deleteAfterSeconds" in warning
 
 
