@@ -63,6 +63,7 @@ class TierPolicy:
     kind: str = "local-servers"
     packing: Packing = "binpack"
     elastic: bool = False
+    interruptible: bool = False
     shapes: tuple[Shape, ...] = ()
     zones: tuple[str, ...] = ()
     max_nodes: int | None = None
@@ -73,6 +74,10 @@ class TierPolicy:
     """
     closed: str = ""
     """The reason this tier cannot currently launch an instance for any job, or empty."""
+    reserved: bool = False
+    """Whether it launches into a capacity reservation."""
+    avoided_zones: frozenset[str] = frozenset()
+    """The zones that seem to be down."""
 
 
 class Ranking(NamedTuple):

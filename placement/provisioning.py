@@ -15,6 +15,7 @@ from rmctl.placement.policy import PoolPolicy, Shape
 from rmctl.placement.request import ANY_VALUE, CONTAINER, PERMISSION_PREFIX, PROCESS, Request, driver_label, label_text
 from rmctl.placement.services import Service, expected_service_claims
 from rmctl.placement.wording import pinned, port_in_use, shortage, unselected
+from rmctl.placement.zones import without_avoided
 from rmctl.resources.ports import find_conflict
 
 MAX_NAMED_TYPES = 4
@@ -88,12 +89,14 @@ def _in_best_zones(request: Request, context: PlanContext, shape: Shape) -> NewM
         return NewMachine(shape, _with_fewest_members(zones, context), ())
     best = tuple(zone for zone in zones if not request.forbid.may_share_zone(zone, tier.kind)) or zones
     best = _with_fewest_members(best, context)
-    return NewMachine(shape, best, find_violated_flags(request, None, best[0] if best else "", tier.kind))
+    violated = find_violated_flags(request, None, best[0] if best else "", tier.kind, interruptible=tier.interruptible)
+    return NewMachine(shape, best, violated)
 
 
 def _with_fewest_members(zones: tuple[str, ...], context: PlanContext) -> tuple[str, ...]:
     if not zones or not context.member_zones:
         return zones
+    zones = without_avoided(zones, context.tier)
     fewest = min(map(context.member_zones.count, zones))
     return tuple(zone for zone in zones if context.member_zones.count(zone) == fewest)
 

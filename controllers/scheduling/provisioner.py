@@ -22,11 +22,13 @@ from rmctl.controllers.scheduling.placement_requests import policy_of
 from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.placement import FleetView, Placed, Plan, PoolPolicy, Provision, Request, Unschedulable, place, plan
 from rmctl.placement.claims import granted_devices
+from rmctl.placement.context import context_of
+from rmctl.placement.zones import choose_zone
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.kinds.pool import InstanceShape, Pool, Tier
 from rmctl.resources.names import label_problem
-from rmctl.resources.records.machine import LaunchRequest
+from rmctl.resources.records.machine import BOOT_TIMEOUT, LaunchRequest
 
 
 class Assignment(NamedTuple):
@@ -65,6 +67,8 @@ class Provisioner:
         policy = policy_of(pool.spec, self.scheduling, archived=pool.deleting, supply=supply)
         if pool.status.join_backoffs:
             policy = replace(policy, tiers=tuple(join_backoff.restrict(tier, pool) for tier in policy.tiers))
+        if avoided := _zones_to_avoid(self.pool, self.supply):
+            policy = replace(policy, tiers=tuple(replace(tier, avoided_zones=avoided) for tier in policy.tiers))
         if self.closed:
             tiers = (replace(tier, closed=tier.closed or self.closed.get(tier.name, "")) for tier in policy.tiers)
             policy = replace(policy, tiers=tuple(tiers))
@@ -128,7 +132,7 @@ class Provisioner:
                 return Assignment(pinned, better, better.outcome)
         if isinstance(outcome, Placed):
             return Assignment(request, result, outcome)
-        machine = self.launch(outcome, identity)
+        machine = self.launch(self._in_one_zone(outcome, request, fleet), identity)
         devices = granted_devices(request, node_of(machine), binpack=True)
         return Assignment(request, result, Placed(machine.node, outcome.tier, outcome.violated, devices), machine)
 
@@ -161,10 +165,18 @@ class Provisioner:
             devices=planned_devices(shape),
             labels=planned.labels,
             price=shape.price_per_hour,
+            interruptible=not tier.durable,
             max_nodes=tier.max_nodes,
             spend=self.pool.spec.limits.spend_per_hour,
             is_last_good=tier is not self.pool.spec.tier(tier.name),
         )
+
+    def _in_one_zone(self, provision: Provision, request: Request, fleet: FleetView) -> Provision:
+        """Choose among the zones that the job's own rules have left."""
+        tier = next(tier for tier in self.policy.tiers if tier.name == provision.tier)
+        peer_zones = context_of(request, fleet, tier).peer_zones
+        zones = choose_zone(provision.zones, tier, fleet.pool(request.pool), peer_zones=peer_zones)
+        return provision._replace(zones=zones)
 
     def _later_spares(self, request: Request, outcome: Placed | Provision, fleet: FleetView) -> Iterator[Alternative]:
         """Yield the ready spares in later elastic tiers, if a job that prefers spares would get no ready, new node."""
@@ -200,6 +212,15 @@ class Provisioner:
             idle = was_spare and node.booted and all(claim.service for claim in node.claims.values())
             if idle and node.name not in request.excluded and request.images & spare.images <= node.images:
                 yield Alternative(node.name, f"{node.name} is an idle former spare, and using it saves a launch")
+
+
+def _zones_to_avoid(pool: Pool, supply: Supply) -> frozenset[str]:
+    """A job leaves a launch that has timed out before the pool has recorded the zone, so the backoffs count too."""
+    zones = {each.zone for each in pool.status.avoided_zones}
+    for entry in supply.launch_backoffs:
+        if entry.code == BOOT_TIMEOUT and (tier := pool.spec.tier(entry.tier)) is not None:
+            zones.add(supply.zone_of(tier, entry.place))
+    return frozenset(zones)
 
 
 def node_name(tier: str, identity: str) -> str:

@@ -59,6 +59,12 @@ class Forbid(Frozen):
     """`forbid` avoids the primary's zones."""
     same_cloud: Flag = "allow"
     """`forbid` avoids the primary's cloud providers."""
+    both_interruptible: Flag = "allow"
+    """`forbid` avoids interruptible tiers while the primary uses one."""
+
+    @property
+    def has_rules(self) -> bool:
+        return "forbid" in (self.same_node, self.same_az, self.same_cloud, self.both_interruptible)
 
 
 class JobSpec(EntryFields, Work, Spec):
@@ -326,6 +332,15 @@ class JobSpec(EntryFields, Work, Spec):
         """When the grace period that follows `endDateTime` is over."""
         return None if self.end_date_time is None else self.end_date_time + self.stop_grace_seconds
 
+    @property
+    def states_retry(self) -> bool:
+        return self.requirements.after_restart_limit == "retry"
+
+    @property
+    def retries_until_end(self) -> bool:
+        """An end time bounds the cost of a version that never works, and ends the job for whatever waits for that."""
+        return self.states_retry and self.end_date_time is not None
+
     def is_over(self, at: float) -> bool:
         return self.end_date_time is not None and at >= whole_milliseconds(self.end_date_time)
 
@@ -407,7 +422,8 @@ class Retry(Frozen):
     ready_since: Instant | None = None
     """When the try became ready."""
     unproven: bool = False
-    """Whether only another version of the entry was ready for a minute. Such a try launches no instance."""
+    """Whether this version has never been ready for a minute. Such a try takes no spare, and launches an instance only
+    with `afterRestartLimit: retry`."""
 
 
 class Blocker(Frozen):
@@ -954,6 +970,9 @@ class JobStatus(Status):
     """The generation whose files were last written for a running instance."""
     next_node: str | None = None
     """The node that has pre-pulled the image for the next run. Cleared once that run is scheduled."""
+    awaited_node: str | None = None
+    """The booting instance to which the job or its move was last assigned. Until the job runs, it prefers that
+    instance to another boot."""
     data_node: str | None = None
     """The node that holds the job's named volumes. The job cannot run on any other node."""
     volumes: tuple[str, ...] = ()

@@ -11,10 +11,12 @@ from collections.abc import Iterable
 from rmctl.controllers.fleet.changes import AddNode
 from rmctl.controllers.kinds.job.core.conversions import placement_request
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
+from rmctl.controllers.kinds.job.core.instances import Running
 from rmctl.controllers.kinds.job.core.restart_policy import FAILURE, LOSS, RULES, completes
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.scheduling.provisioner import Assignment
 from rmctl.controllers.workloads.disruption.policy import Request
+from rmctl.placement import FleetView
 from rmctl.placement.context import context_of
 from rmctl.placement.filters import first_rejection
 from rmctl.resources.durations import HOUR
@@ -47,8 +49,24 @@ def record(builder: DecisionBuilder, assignment: Assignment) -> DecisionBuilder:
     return record_node(builder, assignment.placed.node, is_new=assignment.machine is not None)
 
 
+def needs_boot(name: str, fleet: FleetView) -> bool:
+    node = fleet.node(name)
+    return node is None or not node.booted
+
+
+def forget_awaited_node(builder: DecisionBuilder) -> DecisionBuilder:
+    """Once the job is running, its next placement starts from the first tier again."""
+    name = builder.status.awaited_node
+    if name is None or builder.active_move is not None or not isinstance(builder.wanted_state, Running):
+        return builder
+    node = builder.view.fleet.node(name)
+    return builder.with_status(awaited_node=None) if node is None or node.booted else builder
+
+
 def record_node(builder: DecisionBuilder, node: str, *, is_new: bool) -> DecisionBuilder:
     """Record that the job was assigned to this node, if it is a spare or an instance that was launched for the job."""
+    if needs_boot(node, builder.view.fleet) and builder.job.spec.tasks is None:
+        builder = builder.with_status(awaited_node=node)
     previous = builder.status.launches
     if takes_spare(builder, node):
         is_unbounded = builder.job.spec.tasks is not None and builder.job.spec.count is None  # a spare per task
