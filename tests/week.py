@@ -250,9 +250,8 @@ class Week:
             faults.append(f"{len(outdated)} instances still have the old image, such as {outdated[0]}")
         if (used := sum(each.tags[TIER_TAG] == "reserved" for each in instances)) != RESERVED:
             faults.append(f"only {used} of {RESERVED} reserved instances are in use")
-        for name in CHANNELS:
-            if degraded := fleet.condition(f"bundle/{name}", "ResilienceDegraded"):
-                faults.append(f"{name}: {degraded[1]}")
+        degraded = {name: fleet.condition(f"bundle/{name}", "ResilienceDegraded") for name in CHANNELS}
+        faults += [f"{name}: {condition[1]}" for name, condition in degraded.items() if condition]
         return faults
 
 

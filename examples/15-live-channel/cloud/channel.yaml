@@ -5,7 +5,7 @@ metadata:
   name: news
 spec:
   pool: live
-  resiliencePolicy: {pool: fallback, sameCloud: forbid}
+  resiliencePolicy: {pool: fallback, sameCloud: forbid, bothInterruptible: forbid}   # one replica stays off spot
   failover: {afterSeconds: 10}        # generous, because all of the demo's nodes share one machine
   jobs:
     - jobName: encode
