@@ -242,6 +242,8 @@ def maintenance(lab: Lab) -> None:
     lab.run("ops", "rmctl drain b --at now+2hours --until now+4hours")
     lab.run("cy", "rmctl reserve day --gpus 4 --start now+5hours --for 1h")
     assert "booked on b" in lab.run("dee", "rmctl reserve day --gpus 3 --start now+5hours --for 1h")
+    for member in ("cy", "dee"):
+        lab.run(member, "rmctl delete reservation/day")
     assert "(maintenance)" in lab.run("ben", "rmctl get reservations -A")
     lab.run("ben", f"rmctl run {SMALL} --node b --time 1h -- true")
     assert "scheduled for maintenance" in lab.run("ben", f"rmctl run {SMALL} --node b --timeout 3s -- true", code=7)
