@@ -1,4 +1,4 @@
-"""Captures a tier's last good launch settings, and substitutes them while its rollout is halted."""
+"""Captures a tier's last good launch settings, and substitutes them after a halt or a boot timeout."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def track(pool: Pool, tier: Tier, joins: JoinHistory, nodes: Sequence[Node], sup
     if joins.settings not in joins.joined and _image_of(instance) not in _joined_images(recorded, nodes):
         return None
     document = instance.model_dump(mode="json", by_alias=True, exclude_defaults=True)
-    return LastGoodSettings(instance=document, region=tier.region)
+    return LastGoodSettings(instance=document, shapes=(document["shape"],), region=tier.region)
 
 
 def _joined_images(recorded: LastGoodSettings | None, nodes: Sequence[Node]) -> Iterator[tuple[object, ...]]:

@@ -10,7 +10,7 @@ PROVING_SECONDS = 300.0
 
 
 class LastGoodSettings(Frozen):
-    """The settings of the instances that a rollout replaces."""
+    """The settings of the instances that a rollout replaces, or that a tier without instances would have launched."""
 
     instance: dict[str, Any]
     """The `spec.instance` of the newest of them."""
