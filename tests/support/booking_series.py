@@ -36,3 +36,9 @@ class BookingSeries:
         fleet.advance(1)
         assert self._stage.get("reservation", f"user--ana/{name}").status.phase == "booked"
         self.count += 1
+
+    def run_job(self) -> None:
+        """Run one short job in the member's project."""
+        name = f"user--ana/j{self.count}"
+        self._stage.submit(name, timeLimitSeconds=60)
+        self._stage.finish(name)

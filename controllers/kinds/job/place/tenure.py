@@ -21,10 +21,12 @@ from rmctl.placement import WHOLE, Amounts, Claim, NodeView
 from rmctl.placement.loans import find_booking, find_lender
 from rmctl.placement.request import project_of
 from rmctl.resources.instants import earliest, next_after
-from rmctl.resources.kinds.reservation import names_as_holder
+from rmctl.resources.kinds.reservation import Reservation, names_as_holder
 from rmctl.resources.records.allocation import DRAINING, UNREACHABLE, Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
+
+MAX_NOTIFIED_BOOKINGS = 8
 
 
 def list_in_use(builder: DecisionBuilder) -> list[Allocation]:
@@ -63,14 +65,22 @@ def amend(builder: DecisionBuilder, allocations: Sequence[Allocation]) -> Decisi
 
 def notify_reservations(builder: DecisionBuilder) -> DecisionBuilder:
     """Enqueue the job's reservations if they may have to follow it."""
-    if not builder.view.reservations:
+    reservations = builder.view.reservations
+    if not reservations:
         return builder
     before = builder.job.status
     after = builder.status
     fields = ("observed_generation", "phase", "instance_id", "migration", "protection", "blocker", "queue", "wait")
-    if builder.ledger_changes or any(getattr(before, name) != getattr(after, name) for name in fields):
-        return builder.adding(enqueue=(reservation.ref for reservation in builder.view.reservations))
-    return builder
+    if not builder.ledger_changes and all(getattr(before, name) == getattr(after, name) for name in fields):
+        return builder
+    # A member may have booked hundreds of slots. The later ones catch up when they begin.
+    later = sorted((each for each in reservations if _is_upcoming(each)), key=lambda each: each.status.start or 0.0)
+    skipped = {each.uid for each in later[MAX_NOTIFIED_BOOKINGS:]}
+    return builder.adding(enqueue=(each.ref for each in reservations if each.uid not in skipped))
+
+
+def _is_upcoming(reservation: Reservation) -> bool:
+    return reservation.spec.for_project and reservation.status.phase == "booked"
 
 
 def find_lenders(builder: DecisionBuilder, allocation: Allocation) -> list[Claim]:
