@@ -22,7 +22,8 @@ QUEUE = {
 class BookingSeries:
     def __init__(self, fleet: ElasticFleet) -> None:
         self.count = 0
-        self._stage = QueueStage(fleet, QUEUE)
+        self._stage = QueueStage(fleet, QUEUE, nodes=0)
+        self._stage.join("n1", runs_owners=True)
         self._first_start = int(fleet.clock.time) + 86_400
 
     def book(self) -> None:
