@@ -21,6 +21,7 @@ from rmctl.controllers.fleet import interruptions
 from rmctl.controllers.planning.improvement.sweep import ImprovementSweeper
 from rmctl.controllers.providers.machines.audit import AUDIT_INTERVAL_SECONDS
 from rmctl.controllers.providers.machines.cloud import NODE_TAG, TIER_TAG
+from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from tests.simulation.model.cloud import CloudWorld, SimulatedCloud
@@ -250,8 +251,10 @@ class Week:
             faults.append(f"{len(outdated)} instances still have the old image, such as {outdated[0]}")
         if (used := sum(each.tags[TIER_TAG] == "reserved" for each in instances)) != RESERVED:
             faults.append(f"only {used} of {RESERVED} reserved instances are in use")
-        degraded = {name: fleet.condition(f"bundle/{name}", "ResilienceDegraded") for name in CHANNELS}
-        faults += [f"{name}: {condition[1]}" for name, condition in degraded.items() if condition]
+        for bundle in fleet.list("bundle"):
+            degraded = conditions.find(bundle.status.conditions, "ResilienceDegraded")
+            if degraded is not None and degraded.status == "True":
+                faults.append(f"{bundle.name}: {degraded.message}")
         return faults
 
 

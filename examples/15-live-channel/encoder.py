@@ -35,9 +35,11 @@ SEGMENT_TICKS = 90_000 * SEGMENT_SECONDS
 CONTENT_TYPES = {".m3u8": "application/vnd.apple.mpegurl", ".ts": "video/mp2t"}
 
 # ffmpeg needs rising timestamps, so this absorbs a small step back, and turns a large one into the equivalent step
-# forward. The first timestamp becomes 0, because `t` in KEY_FRAMES counts from there.
+# forward. A jump counts only once the next packet confirms it. The first timestamp becomes 0, because `t` in KEY_FRAMES
+# counts from there.
 STEP = f"max(1,mod(PTS-PREV_OUTPTS+{SEGMENT_TICKS},2^33)-{SEGMENT_TICKS})"
-RISING = f"if(N,PREV_OUTPTS+{STEP},0)".replace(",", r"\,")
+IS_CONFIRMED = f"lte(mod(PTS-PREV_INPTS+{SEGMENT_TICKS},2^33),2*{SEGMENT_TICKS})"
+RISING = f"if(N,PREV_OUTPTS+if({IS_CONFIRMED},{STEP},1),0)".replace(",", r"\,")
 INTERVAL = f"floor(mod(round(TIME*90000),2^33)/{SEGMENT_TICKS})"
 KEY_FRAMES = f"expr:not(eq({INTERVAL.replace('TIME', 't')},{INTERVAL.replace('TIME', 'prev_forced_t')}))"
 
@@ -45,8 +47,7 @@ KEY_FRAMES = f"expr:not(eq({INTERVAL.replace('TIME', 't')},{INTERVAL.replace('TI
 INPUT = "-nostdin -v warning -rw_timeout 5000000 -analyzeduration 1200000 -copyts -reinit_filter 0"
 FILTERS = "scale=iw:ih,format=yuv420p"
 VIDEO = "-c:v libx264 -preset veryfast -tune zerolatency"
-# Every audio track that carries data. "0:a:u?" would say so directly, but its syntax depends on ffmpeg's version.
-TRACKS = "-map 0:u -map -0:v -map -0:s -map -0:d -map 0:v:0"
+TRACKS = "-map 0:v:0 -map 0:a?"
 OUTPUT = f"""
     {TRACKS} -vf '{FILTERS},setpts={RISING}' -fps_mode passthrough -enc_time_base:v 1:90000
     {VIDEO} -force_key_frames '{KEY_FRAMES}' -g 9999 -sc_threshold 0

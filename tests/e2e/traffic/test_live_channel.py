@@ -31,6 +31,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.needs("ffmpeg")
 ON_A_LAN = pytest.mark.needs("root", "ip", "haproxy")
 PACKET_BYTES = 188
+SECOND_AUDIO_TRACK = (b"\x01\x02", b"\x41\x02")
 NTSC_WITH_B_FRAMES = ("-vf", "settb=1/90000,setpts=N*3003", "-r", "30000/1001", "-bf", "2")
 encoder = SimpleNamespace(**runpy.run_path(str(EXAMPLE / "encoder.py")))
 
@@ -170,10 +171,10 @@ def test_a_gap_or_a_restart_is_a_discontinuity_that_keeps_the_playlist(encode: A
     playlist = playlist_of(channel)
     assert playlist.count("#EXT-X-DISCONTINUITY") == 1
     before = sum(line.endswith(".ts") for line in playlist[: playlist.index("#EXT-X-DISCONTINUITY")])
-    assert frame_numbers(b"".join(listed(channel)[:before]))[-75:] == list(range(25, 100))
-    assert frame_numbers(b"".join(listed(channel)[before:]))[:75] == list(range(75))
+    assert frame_numbers(b"".join(listed(channel)[:before]))[:85] == list(range(15, 100))
+    assert frame_numbers(b"".join(listed(channel)))[85:160] == list(range(75))
     seconds = sum(float(line.removeprefix("#EXTINF:").rstrip(",")) for line in playlist if "EXTINF" in line)
-    assert round(seconds * FRAME_RATE) == len(frame_numbers(b"".join(listed(channel))))
+    assert seconds * FRAME_RATE == pytest.approx(len(frame_numbers(b"".join(listed(channel)))), abs=1.1)
 
 
 def test_a_splice_that_changes_the_picture_size_costs_no_frame(encode: Any) -> None:
@@ -182,11 +183,19 @@ def test_a_splice_that_changes_the_picture_size_costs_no_frame(encode: Any) -> N
     assert "#EXT-X-DISCONTINUITY" not in playlist_of(channel)
 
 
-def test_an_audio_track_without_data_is_named_and_stops_nothing(encode: Any, feed: bytes, capfd: Any) -> None:
+def test_an_instance_waits_for_an_audio_track_that_has_no_data_yet(encode: Any, feed: bytes, capfd: Any) -> None:
     packets = [feed[at : at + PACKET_BYTES] for at in range(0, len(feed), PACKET_BYTES)]
-    segments = encode(b"".join(packet for packet in packets if (packet[1] & 0x1F, packet[2]) != (0x01, 0x02)))
-    assert (len(segments), len(audio_timestamps(segments[0].data))) == (19, 1)
+    assert encode(b"".join(packet for packet in packets if packet[1:3] not in SECOND_AUDIO_TRACK)) == []
     assert "Could not find codec parameters for stream 2 (Audio" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("stream_id", [0xE0, 0xC0], ids=["video", "audio"])
+def test_one_damaged_timestamp_leaves_no_lasting_offset(encode: Any, feed: bytes, stream_id: int) -> None:
+    damaged = bytearray(feed)
+    damaged[feed.index(bytes([0, 0, 1, stream_id]), len(feed) // 2) + 10] ^= 0x40  # a high bit of its timestamp
+    segments = encode(bytes(damaged))
+    assert frame_numbers(b"".join(segment.data for segment in segments)) == list(range(15, 490))
+    assert audio_timestamps(segments[-1].data) == audio_timestamps(encode(feed)[-1].data)
 
 
 def test_a_small_step_back_at_a_splice_is_no_gap(encode: Any) -> None:

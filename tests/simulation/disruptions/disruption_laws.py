@@ -294,6 +294,8 @@ class DisruptionLaws:
             return
         run_generation = command.instance.rsplit(".", 2)[1]
         run = (job.uid, run_generation, command.run_time or job.status.history_generation)
+        if job.spec.requeue and job.status.last_exit and job.status.last_exit.cause == "preempted":
+            self._runs.pop(run, None)  # its owner has asked for that
         first = self._runs.setdefault(run, command.instance)
         if first != command.instance:
             self._world.fail(RanTwice(f"{job.ref} has `drop`, ran as {first}, and runs again as {command.instance}"))
