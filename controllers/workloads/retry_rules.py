@@ -87,6 +87,11 @@ def find_exception(spec: JobSpec, bundle: BundleSpec, dependents: Iterable[JobSp
     return None
 
 
+def suggest_end_time(spec: JobSpec) -> str:
+    """Return the remedy for an exception to `retry`, as a suffix for its message, or "" if an end time is none."""
+    return "" if spec.single_use or spec.retries_until_end else "; set endDateTime to retry it until then"
+
+
 def _find_stated_policy(job: Job, entry: Document, reader: Reader) -> str | None:
     """This reads the applied documents, because the job's spec cannot tell a default from a value that was written."""
     spec = job.spec

@@ -9,7 +9,7 @@ from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.dependencies import list_dependents
 from rmctl.controllers.workloads.expansion.bundle_jobs import template_names
-from rmctl.controllers.workloads.retry_rules import NEVER_READY, find_exception
+from rmctl.controllers.workloads.retry_rules import NEVER_READY, find_exception, suggest_end_time
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.owners import account_of
@@ -30,8 +30,7 @@ def warn_of_retry_exceptions(tx: Tx, bundle: Bundle, lookups: Lookups) -> Iterat
             problem = f"does not apply if {NEVER_READY}"
         else:
             continue
-        remedy = "" if spec.single_use else "; set endDateTime to retry it until then"
-        yield f"spec.jobs[{index}].requirements.afterRestartLimit: `retry` {problem}{remedy}"
+        yield f"spec.jobs[{index}].requirements.afterRestartLimit: `retry` {problem}{suggest_end_time(spec)}"
 
 
 def _mentions_retry(bundle: Bundle, lookups: Lookups) -> bool:

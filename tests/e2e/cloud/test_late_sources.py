@@ -210,7 +210,9 @@ def test_apply_and_the_status_name_the_exception_to_retry(studio: Studio, cause:
     assert ("set endDateTime" in warning) == ("singleUse" not in cause)
     studio.run(300)
     for name in (PRIMARY, BUNDLE):
-        assert f"`retry` does not apply, because {cause}" in studio.fleet.condition(name)[1]
+        message = studio.fleet.condition(name)[1]
+        assert f"`retry` does not apply, because {cause}" in message
+        assert ("set endDateTime" in message) == ("singleUse" not in cause)
     assert studio.fleet.get(PRIMARY).status.retry is None
 
 

@@ -11,7 +11,7 @@ from rmctl.controllers.kinds.job.core.instances import Running
 from rmctl.controllers.kinds.job.core.restart_policy import NO_EXCLUSION, InstanceEnd, Recovery, without_failures
 from rmctl.controllers.kinds.job.core.transitions import to_failed, to_pending
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
-from rmctl.controllers.workloads.retry_rules import NEVER_READY
+from rmctl.controllers.workloads.retry_rules import NEVER_READY, suggest_end_time
 from rmctl.controllers.workloads.rollout.proof import PROOF_SECONDS, program_version, ready_since
 from rmctl.resources.kinds.job import RETRY_INTERVAL_SECONDS, Job, JobStatus, Retry
 from rmctl.resources.model import updated
@@ -74,7 +74,7 @@ def _without_retry(job: Job, status: JobStatus, cause: str) -> JobStatus:
     """Make the failure final. If the job asked to be retried, its verdict says why it is not."""
     if status.verdict is None or not job.spec.states_retry:
         return updated(status, retry=None)
-    message = f"{status.verdict.message}; `retry` does not apply, because {cause}"
+    message = f"{status.verdict.message}; `retry` does not apply, because {cause}{suggest_end_time(job.spec)}"
     return to_failed(status, updated(status.verdict, message=message))
 
 
