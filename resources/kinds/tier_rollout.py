@@ -36,7 +36,7 @@ class Canary(Frozen):
 
 
 class TierHalt(Frozen):
-    """Why a tier has stopped replacing its instances. It lasts until the tier changes, or until `rmctl promote`."""
+    """Why a tier has stopped replacing its instances, until it changes, the halt is disproved, or `rmctl promote`."""
 
     reason: Literal["Failed", "Stuck", "TimedOut"]
     """`Failed`: a job has crashed on a new instance, or could not start. `Stuck`: a job could not move there.
@@ -54,6 +54,9 @@ class TierHalt(Frozen):
     suspect_zone: str | None = None
     """Set while the zone of a `node` that did not join may be the cause, rather than its settings. It is empty if the
     provider chose the zone."""
+    suspect_entry: str | None = None
+    """The entry that failed, until it has been ready for a minute again. Its failure on an old instance lifts the
+    halt."""
 
 
 class TierObstacle(Frozen):
@@ -103,6 +106,8 @@ class TierRollout(Frozen):
     unproven: tuple[str, ...] = ()
     """The entries, as PROJECT/BUNDLE/ENTRY, that had a service in the pool when the rollout began, and have yet to keep
     a job ready on the new settings for five minutes."""
+    never_ready: tuple[str, ...] = ()
+    """The entries that came to the new settings without having worked anywhere."""
     has_passed: bool = False
     """Whether any job has done so."""
     completed_at: Instant | None = None
@@ -114,7 +119,8 @@ class TierRollout(Frozen):
     promoted_at: Instant | None = None
     """When `rmctl promote` last continued the rollout."""
     ignored: tuple[str, ...] = ()
-    """What cannot halt the rollout: entries that crashed on old instances, and whatever `rmctl promote` skipped."""
+    """What cannot halt the rollout: entries that failed on old instances, `neverReady` entries once the image works for
+    others, and whatever `rmctl promote` skipped."""
     abandoned: tuple[str, ...] = ()
     """The instances of an earlier rollout that was undone or had halted. They are replaced first."""
     retried: tuple[RetriedAttempt, ...] = ()

@@ -17,13 +17,15 @@ from rmctl.controllers.fleet.tier_rollouts.view import (
     is_active_service,
     is_passive,
     is_pinned,
+    is_ready_since,
     is_unproven,
 )
 from rmctl.controllers.workloads.disruption.policy import is_movable, is_serving
+from rmctl.controllers.workloads.rollout.proof import PROOF_SECONDS
 from rmctl.resources import conditions
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import whole_milliseconds
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import Job, LastExit
 from rmctl.resources.kinds.node import InstanceDescription, Node
 from rmctl.resources.kinds.pool import Pool, Tier
 from rmctl.resources.kinds.pool_improvement import Action
@@ -37,6 +39,8 @@ EARLIER_CRASH_SECONDS = 600.0
 """The period before a rollout in which a crash means that the job was already crashing."""
 HALT_DELAY_SECONDS = 30.0
 """How long before a halt the job that was waiting for the instance may have launched another."""
+MIN_NEVER_READY_CRASHES = 5
+"""About a minute of restarts, so that a job whose source is slightly late keeps its instance on any image."""
 
 Step = Callable[[TierRollout, RolloutView, float], TierRollout]
 
@@ -171,8 +175,10 @@ def _follow(
         return rollout
     abandoned = tuple(name for name in rollout.abandoned if name in view.instances)
     rollout = updated(rollout, outdated=outdated, abandoned=abandoned, instances=_new_instances(rollout, view))
+    rollout = _follow_never_ready(rollout, view)
     if rollout.halt is not None:
-        return _follow_suspect_zone(_follow_fallback(pool, rollout, view), view)
+        rollout = _follow_suspect_zone(_follow_fallback(pool, rollout, view), view)
+        return _follow_suspect_entry(rollout, view, now)
     machine_steps: tuple[Step, ...] = ()
     if rollout.completed_at is None:
         machine_steps = (_follow_boots, _follow_losses)
@@ -240,6 +246,25 @@ def _new_instances(rollout: TierRollout, view: RolloutView) -> tuple[str, ...]:
     return tuple(sorted(name for name, node in view.instances.items() if name in rollout.instances or is_new(node)))
 
 
+def _follow_never_ready(rollout: TierRollout, view: RolloutView) -> TierRollout:
+    """A job that has never worked may only lack its source, so it cannot discredit an image that works for others.
+
+    Its entry is recorded, since its early crashes must not start to count once it has been ready.
+    """
+    entries = set(rollout.never_ready)
+    ignored = set(rollout.ignored)
+    for job, node in view.never_ready:
+        if rollout.completed_at is None:
+            is_watched = job.belongs_to not in view.updating  # its earlier version may have yet to prove the image
+        else:
+            is_watched = is_unproven(job, rollout)
+        if is_watched and node in rollout.instances:
+            entries.add(entry_of(job))
+            if rollout.has_passed or node in view.with_working_image:
+                ignored.add(entry_of(job))
+    return updated(rollout, never_ready=tuple(sorted(entries)), ignored=tuple(sorted(ignored)))
+
+
 def _follow_fallback(pool: Pool, rollout: TierRollout, view: RolloutView) -> TierRollout:
     """Give up the last good settings once the provider rejects them, as it does a deleted image."""
     known = {entry.until for tier in pool.status.tiers if tier.name == rollout.tier for entry in tier.backoff}
@@ -268,6 +293,52 @@ def _follow_suspect_zone(rollout: TierRollout, view: RolloutView) -> TierRollout
     return rollout
 
 
+def _follow_suspect_entry(rollout: TierRollout, view: RolloutView, now: float) -> TierRollout:
+    """Lift the halt if the entry fails on the old settings too. Once it has recovered, a failure has another cause."""
+    halt = rollout.halt
+    if halt is None or halt.suspect_entry is None:
+        return rollout
+    jobs = [job for job in view.jobs.values() if entry_of(job) == halt.suspect_entry]
+    on_old = (job for job in jobs if _is_old(job.status.node or "", rollout, view))
+    is_unready = any(has_stayed_unready(job, now) for job in on_old)
+    if is_unready or halt.suspect_entry in _entries_crashed_on_old(rollout, view):
+        return updated(rollout, halt=None, ignored=tuple(sorted({*rollout.ignored, halt.suspect_entry})))
+    if now >= (halt.at or 0.0) + PROOF_SECONDS and any(is_ready_since(job, now - PROOF_SECONDS) for job in jobs):
+        return updated(rollout, halt=updated(halt, suspect_entry=None))
+    return rollout
+
+
+def _is_old(name: str, rollout: TierRollout, view: RolloutView) -> bool:
+    node = view.instances.get(name)
+    if node is None or rollout.last_good is None or name in rollout.instances or name in rollout.abandoned:
+        return False
+    return name in view.outdated or has_image(node, image_in(rollout.last_good))
+
+
+def has_stayed_unready(job: Job, now: float) -> bool:
+    ready = conditions.find(job.status.conditions, "Ready")
+    if job.status.started_at is None or ready is None or ready.status != "False" or is_serving(job):
+        return False
+    return now >= max(job.status.started_at, ready.last_transition_time) + READY_TIMEOUT_SECONDS
+
+
+def _entries_crashed_on_old(rollout: TierRollout, view: RolloutView) -> set[str]:
+    entries = set()
+    for job, last in _relevant_crashes(rollout, view):
+        # A passive rollout lasts for months, and an occasional crash is what brings a job to the new image.
+        is_occasional = rollout.is_passive and last.ran_seconds >= EARLIER_CRASH_SECONDS
+        if _is_old(last.node, rollout, view) and not is_occasional:
+            entries.add(entry_of(job))
+    return entries
+
+
+def _relevant_crashes(rollout: TierRollout, view: RolloutView) -> Iterator[tuple[Job, LastExit]]:
+    for job, last in view.crashes:
+        is_recent = last.at >= rollout.since - EARLIER_CRASH_SECONDS
+        if is_recent and (rollout.completed_at is None or _is_first_try(job, rollout, view)):
+            yield job, last
+
+
 def _instances_in(zone: str, view: RolloutView) -> list[Node]:
     return [node for node in view.instances.values() if (node.spec.zone or "") == zone]
 
@@ -289,26 +360,29 @@ def _find_boot_timeout(node: Node, view: RolloutView) -> str | None:
 def _follow_crashes(rollout: TierRollout, view: RolloutView, _now: float) -> TierRollout:
     if rollout.last_good is None:
         return rollout
-    ignored = set(rollout.ignored)
-    for job, last in view.crashes:
-        if last.at < rollout.since - EARLIER_CRASH_SECONDS or last.node in rollout.abandoned:
+    ignored = {*rollout.ignored, *_entries_crashed_on_old(rollout, view)}
+    for job, last in _relevant_crashes(rollout, view):
+        if last.node not in rollout.instances or last.node in rollout.abandoned:
             continue
-        if rollout.completed_at is not None and not _is_first_try(job, rollout, view):
-            continue
-        if last.node not in rollout.instances:
-            # A passive rollout lasts for months, and an occasional crash is what brings a job to the new image.
-            is_occasional = rollout.is_passive and last.ran_seconds >= EARLIER_CRASH_SECONDS
-            if last.node in view.outdated and not is_occasional:
-                ignored.add(entry_of(job))
-        elif last.at <= (rollout.promoted_at or 0.0):
+        if last.at <= (rollout.promoted_at or 0.0):
             ignored.add(entry_of(job))
-        elif last.at >= rollout.since and entry_of(job) not in ignored:
+        elif last.at >= rollout.since and entry_of(job) not in ignored and _is_evidence(job, rollout):
             error = last.reason or f"{exit_status(last.code, last.signal)} after {format_duration(last.ran_seconds)}"
             message = f"{job.ref} crashed on {last.node}: {error}"
             if job.belongs_to in view.updating:
                 message += f", during an update of {job.belongs_to}, which may be the cause"
-            return updated(rollout, halt=TierHalt(reason="Failed", node=last.node, message=message))
+            halt = TierHalt(reason="Failed", node=last.node, message=message, suspect_entry=entry_of(job))
+            return updated(rollout, halt=halt)
     return updated(rollout, ignored=tuple(sorted(ignored)))
+
+
+def _is_evidence(job: Job, rollout: TierRollout) -> bool:
+    """A job that had never worked has to keep crashing, and does not count once it has recovered."""
+    if entry_of(job) not in rollout.never_ready:
+        return True
+    if is_serving(job):
+        return False
+    return job.status.consecutive_failures >= MIN_NEVER_READY_CRASHES or job.status.phase == "dropped"
 
 
 def _follow_rejections(rollout: TierRollout, view: RolloutView, _now: float) -> TierRollout:
@@ -363,7 +437,8 @@ def _follow_canary(rollout: TierRollout, view: RolloutView, now: float) -> TierR
         ready = conditions.find(job.status.conditions, "Ready")
         if ready is not None and now >= max(ready.last_transition_time, rollout.canary.since) + READY_TIMEOUT_SECONDS:
             message = f"{job.ref} did not stay ready on {job.status.node}: it {ready.message}"
-            return updated(rollout, halt=TierHalt(reason="TimedOut", node=job.status.node or "", message=message))
+            halt = TierHalt(reason="TimedOut", node=job.status.node or "", message=message, suspect_entry=entry_of(job))
+            return updated(rollout, halt=halt)
     passes_at = proven_at(rollout, view.jobs)
     if passes_at is None or now < passes_at:
         return rollout
@@ -416,7 +491,10 @@ def after_action(
     firsts = [job for job in moved if _needs_proof(job, rollout)]
     may_halt = rollout.completed_at is None or bool(firsts)
     if action.phase == "failed" and may_halt and (target := next(_new_targets(rollout, action, view), None)):
-        return _halted(rollout, TierHalt(reason="Stuck", node=target, message=action.message), view, now)
+        stuck = {entry_of(job) for job in moved if job.status.node not in rollout.instances} - set(rollout.ignored)
+        entry = stuck.pop() if len(stuck) == 1 else None
+        halt = TierHalt(reason="Stuck", node=target, message=action.message, suspect_entry=entry)
+        return _halted(rollout, halt, view, now)
     return _with_canary(rollout, firsts, now)
 
 

@@ -81,8 +81,11 @@ def _describe_halt(pool: Pool, rollout: TierRollout) -> str:
 def events(before: Sequence[TierRollout], after: Sequence[TierRollout]) -> Iterator[Event]:
     halts = {rollout.tier: rollout.halt for rollout in before}
     for rollout in after:
-        if rollout.halt is not None and rollout.halt.suspect_zone is None and rollout.halt != halts.get(rollout.tier):
-            yield Event("RolloutFailed", f"tier {rollout.tier}: {rollout.halt.message}", "Warning")
+        halt, previous = rollout.halt, halts.get(rollout.tier)
+        if halt is None or halt.suspect_zone is not None:
+            continue
+        if previous is None or previous.suspect_zone is not None or previous.at != halt.at:
+            yield Event("RolloutFailed", f"tier {rollout.tier}: {halt.message}", "Warning")
 
 
 def next_checks(rollouts: Sequence[TierRollout], view: RolloutView, now: float) -> Iterator[float]:

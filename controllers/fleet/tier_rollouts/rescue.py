@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from rmctl.controllers.fleet.tier_rollouts.progress import READY_TIMEOUT_SECONDS
+from rmctl.controllers.fleet.tier_rollouts.progress import has_stayed_unready
 from rmctl.controllers.fleet.tier_rollouts.view import RolloutView, is_pinned, rollouts_of
 from rmctl.controllers.scheduling.backlog import is_unschedulable
-from rmctl.controllers.workloads.disruption.policy import is_movable, is_serving
+from rmctl.controllers.workloads.disruption.policy import is_movable
 from rmctl.resources import conditions
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool
@@ -122,13 +122,9 @@ def _is_down_on(job: Job, nodes: list[str]) -> bool:
 
 def _has_stayed_down_on(job: Job, nodes: list[str], now: float) -> bool:
     """A halt may last for days, so a job has to be unready for as long as a canary, even if it was never ready."""
-    status, ready = job.status, conditions.find(job.status.conditions, "Ready")
     if _has_no_restart_left(job):
         return _is_down_on(job, nodes)
-    if status.node not in nodes or status.started_at is None or ready is None or is_serving(job):
-        return False
-    is_overdue = now >= max(status.started_at, ready.last_transition_time) + READY_TIMEOUT_SECONDS
-    return is_overdue and ready.status == "False" and is_movable(job, may_restart=True)
+    return job.status.node in nodes and has_stayed_unready(job, now) and is_movable(job, may_restart=True)
 
 
 def _has_no_restart_left(job: Job) -> bool:

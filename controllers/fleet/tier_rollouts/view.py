@@ -13,13 +13,16 @@ from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.scheduling.backlog import is_unschedulable
+from rmctl.controllers.workloads.disruption.policy import is_serving
+from rmctl.controllers.workloads.retry_rules import find_proof
+from rmctl.controllers.workloads.rollout.proof import ready_since
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.durations import HOUR
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, LastExit, Refusal
 from rmctl.resources.kinds.node import InstanceDescription, Node
 from rmctl.resources.kinds.pool import Pool, Tier
-from rmctl.resources.kinds.tier_rollout import LastGoodSettings, TierRollout
+from rmctl.resources.kinds.tier_rollout import PROVING_SECONDS, LastGoodSettings, TierRollout
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import ROLLOUT_HALTED
@@ -72,6 +75,11 @@ class RolloutView:
     """During a halt, the new instances without jobs, data, or any cordon but the halt's."""
     previous_settings: Mapping[str, LastGoodSettings] = field(default_factory=dict)
     """The `joinedSettings` of the tiers whose machine image has just changed."""
+    never_ready: Sequence[tuple[Job, str]] = ()
+    """The crashed and unready jobs that had not worked anywhere before, each with its instance."""
+    with_working_image: frozenset[str] = frozenset()
+    """If there are such jobs, the instances with a machine image on which some service is ready, and has been for five
+    minutes."""
 
 
 def _pool_in_rollout(tx: Tx, job: Job) -> list[Ref]:
@@ -150,7 +158,8 @@ def observe(pool: Pool, reader: FleetReader) -> RolloutView:
     view = RolloutView(
         supply, instances, frozenset(outdated), versions, crashes, jobs, pinned, empty, updating, arrivals, rejections
     )
-    return _with_halts(replace(view, previous_settings=previous_settings), pool, reader)
+    view = _with_never_ready(replace(view, previous_settings=previous_settings), pool, reader)
+    return _with_halts(view, pool, reader)
 
 
 def _previous_settings(pool: Pool, supply: Supply) -> Iterator[tuple[str, LastGoodSettings]]:
@@ -200,6 +209,31 @@ def _rejections(rollout: TierRollout, reader: FleetReader) -> Iterator[Rejection
                     yield Rejection(job, refusal)
 
 
+def _with_never_ready(view: RolloutView, pool: Pool, reader: FleetReader) -> RolloutView:
+    failing = [(job, job.status.node or "") for job in view.arrivals if job.status.started_at and not is_serving(job)]
+    failing += [(job, last.node) for job, last in view.crashes]
+    recorded = {entry for rollout in rollouts_of(pool) for entry in rollout.never_ready}
+    jobs = {job.uid: job for job, _ in failing}
+    uids = {uid for uid, job in jobs.items() if entry_of(job) in recorded or not _has_worked(job, reader)}
+    never_ready = [(job, node) for job, node in failing if job.uid in uids]
+    if not never_ready:
+        return view
+    images = {name: _machine_image(node.spec.instance) for name, node in view.instances.items() if node.spec.instance}
+    services = (job for job in reader.list_all(Job) if job.spec.pool == pool.name and is_active_service(job))
+    steady = (job for job in services if is_ready_since(job, reader.now - PROVING_SECONDS))
+    working = {images.get(job.status.node or "") for job in steady}
+    nodes = frozenset(name for name, image in images.items() if image in working)
+    return replace(view, never_ready=never_ready, with_working_image=nodes)
+
+
+def _has_worked(job: Job, reader: FleetReader) -> bool:
+    """A job without a probe is briefly ready before every crash, so it takes a minute, or a new entry's first move."""
+    proof = find_proof(job, reader)
+    if proof is None:
+        return job.status.moves_made > 0
+    return proof == "thisVersion"
+
+
 def _with_halts(view: RolloutView, pool: Pool, reader: FleetReader) -> RolloutView:
     names = [name for rollout in rollouts_of(pool) if rollout.halt is not None for name in rollout.instances]
     if not names:
@@ -234,6 +268,11 @@ def is_pinned(job: Job) -> bool:
 
 def is_active_service(job: Job) -> bool:
     return job.spec.active and not (job.deleting or job.spec.runs_to_completion or job.spec.node_service)
+
+
+def is_ready_since(job: Job, time: float) -> bool:
+    since = ready_since(job.status)
+    return is_serving(job) and since is not None and since <= time
 
 
 def is_unproven(job: Job, rollout: TierRollout) -> bool:

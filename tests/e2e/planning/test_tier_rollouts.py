@@ -832,3 +832,119 @@ def test_enabling_outdated_after_the_change_still_begins_with_a_canary(stage: St
     change_the_image_without_outdated(stage)
     stage.apply(disruption={"improve": ["outdated"]})
     assert [(rollout.phase, rollout.completed_at) for rollout in stage.state.rollouts] == [("canary", None)]
+
+
+# A missing source says nothing about an image
+
+EVENT = "job/event/primary/web"
+RETRY = {"afterRestartLimit": "retry"}
+
+
+def schedule_an_event(stage: Stage, *, proof: str) -> None:
+    """Return when the event has started on the new image. `proof` is where a channel has been ready on that image."""
+    names = ("first", "cloud") if proof == "another tier" else ("cloud",)
+
+    def set_image(image: str) -> None:
+        stage.apply(tiers=[tier(name, image, maxNodes=2) for name in names])
+
+    stage.lifetime = lambda _image, _job: None
+    set_image(GOOD)
+    stage.run("channel")
+    start = int(stage.fleet.clock.time) + 1200
+    stage.run("event", requirements=RETRY, startDateTime=rfc3339(start), endDateTime=rfc3339(start + 2 * HOUR))
+    if not proof:
+        stage.fleet.delete("bundle/channel")
+        stage.play(750, step=750)
+    set_image(BAD)
+    stage.play(60)
+    if proof == "another tier":
+        stage.run("filler")
+    stage.play(start - stage.fleet.clock.time - 1, step=(start - stage.fleet.clock.time - 1) / 8)
+    stage.fleet.becomes_ready = False
+    stage.play(5, step=5)
+    assert (images_of(stage, "event"), stage.fleet.get(EVENT).status.tier) == ({BAD}, "cloud")
+
+
+@pytest.mark.parametrize(
+    ("proof", "lifetime", "late_seconds"),
+    [
+        ("its tier", 0, 300),
+        ("", 0, 30),
+        pytest.param("another tier", 0, 300, marks=NIGHT),
+        pytest.param("its tier", None, 900, marks=NIGHT),
+    ],
+)
+def test_an_event_whose_feed_is_late_keeps_its_instance_and_halts_nothing(
+    stage: Stage, proof: str, lifetime: float | None, late_seconds: float
+) -> None:
+    schedule_an_event(stage, proof=proof)
+    launches = len(stage.fleet.cloud.instances)
+    stage.lifetime = lambda _image, job: lifetime if "event" in job else None
+    stage.play(late_seconds, step=late_seconds / 10, until=lambda: stage.stall)
+    stage.lifetime = lambda _image, _job: None
+    stage.fleet.becomes_ready = True
+    if lifetime is None:
+        status = stage.fleet.get(EVENT).status
+        stage.fleet.agents[status.node].report(status.instance_id, state="ready", ready_at=stage.fleet.clock.time)
+    stage.play(800, step=100, until=lambda: stage.stall)
+    assert stage.stall is None
+    assert stage.fleet.is_running()
+    assert len(stage.fleet.cloud.instances) == launches
+
+
+def test_an_event_that_keeps_crashing_leaves_an_image_on_which_nothing_has_been_ready(stage: Stage) -> None:
+    schedule_an_event(stage, proof="")
+    stage.fleet.becomes_ready = True
+    stage.lifetime = lambda image, _job: 0 if image == BAD else None
+    stage.play(240)
+    assert stage.fleet.is_running()
+    assert images_of(stage, "event") == {GOOD}
+    assert stage.stall[0] == "RolloutFailed"
+
+
+def halt_for_a_channel(stage: Stage, *, is_passive: bool = False) -> None:
+    if is_passive:
+        change_the_image_without_outdated(stage)
+        evict_web(stage)
+    else:
+        stage.run("web", requirements=RETRY)
+        stage.set_tier(BAD)
+    stage.play(200, until=lambda: stage.stall)
+    assert stage.stall[0] == "RolloutFailed"
+
+
+@pytest.mark.parametrize("is_passive", [False, pytest.param(True, marks=NIGHT)])
+def test_a_halt_is_lifted_if_the_job_crashes_on_the_old_image_too(stage: Stage, is_passive: bool) -> None:
+    halt_for_a_channel(stage, is_passive=is_passive)
+    stage.lifetime = lambda _image, _job: 0
+    stage.play(90)
+    assert stage.stall is None
+    stage.lifetime = lambda _image, _job: None
+    stage.play(2 * HOUR, step=120, until=stage.is_complete)
+    assert (stage.is_complete(), stage.stall, stage.state.closed) == (True, None, ())
+
+
+def test_a_halt_outlasts_a_crash_of_a_job_that_had_recovered_on_the_old_image(stage: Stage) -> None:
+    halt_for_a_channel(stage)
+    stage.play(150, step=30)
+    stage.lifetime = lambda _image, _job: 0
+    stage.play(45)
+    assert stage.stall[0] == "RolloutFailed"
+    with stage.fleet.store.read() as tx:
+        alerts = [event for event in events.list_for(tx, ref_of(POOL), limit=100) if event.type == "RolloutFailed"]
+    assert [event.count for event in alerts] == [1]
+
+
+@NIGHT
+def test_a_halt_is_lifted_if_the_job_is_unready_on_the_old_image_too(stage: Stage) -> None:
+    stage.lifetime = lambda _image, _job: None
+    stage.run("web")
+    stage.set_tier(BAD)
+    stage.play(100, until=lambda: stage.state.rollouts[0].canary)
+    stage.fleet.becomes_ready = False
+    status = stage.fleet.get("job/web/primary/web").status
+    stage.fleet.agents[status.node].report(status.instance_id, ready=False)
+    stage.play(720, step=60)
+    assert (images_of(stage, "web"), stage.stall[0]) == ({GOOD}, "RolloutFailed")
+    stage.play(600, step=60)
+    assert stage.state.rollouts[0].halt is None
