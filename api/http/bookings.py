@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from rmctl.api.http.services import Caller
 from rmctl.resources.instants import earliest
+from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.reservation import Reservation, ReservationStatus
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.workload import BookingRow
@@ -29,6 +30,9 @@ def list_bookings(tx: Tx, caller: Caller, now: float | None = None) -> list[Book
             end=node.status.drain_until,
         )
         if drain["start"] is not None:
+            stored = None if caller.is_limited else resources.by_name(tx, Drain, node.name)
+            if stored is not None and stored.spec.reason:
+                drain["reason"] = stored.spec.reason
             rows.append(drain)
         for booked in ledger.list_allocations(tx, node=node.name):
             kind, name, project = booked.owner

@@ -33,6 +33,10 @@ MAX_EVENTS = 20
 MAX_EFFECTS = 10
 OUTPUT_GUTTER = "| "
 """The server's prefix for a line of program output, which is shown verbatim."""
+VERBATIM_FACTS = ("Reason",)
+VERBATIM_TABLES = ("failed-tasks", "files")
+VERBATIM_TEXTS = ("drill",)
+"""The facts and sections that hold a user's own text, in which times and commands are not adapted to the reader."""
 LONG_ID = re.compile(r"\b([0-9a-f]{12})[0-9a-f]{28}\b|(?<=\brun )([0-9a-f]{8})-[0-9a-f-]{27}\b")
 """Matches a commit hash or a run ID, and captures its short form."""
 
@@ -156,7 +160,10 @@ def _print_resource(session: Session, target: Target, summary: Summary, report: 
     generation = f"{meta.get('generation', 0)}, observed {status(document).get('observedGeneration', 0)}"
     out(safe(first_line(summary)))
     out()
-    facts = [{**fact, "text": session.for_reader(fact["text"])} for fact in report.get("facts") or summary.facts]
+    facts = [
+        fact if fact["label"] in VERBATIM_FACTS else {**fact, "text": session.for_reader(fact["text"])}
+        for fact in report.get("facts") or summary.facts
+    ]
     out_lines(grid(_pairs(facts) or [("Generation", generation)]))
     _section("Labels", [safe(f"{key}={value}") for key, value in sorted((meta.get("labels") or {}).items())])
     _print_sections(session, [section for section in details if section["id"] != "children"])
@@ -207,15 +214,17 @@ def _condition_cells(condition: Document, clock: ReferenceClock) -> tuple[str, .
 
 def _print_sections(session: Session, sections: Iterable[Document]) -> None:
     for section in sections:
-        lines = _aligned([_for_reader(session, row) for row in section.get("rows") or ()])
-        scoped = [line if line.startswith(OUTPUT_GUTTER) else session.scope_commands(line) for line in lines]
-        _section(safe(section.get("title", "")), scoped)
+        rows = [_for_reader(session, row, section.get("id", "")) for row in section.get("rows") or ()]
+        _section(safe(section.get("title", "")), _aligned(rows))
 
 
-def _for_reader(session: Session, row: Any) -> Any:
+def _for_reader(session: Session, row: Any, section: str) -> Any:
+    def adapt(text: Any) -> str:
+        return session.scope_commands(session.for_reader(str(text)))
+
     if isinstance(row, list):
-        return [session.for_reader(str(cell)) for cell in row]
-    return row if str(row).startswith(OUTPUT_GUTTER) else session.for_reader(str(row))
+        return row if section in VERBATIM_TABLES else list(map(adapt, row))
+    return row if section in VERBATIM_TEXTS or str(row).startswith(OUTPUT_GUTTER) else adapt(row)
 
 
 def _section(heading: str, escaped_lines: Sequence[str]) -> None:

@@ -78,4 +78,4 @@ def _booking_cells(row: BookingRow) -> list[str]:
     name = "(maintenance)" if row["kind"] == "drain" else row["name"]
     times = (local_time(at) if at else "" for at in (row["start"], row["end"]))
     cells = [cell or "-" for cell in (row["project"], name, row["pool"], row["node"], str(row["gpus"]), *times)]
-    return [*cells, with_local_times(describe_booking(row))]
+    return [*cells, row.get("reason") or with_local_times(describe_booking(row))]

@@ -120,9 +120,21 @@ def describe_short_share(request: Request, fleet: FleetView) -> str | None:
 
 
 def is_closed_by_drain(request: Request, fleet: FleetView) -> bool:
-    """Return True if the job would fit on a node that is in maintenance."""
-    drained = (node for node in fleet.pool(request.pool) if DRAINING in node.no_schedule)
-    return any(may_host_with_devices(request, replace(node, no_schedule=(), drain_at=None)) for node in drained)
+    """Return True if the job would fit on a node that is in maintenance, whoever has booked it."""
+    return any(_is_closed_by_drain(request, node) for node in fleet.pool(request.pool))
+
+
+def is_reservation_closed_by_drain(request: Request, fleet: FleetView) -> bool:
+    """Return True if the job would fit on a node of its active reservation that is in maintenance."""
+    nodes = (fleet.node(share.node.name) for share in reserved_shares(request, fleet))
+    return any(node is not None and _is_closed_by_drain(request, node) for node in nodes)
+
+
+def _is_closed_by_drain(request: Request, node: NodeView) -> bool:
+    if DRAINING not in node.no_schedule:
+        return False
+    jobs = {name: claim for name, claim in node.claims.items() if not claim.is_booking}
+    return may_host_with_devices(request, replace(node.with_claims(jobs), no_schedule=(), drain_at=None))
 
 
 def _find_reserved_for_others(request: Request, fleet: FleetView) -> str | None:

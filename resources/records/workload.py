@@ -110,6 +110,8 @@ class BookingRow(TypedDict):
     gpus: int
     start: float | None
     end: float | None
+    reason: NotRequired[str]
+    """Why the node is being drained, for a caller who may read the drain."""
     fault: NotRequired[str]
     """What has failed on the node, and what is still usable."""
     usableGpus: NotRequired[int]

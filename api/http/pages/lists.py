@@ -23,6 +23,7 @@ from rmctl.api.http.problems import bad_request
 from rmctl.controllers.fleet.status_index import SORT_KEY, StatusEntry, StatusSnapshot
 from rmctl.resources.kind import Kind
 from rmctl.resources.names import label_problem
+from rmctl.resources.reasons import QUEUED
 from rmctl.store.db.transaction import Tx
 
 DEFAULT_ROWS = 50
@@ -235,6 +236,8 @@ def _headline(kind: Kind, total: int, unsettled: Sequence[StatusEntry], now: flo
         return f"{problems:,} of {total:,} {kind.plural} {'needs' if problems == 1 else 'need'} attention."
     if changing := sum(line.health.is_unready and not line.is_finished for line in unsettled):
         return f"{changing:,} of {total:,} {kind.plural} {'is' if changing == 1 else 'are'} being updated."
+    if queued := sum(line.reason == QUEUED for line in unsettled):
+        return f"{queued:,} of {total:,} {kind.plural} {'is' if queued == 1 else 'are'} queued."
     return f"All {total:,} {kind.plural} are healthy." if total > 1 else f"The only {kind.name} is healthy."
 
 
@@ -257,7 +260,7 @@ def _columns(kind: Kind, params: ListParams) -> tuple[Column, ...]:
     titles = {
         "name": kind.name.replace("-", " ").capitalize(),
         "state": "State",
-        "since": "Duration",
+        "since": "Time in state" if kind.name == "reservation" else "Duration",  # a reservation has its own duration
         "where": "Location",
     }
     if presenter_class(kind.name).runs_instances:

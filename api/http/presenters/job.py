@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 
 from rmctl.api.http.presenters import (
     batch,
@@ -10,6 +11,7 @@ from rmctl.api.http.presenters import (
     history,
     image_files,
     machines,
+    maintenance,
     moves,
     node_data,
     node_selectors,
@@ -168,6 +170,11 @@ class JobPresenter(Presenter[Job]):
             return Findings(list(_evidence(tx, job, None)), (command("why", volume),))
         if steps := batch.next_steps(tx, job):
             return Findings([*batch.sections(tx, job), *_evidence(tx, job, None)], steps)
+        if plan is not None and (wait := maintenance.explain_wait(tx, job, self.title)):
+            # A queued job's suggestions concern the nodes that are still open. Otherwise, they would be to add a node.
+            plan = plan if plan.position else replace(plan, would_fit=())
+            position = Section("position", "Queue", (plan.position,) if plan.position else ())
+            return wait._replace(sections=[*wait.sections, position, *self._plan_sections(plan)])
         migration = moves.find_migration(tx, job)
         sections = [*(self._plan_sections(plan) if plan else ()), *_evidence(tx, job, migration)]
         if plan is not None and len(plan.nodes) > 1 and _is_unschedulable(job):

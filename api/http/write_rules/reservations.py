@@ -13,6 +13,7 @@ from rmctl.api.http.write_rules.references import References
 from rmctl.api.http.write_rules.selector_keys import warn_of_unknown_keys
 from rmctl.controllers.admission.gpu_selection import count_gpus
 from rmctl.controllers.scheduling.conversions import claim_of
+from rmctl.placement import Claim
 from rmctl.placement.deadline import deadline
 from rmctl.resources.durations import HOUR, format_duration
 from rmctl.resources.instants import earliest, rfc3339
@@ -201,9 +202,9 @@ def _check_entry(tx: Tx, ref: Ref, spec: BundleSpec, index: int, live: ManagedRe
             raise invalid([FieldError(f"spec.jobs[{index}].reservation", problem)], ref)
     if live is not None or not usable:
         return []
-    warnings = []
+    cuts = []
     bookings = [claim_of(booked) for each in held for booked in ledger.list_allocations(tx, uid=each.uid)]
-    for reservation in usable:
+    for reservation in _list_first_usable(usable, bookings, count_gpus(entry.requirements), tx.now):
         start, end = reservation.window(tx.now)
         if own := [booking for booking in bookings if booking.reservation == reservation.uid]:
             last = earliest(deadline(booking, bookings) for booking in own)
@@ -212,11 +213,25 @@ def _check_entry(tx: Tx, ref: Ref, spec: BundleSpec, index: int, live: ManagedRe
         if end is None or last is None or last >= max(start, tx.now) + (entry.time_limit_seconds or math.inf):
             continue
         subject = f"{reservation.ref} ends" if last <= end else f"{reservation.ref} and what directly follows it end"
-        warnings.append(
-            f"{subject} at {rfc3339(int(last))}; if the job depends on it, and other work is booked or "
-            "waiting for the node, it is stopped then"
-        )
-    return warnings
+        cuts.append((last, subject))
+    if not cuts:
+        return []
+    cut_at, subject = min(cuts)
+    outcome = "if the job depends on it, and other work is booked or waiting for the node, it is stopped then"
+    return [f"{subject} at {rfc3339(int(cut_at))}; {outcome}"]
+
+
+def _list_first_usable(
+    reservations: Sequence[Reservation], bookings: Sequence[Claim], gpus: float, now: float
+) -> list[Reservation]:
+    """Return the reservations that the job would enter: the first to begin, preferably confirmed and large enough."""
+    confirmed = {booking.reservation for booking in bookings}
+
+    def rank(each: Reservation) -> tuple[bool, bool, float]:
+        return each.uid not in confirmed, 0 < each.spec.gpus < gpus, max(each.window(now)[0], now)
+
+    best = min(map(rank, reservations))
+    return [each for each in reservations if rank(each) == best]
 
 
 def _is_final(entry: JobEntry) -> bool:

@@ -69,7 +69,7 @@ def _booking(row: BookingRow, caller: Caller) -> Booking:
     ref = Ref(row["kind"], row["name"] or row["node"], row["project"])
     booking = Booking(ref, row["start"], row["end"], state=describe_booking(row), has_fault="fault" in row)
     if row["kind"] == "drain":
-        return booking._replace(label="maintenance")
+        return booking._replace(label="maintenance", state=row.get("reason", ""))
     label = f"{ref.project}/{ref.name}" if ref.project else "another project"
     href = page_url(*ref) if ref.project and caller.can_access(ref.project) else ""
     return booking._replace(label=label, href=href, size=counted(row["gpus"], "GPU") if row["gpus"] else "")

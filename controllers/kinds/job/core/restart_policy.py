@@ -240,7 +240,10 @@ def _restart_or_fail(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool |
     is_exempt = rule.always_restarts_services and not spec.runs_to_completion
     is_exempt = is_exempt or (spec.requeues and end.exit.cause in REQUEUE_CAUSES)
     if spec.requirements.on_runtime_failure == "drop" and spec.active and not is_exempt:
-        return mark_failed(job, status, Verdict(reason="Dropped", message=f"{end.summary}; onRuntimeFailure is drop"))
+        policy = "onRuntimeFailure is drop"
+        if spec.runs_to_completion and end.exit.cause in REQUEUE_CAUSES:
+            policy = "it runs again only if submitted with --requeue (requeue: true)"
+        return mark_failed(job, status, Verdict(reason="Dropped", message=f"{end.summary}; {policy}"))
     if rule.counter is not None:
         status = restart_fields.increment(status, rule.counter)
     if not spec.active or spec.placing_stopped or not (rule.limited or rule.backoff):

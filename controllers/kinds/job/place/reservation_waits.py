@@ -13,7 +13,7 @@ from rmctl.controllers.scheduling.conversions import claim_of
 from rmctl.controllers.scheduling.loans import claim_inside
 from rmctl.controllers.scheduling.placement_requests import requests_of
 from rmctl.placement import Claim, PoolPolicy
-from rmctl.placement.explain.explanation import find_obstacle, is_closed_by_drain
+from rmctl.placement.explain.explanation import find_obstacle, is_closed_by_drain, is_reservation_closed_by_drain
 from rmctl.placement.request import project_of
 from rmctl.placement.reservations import find_short_share
 from rmctl.resources.instants import whole_milliseconds
@@ -98,6 +98,8 @@ def _find_closure(builder: DecisionBuilder, policy: PoolPolicy) -> ClosedBy | No
     if not (index.timed or index.irregular or is_draining):
         return None
     requests = requests_of(changed(builder.job, status=builder.status), fleet, builder.now)
+    if is_reservation_closed_by_drain(requests[0], fleet):
+        return "Maintenance"
     queue = builder.status.queue
     if queue is not None and queue.limit is not None:  # its own reservation may be what uses up the limit
         share = find_short_share(requests[0], fleet)

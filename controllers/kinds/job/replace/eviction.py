@@ -23,7 +23,7 @@ def leave_ended_reservation(builder: DecisionBuilder) -> DecisionBuilder:
     reservation = builder.status.reservation
     is_on_time = reservation is None or reservation.until in (allocation.ends_at, deadline_of(builder, allocation))
     end = "has ended" if is_on_time else "was preempted"
-    reason = f"its reservation {end}, so it is leaving {allocation.node}"
+    reason = f"its reservation on {allocation.node} {end}"
     preempted = exits.unreported(builder, allocation.node, "preempted", reason)
     return gate.end_instance(builder, Request("eviction"), successor=preempted).builder
 

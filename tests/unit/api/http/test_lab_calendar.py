@@ -19,6 +19,7 @@ from rmctl.cli.main import main
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.planning.explanation import explain
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.permitted_commands import SHARED_KINDS, for_member
 from tests.support.array_fleet import array_fleet
 from tests.support.cli_runs import CliResult
@@ -31,6 +32,7 @@ pytestmark = pytest.mark.slow
 CALLERS = {"ana": ANA, "ben": BEN, "root": ADMIN}
 OSLO = "CET-1CEST,M3.5.0,M10.5.0/3"
 UTC_TIME = re.compile(r"\d\dT\d\d:\d\d:\d\d(\.\d+)?Z|UTC")
+OWN_TEXT = "kernel of 2027-01-05T09:00:00Z, see `rmctl drain x`"
 
 
 class Lab(NamedTuple):
@@ -191,3 +193,84 @@ def test_messages_are_reworded_for_a_member(message: str, expected: str) -> None
 
 def test_the_client_knows_which_fleet_kinds_a_member_may_read() -> None:
     assert set(SHARED_KINDS) == set(projects.SHARED_KINDS)
+
+
+@pytest.mark.parametrize("is_overrun", [False, True])
+def test_a_job_that_waits_for_maintenance_says_so(lab: Lab, is_overrun: bool) -> None:
+    """Only ana has a booking."""
+    for node in ("n1", "n2"):
+        window = {"startAt": later(lab.stage, 10), "endAt": later(lab.stage, 100), "whenEmpty": "keep"}
+        lab.stage.fleet.write(lambda tx, node=node, window=window: drains.request(tx, node, window))
+    lab.stage.fleet.advance(20, step=10)
+    for who in ("ana", "ben"):
+        lab.stage.submit(f"user--{who}/a", 1, **LONG)
+    lab.stage.fleet.advance(120 if is_overrun else 10, step=10)
+    state = "is still in maintenance, which was to end at" if is_overrun else "is in maintenance until"
+    for who in ("ana", "ben"):
+        assert lab.run(who, "squeue", "-h", "-u", who, "-o", "%r").out == "Maintenance\n"
+        why = lab.run(who, "why", "job/a/primary/j").out
+        assert why.startswith("job/a/primary/j is waiting for maintenance to end.")
+        assert re.search(rf"n1 +{state} [-0-9]+ [0-9:]+ CES?T", why)
+        assert re.search(r"Next: .*fleet administrator.*uncordon n1", why)
+        assert not re.search("edit bundle|makeRoom|node join", why)
+
+
+def test_a_job_gets_one_warning_about_its_holders_bookings(lab: Lab) -> None:
+    end = lab.stage.get("reservation", "user--cy/idle").status.start + 4 * HOUR
+    for name, hours in (("tomorrow", 20), ("second", 5), ("first", 4)):
+        start = rfc3339(int(end) + (hours - 4) * HOUR)
+        book(lab.stage, 1, f"user--ben/{name}", BEN, start=start)
+    (warning,) = apply(
+        lab.stage, "bundle", "user--ben/b", a_gpu_bundle(1, **LONG | {"seconds": 30 * HOUR}), BEN
+    ).splitlines()
+    assert warning.startswith(f"reservation/first and what directly follows it end at {rfc3339(int(end) + 2 * HOUR)};")
+
+
+def test_the_calendar_page_admits_a_queued_booking(lab: Lab) -> None:
+    lab.stage.delete("user--ana/r", "reservation")
+    book(lab.stage, name="user--ben/more", caller=BEN, durationSeconds=2 * HOUR)
+    page = lab.page("root", "/ui/reservations")
+    assert "1 of 2 reservations is queued." in page
+    assert "Time in state" in page
+    assert ">Duration<" not in page
+
+
+def test_the_calendars_show_the_reason_for_maintenance_to_those_who_may_read_the_drain(lab: Lab) -> None:
+    lab.stage.fleet.write(
+        lambda tx: drains.request(tx, "n1", {"startAt": later(lab.stage, 9 * HOUR), "reason": OWN_TEXT})
+    )
+    lab.stage.fleet.advance(2)
+    for who in ("root", "ben"):
+        may_read = lab.run(who, "get", "drain/n1").code == 0
+        assert may_read == (who == "root")
+        assert (OWN_TEXT in lab.run(who, "get", "reservations", "-A").out) == may_read
+        assert ("kernel" in lab.page(who, "/ui/reservations")) == may_read
+    assert OWN_TEXT in lab.run("root", "describe", "drain/n1").out
+
+
+def test_describe_and_why_leave_a_members_own_text_alone(lab: Lab) -> None:
+    lab.stage.fleet.hold_tasks()
+    array = a_gpu_bundle(1, tasks={"parameters": {"note": [OWN_TEXT]}}, command=["echo", OWN_TEXT], **LONG)
+    apply(lab.stage, "bundle", "user--ana/a", array, ANA)
+    assert lab.run("ana", "annotate", "bundle/a", f"note={OWN_TEXT}").code == 0
+    lab.stage.fleet.advance(2)
+    lab.stage.fleet.finish(0, 1, output=OWN_TEXT.encode())
+    lab.stage.fleet.advance(2)
+    texts = [
+        lab.run("ana", *verb, target).out
+        for verb in (("why",), ("describe", "--effective"))
+        for target in ("job/a/primary/j", "bundle/a")
+    ]
+    assert f"note={OWN_TEXT}" in texts[0]
+    assert f"| {OWN_TEXT}" in texts[0]
+    assert [line for text in texts for line in text.splitlines() if "kernel" in line and OWN_TEXT not in line] == []
+
+
+def test_a_job_that_its_bookings_end_has_stopped_names_requeue(lab: Lab) -> None:
+    lab.stage.submit("user--cy/rival", 4, **LONG)
+    lab.stage.submit("user--ana/a", 3, reservation="r", **LONG)
+    lab.stage.submit("user--ben/next", 3, **LONG)
+    lab.stage.fleet.advance(2 * HOUR, step=600)
+    why = lab.run("ana", "why", "job/a/primary/j").out
+    assert "its reservation on n1 has ended; it runs again only if submitted with --requeue" in why
+    assert "onRuntimeFailure" not in why

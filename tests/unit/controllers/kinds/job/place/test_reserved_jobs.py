@@ -149,7 +149,7 @@ def test_job_is_stopped_and_rescheduled_when_its_reservation_ends() -> None:
     env.fleet.drop_claim(LAST.id)
     env.fleet.put_claim(claim_of(NEXT))
     decision = env.run()
-    assert [event.message for event in decision.events] == ["its reservation has ended, so it is leaving node-a"]
+    assert [event.message for event in decision.events] == ["its reservation on node-a has ended"]
     assert ("stop/1/1" in env.effects, env.job.status.phase) == (True, "stopping")
     assert env.run().events == ()
     node = env.fleet.node("node-a")
