@@ -102,10 +102,19 @@ class FleetReader(Reader):
         return ledger.list_allocations(self._tx, uid=uid, node=node, pool=pool)
 
     def claimed_milli(self, pool: str, unavailable: Collection[str]) -> int:
-        """Return the CPU claimed on the pool's nodes other than its `unavailable` ones, in thousandths of a vCPU."""
+        """Return the CPU claimed on the pool's nodes other than its `unavailable` ones, in thousandths of a vCPU.
+
+        A node counts with its peak, whereas the ledger adds up bookings that follow each other, and the jobs in them.
+        """
         usage = fleet_capacity.of_unavailable_nodes(self._tx) if unavailable else {}
         stranded = sum(usage[node]["vcpu"].claimed for node in unavailable if "vcpu" in usage.get(node, ()))
-        return ledger.rollup(self._tx, pool).get("vcpu", (0, 0))[1] - stranded
+        timed = (node for node in self.fleet().pool(pool) if node.timed and node.name not in unavailable)
+        excess = sum(
+            sum(claim.amounts.capacity_milli for claim in (*node.claims.values(), *node.awaited()))
+            - node.used.capacity_milli
+            for node in timed
+        )
+        return max(ledger.rollup(self._tx, pool).get("vcpu", (0, 0))[1] - stranded - excess, 0)
 
     def instances(self, *, uid: str | None = None, node: str | None = None) -> Sequence[Instance]:
         return nodes.list_instances(self._tx, uid=uid, node=node)

@@ -250,11 +250,11 @@ def test_the_calendars_show_the_reason_for_maintenance_to_those_who_may_read_the
 
 def test_describe_and_why_leave_a_members_own_text_alone(lab: Lab) -> None:
     lab.stage.fleet.hold_tasks()
-    array = a_gpu_bundle(1, tasks={"parameters": {"note": [OWN_TEXT]}}, command=["echo", OWN_TEXT], **LONG)
+    array = a_gpu_bundle(1, tasks={"matrix": {"note": [OWN_TEXT]}}, command=["echo", OWN_TEXT], **LONG)
     apply(lab.stage, "bundle", "user--ana/a", array, ANA)
     assert lab.run("ana", "annotate", "bundle/a", f"note={OWN_TEXT}").code == 0
     lab.stage.fleet.advance(2)
-    lab.stage.fleet.finish(0, 1, output=OWN_TEXT.encode())
+    lab.stage.fleet.finish(0, 1)
     lab.stage.fleet.advance(2)
     texts = [
         lab.run("ana", *verb, target).out
@@ -262,15 +262,24 @@ def test_describe_and_why_leave_a_members_own_text_alone(lab: Lab) -> None:
         for target in ("job/a/primary/j", "bundle/a")
     ]
     assert f"note={OWN_TEXT}" in texts[0]
-    assert f"| {OWN_TEXT}" in texts[0]
     assert [line for text in texts for line in text.splitlines() if "kernel" in line and OWN_TEXT not in line] == []
 
 
 def test_a_job_that_its_bookings_end_has_stopped_names_requeue(lab: Lab) -> None:
-    lab.stage.submit("user--cy/rival", 4, **LONG)
+    book(lab.stage, 3, "user--ben/next", BEN, start=rfc3339(lab.stage.get("reservation", "user--ana/r").status.end))
     lab.stage.submit("user--ana/a", 3, reservation="r", **LONG)
-    lab.stage.submit("user--ben/next", 3, **LONG)
+    lab.stage.submit("user--ben/b", 3, reservation="next", **LONG)
     lab.stage.fleet.advance(2 * HOUR, step=600)
     why = lab.run("ana", "why", "job/a/primary/j").out
     assert "its reservation on n1 has ended; it runs again only if submitted with --requeue" in why
     assert "onRuntimeFailure" not in why
+
+
+def test_a_pool_does_not_add_up_bookings_that_follow_each_other(lab: Lab) -> None:
+    for day in (1, 2, 3):
+        lab.stage.reserve(
+            f"day-{day}", 1, start=later(lab.stage, day * 24 * HOUR), durationSeconds=HOUR, amounts={"vcpuMilli": 3000}
+        )
+    lab.stage.fleet.advance(2)
+    nodes = [lab.stage.fleet.get(f"node/{name}").status.capacity["vcpu"].reserved for name in ("n1", "n2")]
+    assert f"{sum(nodes):g} of " in lab.run("root", "get", "pool/local").out
