@@ -76,7 +76,8 @@ def list_warnings(tx: Tx, kind: str, project: str | None) -> tuple[str, ...]:
     if not queue.any_in_bulk(tx, queued.name, project):
         return ()
     notice = f"a large apply is in progress: {queued.plural} shown as Unknown are still queued"
-    return (f"{notice}; run `rmctl reconcile {queued.name}/NAME` to start one now",)
+    reconcile = quoted("reconcile", f"{queued.name}/NAME")
+    return (f"{notice}; run {reconcile} to start one now",)
 
 
 def has_unreachable_server(tx: Tx) -> bool:
