@@ -207,7 +207,7 @@ PoolReason = (
 SparePoolReason = (
     Annotated[Literal["AtTarget"], HEALTHY]
     | Annotated[Literal["Provisioning"], CHANGING]
-    | Annotated[Literal["BackingOff"], BLOCKED]
+    | Annotated[Literal["BackingOff", "Silent"], BLOCKED]
     | Annotated[Literal["Underflow"], NEEDS_OPERATOR]
 )
 NodeReason = (

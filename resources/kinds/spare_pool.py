@@ -77,7 +77,9 @@ class SpareNode(Frozen):
     name: str
     """The name of the node."""
     ready: bool = False
-    """Whether the node's agent has connected."""
+    """Whether the node's agent has connected, and is responding."""
+    silent: bool = False
+    """Whether the node's agent has stopped responding."""
     warmth: float = 0
     """The fraction of the `warmFor` images that the node has pulled."""
     last_activity: Instant | None = None
@@ -101,7 +103,7 @@ class SparePoolStatus(Status):
     target: int = 0
     """The `targetCount` at the last reconcile."""
     effective: int = 0
-    """The number of spares that can receive a job, including those that are still launching."""
+    """The number of spares that can receive a job, including those that are still launching or are silent."""
     prospective: int = 0
     """The number of spares that are still launching."""
     warm: int = 0
@@ -130,9 +132,13 @@ class SparePoolStatus(Status):
     """The spec that was last applied to the spares."""
 
     @property
+    def silent(self) -> int:
+        return sum(node.silent for node in self.nodes)
+
+    @property
     def ready(self) -> int:
-        """The number of spares whose agents have connected."""
-        return self.effective - self.prospective
+        """The number of spares whose agents have connected, and are responding."""
+        return self.effective - self.prospective - self.silent
 
 
 class SparePool(ManagedResource[SparePoolSpec, SparePoolStatus]):

@@ -47,6 +47,8 @@ class SparePoolPresenter(Presenter[SparePool]):
 
     def _state(self, node: SpareNode) -> tuple[str, str]:
         """Return the spare's activity and warm-up progress, formatted for display."""
+        if node.silent:
+            return "silent", ""
         since = "" if node.last_activity is None else f" for {format_duration(int(self.now - node.last_activity))}"
         warmth = f"{node.warmth:.0%} warm" if node.ready and self.resource.spec.warm_for else ""
         return f"{'idle' if node.ready else 'launching'}{since}", warmth

@@ -95,7 +95,7 @@ def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision
     effective = [spare for spare in view.spares if spare.effective]
     excess = surplus(effective, spec.target_count, view.images)
     retained = [spare for spare in effective if spare not in excess]
-    provisioning = sum(not spare.ready for spare in retained)
+    provisioning = sum(not (spare.ready or spare.is_silent) for spare in retained)
     awaited = [seconds for spare in view.spares if (seconds := spare.seconds_to_await(now))]
     nodes = tuple(view.fleet.pool(spec.pool))
     count = min(spec.target_count - len(retained) - len(awaited), MAX_CONCURRENT_LAUNCHES - provisioning)
@@ -118,8 +118,8 @@ def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision
         names = (spare.node.name for spare in retained)
         uncovered = coverage.describe_uncovered(view.dependents, names, view.fleet, view.provisioner, now)
     status = updated(status, conditions=tuple(report.conditions(resource, status, obstacle, uncovered)))
-    counts = (status.target, status.effective, status.prospective)
-    changed = counts != (resource.status.target, resource.status.effective, resource.status.prospective)
+    counts = (status.target, status.effective, status.ready)
+    changed = counts != (resource.status.target, resource.status.effective, resource.status.ready)
     checks = (view.check_seconds, *((obstacle.until - now,) if obstacle is not None and obstacle.until else ()))
     return Decision(
         status,
@@ -204,7 +204,7 @@ def _track_spares(resource: SparePool, view: SparePoolView, now: float) -> Spare
 def _failed_launches(resource: SparePool, view: SparePoolView) -> list[str]:
     """Return the spares that were provisioning in the last reconcile and have since failed."""
     current = {spare.node.name: spare for spare in view.spares}
-    awaited = (spare.name for spare in resource.status.nodes if not spare.ready)
+    awaited = (spare.name for spare in resource.status.nodes if not (spare.ready or spare.silent))
     return [name for name in awaited if name not in current or _has_failed(current[name])]
 
 

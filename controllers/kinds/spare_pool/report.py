@@ -23,7 +23,11 @@ def nodes(
     """Return the spares sorted by name, including those being launched now."""
     existing = [
         SpareNode(
-            name=spare.node.name, ready=spare.ready, warmth=spare.warmth(images), last_activity=spare.last_activity
+            name=spare.node.name,
+            ready=spare.ready,
+            silent=spare.is_silent,
+            warmth=spare.warmth(images),
+            last_activity=spare.last_activity,
         )
         for spare in spares
     ]
@@ -35,6 +39,8 @@ def describe_counts(resource: SparePool, status: SparePoolStatus) -> str:
     parts = [f"{status.ready} of {counted(status.target, 'spare')}"]
     if status.prospective:
         parts.append(f"{status.prospective} provisioning")
+    if status.silent:
+        parts.append(f"{status.silent} silent")
     if resource.spec.warm_for and status.ready:
         parts.append(f"{status.warm} warm")
     return ", ".join(parts)
@@ -45,6 +51,8 @@ def conditions(
 ) -> Iterator[Condition]:
     ready, counts = status.ready, describe_counts(resource, status)
     message = f"has {counts}" + (f"; {obstacle.message}" if obstacle is not None else "")
+    if status.silent:
+        message += "; a silent spare is replaced once it is lost, which the pool's brake can delay"
     if uncovered:
         message += f"; {uncovered}"
     previous = resource.status.conditions
@@ -53,8 +61,7 @@ def conditions(
         if find(previous, "Underflow") is not None:
             yield condition("Underflow", False, "AtTarget", counts)
     else:
-        backs_off = obstacle is not None and not obstacle.stalled
-        reason: SparePoolReason = "BackingOff" if backs_off else "Underflow" if obstacle is not None else "Provisioning"
+        reason = _shortfall_reason(status, obstacle)
         yield condition("Ready", False, reason, message)
         if obstacle is None:
             yield condition("Underflow", True, reason, counts)
@@ -76,6 +83,12 @@ def conditions(
         )
     elif find(previous, "Flapping") is not None:
         yield condition("Flapping", False, "Quiet", "the number of spares is stable")
+
+
+def _shortfall_reason(status: SparePoolStatus, obstacle: LaunchObstacle | None) -> SparePoolReason:
+    if obstacle is not None:
+        return "Underflow" if obstacle.stalled else "BackingOff"
+    return "Silent" if status.silent else "Provisioning"
 
 
 def deleting(awaited: Sequence[ObservedSpare]) -> tuple[Condition, ...]:

@@ -10,7 +10,6 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.spare_pool import warmth
 from rmctl.resources.records.allocation import DRAINING
 
-READY_PHASES = ("running", "silent")
 PROVISIONING_PHASES = ("prospective", "booting")
 START_SECONDS = 10.0
 """How long the replacement of a taken spare waits for the start, since a rejected start gives the spare back."""
@@ -52,8 +51,11 @@ class ObservedSpare:
 
     @property
     def ready(self) -> bool:
-        """True if its agent has connected. A silent spare counts until it is lost."""
-        return self.node.status.phase in READY_PHASES
+        return self.node.status.phase == "running"
+
+    @property
+    def is_silent(self) -> bool:
+        return self.node.status.phase == "silent"
 
     @property
     def ending(self) -> bool:
@@ -61,16 +63,22 @@ class ObservedSpare:
 
     @property
     def effective(self) -> bool:
-        """True if a job could use it now, or once it has booted."""
+        """True if a job could use it now, or once it has booted or responds again.
+
+        A silent spare is not replaced until it is lost. If the brake delays that, the fault may be on the server's
+        side, where no replacement could join.
+        """
         is_booting = self.is_managed and self.node.status.phase in PROVISIONING_PHASES
-        return not (self.consumed or self.ending or self.block_reasons - {"unreachable"}) and (self.ready or is_booting)
+        if self.consumed or self.ending or self.block_reasons - {"unreachable"}:
+            return False
+        return self.ready or self.is_silent or is_booting
 
     @property
     def last_activity(self) -> float:
         return self.node.status.idle_since or self.node.created_at
 
     def warmth(self, images: Collection[str]) -> float:
-        """Return the fraction of `images` that the node has, or 0 if it has not booted."""
+        """Return the fraction of `images` that the node has, or 0 if it is not ready."""
         return warmth(self.node.status.images, images) if self.ready else 0.0
 
 
