@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.changes import PassTurn, Release, Reserve, TakeSlot
-from rmctl.controllers.kinds.job.core import exits, instances
+from rmctl.controllers.kinds.job.core import exits, instances, spare_crashes
 from rmctl.controllers.kinds.job.core.conversions import (
     allocation_for,
     gpu_index,
@@ -253,10 +253,19 @@ def _candidate(builder: DecisionBuilder) -> scheduling.Candidate:
         return scheduling.Candidate(builder)
     target = migration.spec.target_node_id
     overrides = builder.job.spec.override_reservation
-    fields = {"override_reservation": overrides or migration.spec.override_reservation, "spare": "any"}
-    is_leaving = is_draining_node(builder, move_record.current_move(builder).source_node)
-    is_free = is_leaving and not _has_fixed_target(migration)
+    source = move_record.current_move(builder).source_node
+    spare = "prefer" if target is None and _would_prefer_spare_after_eviction(builder, source) else "any"
+    fields = {"override_reservation": overrides or migration.spec.override_reservation, "spare": spare}
+    is_free = is_draining_node(builder, source) and not _has_fixed_target(migration)
     return scheduling.Candidate(builder, target, fields if is_free else {**fields, "pin": target})
+
+
+def _would_prefer_spare_after_eviction(builder: DecisionBuilder, source: str) -> bool:
+    """A new instance may boot too late for a forced drain's deadline, and the job would then take the spare anyway."""
+    drain = builder.view.drains.get(source)
+    if drain is None or not drain.spec.force or spare_crashes.explain_avoidance(builder) is not None:
+        return False
+    return builder.job.spec.requirements.on_runtime_failure == "preferSpare"
 
 
 def _has_fixed_target(migration: Migration) -> bool:
