@@ -31,6 +31,7 @@ from rmctl.placement.result import (
 )
 from rmctl.placement.unknown_keys import unknown_key_clause
 from rmctl.placement.wording import no_node_fits, outside_tiers
+from rmctl.placement.zones import is_last_resort
 
 Seed = int | str | None
 UNKNOWN_TIER = TierPolicy(name="")
@@ -239,8 +240,10 @@ class Cascade:
     def _find_in_tiers(self, *, compliant: bool) -> Iterator[Placed | Provision]:
         """Yield the options in tier order: each tier's best existing node, and then the instance that it could launch.
 
-        A tier's new instance is omitted if its best existing node violates no resilience flags.
+        A tier's new instance is omitted if its best existing node violates no resilience flags. Launches into avoided
+        zones come after all other options.
         """
+        last_resorts: list[Provision] = []
         for tier in self.policy.tiers:
             best = self.finder.best(tier, compliant=compliant)
             if best is not None:
@@ -250,8 +253,15 @@ class Cascade:
             machine = self.finder.machine(tier) if tier.elastic else None
             if not isinstance(machine, NewMachine) or (compliant and machine.violated):
                 continue
-            if not self._is_undercut(machine, tier):
-                yield Provision(tier.name, machine.shape, machine.zones, machine.violated)
+            provision = Provision(tier.name, machine.shape, machine.zones, machine.violated)
+            if self._is_last_resort(machine, tier):
+                last_resorts.append(provision)
+            elif not self._is_undercut(machine, tier):
+                yield provision
+        yield from last_resorts
+
+    def _is_last_resort(self, machine: NewMachine, tier: TierPolicy) -> bool:
+        return bool(tier.avoided_zones) and is_last_resort(machine.zones, tier, self.fleet.pool(self.request.pool))
 
     def _is_undercut(self, machine: NewMachine, tier: TierPolicy) -> bool:
         """Return True if this tier can offer only a fallback instance type, and a later tier offers a cheaper type.
@@ -261,8 +271,11 @@ class Cascade:
         if not (tier.by_price and machine.is_substitute):
             return False
         later_tiers = self.policy.tiers[self.policy.tiers.index(tier) + 1 :]
-        offers = (self.finder.machine(later) for later in later_tiers if later.elastic)
-        return any(isinstance(offer, NewMachine) and machine.is_undercut_by(offer) for offer in offers)
+        offers = ((self.finder.machine(later), later) for later in later_tiers if later.elastic)
+        return any(
+            isinstance(offer, NewMachine) and machine.is_undercut_by(offer) and not self._is_last_resort(offer, later)
+            for offer, later in offers
+        )
 
     def _give_second_chance(self, *, compliant: bool) -> Placed | None:
         """Try the excluded nodes that the request lists in `second_chance`, and return None if none of them fits.

@@ -24,7 +24,7 @@ def choose_zone(
     staying = [node for node in nodes if TERMINATING not in node.no_schedule]
     if tier.reserved:  # a capacity reservation is in one zone, which its instances reveal
         joined = Counter(node.zone for node in staying if node.tier == tier.name and node.booted)
-        return (max(zones, key=joined.__getitem__),)
+        return (max(zones, key=lambda zone: (joined[zone], zone not in tier.avoided_zones)),)
     spares = Counter(node.zone for node in staying if is_spare and node.unconsumed_spare and not node.no_schedule)
     in_tier = Counter(node.zone for node in staying if node.tier == tier.name)
     in_pool = Counter(node.zone for node in staying)
@@ -33,6 +33,12 @@ def choose_zone(
         return zone not in peer_zones, spares[zone], in_tier[zone], in_pool[zone]
 
     return (min(without_avoided(zones, tier), key=rank),)
+
+
+def is_last_resort(zones: Sequence[str], tier: TierPolicy, nodes: Iterable[NodeView]) -> bool:
+    """Return True if the launch would go to an avoided zone, so that the later tiers must be tried first."""
+    candidates = choose_zone(zones, tier, nodes) if tier.reserved and tier.avoided_zones else zones
+    return bool(candidates) and tier.avoided_zones.issuperset(candidates)
 
 
 def without_avoided(zones: Sequence[str], tier: TierPolicy) -> tuple[str, ...]:

@@ -51,9 +51,9 @@ def _disproves(node: Node, avoided: AvoidedZone) -> bool:
 
 
 def describe(pool: Pool, avoided: Sequence[AvoidedZone], supply: Supply) -> Iterator[str]:
-    """Yield a clause for each zone to which some tier has an alternative."""
-    choices = [set(supply.zones(tier, tier.launch_locations)) for tier in pool.spec.tiers] if avoided else []
-    names = {each.zone for each in avoided}
+    """Yield a clause for each of the tiers' zones that is avoided, provided that they have another."""
+    zones = {zone for tier in pool.spec.tiers if avoided for zone in supply.zones(tier, tier.launch_locations)}
+    has_alternative = bool(zones - {each.zone for each in avoided})
     for each in avoided:
-        if any(each.zone in zones and zones - names for zones in choices):
+        if has_alternative and each.zone in zones:
             yield f"launches avoid {each.zone}, {CAUSES[each.reason]}"

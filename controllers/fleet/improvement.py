@@ -367,7 +367,7 @@ def _record(
         started = () if state.current else (Event("ImprovementStarted", message),)
         return updated(state, current=action, started=state.started + len(started)), started
     count = {"done": 0, "failed": failures.get(action.reason, 0) + 1}.get(action.phase, failures.get(action.reason))
-    if action.is_refused or action.reason == "outdated":
+    if action.is_refused or action.reason == "outdated" or _has_failed_in_zone(action, state.current):
         count = None if action.reason == "outdated" else failures.get(action.reason)
     failures = {reason: number for reason, number in {**failures, action.reason: count}.items() if number}
     history = (updated(action, moves=()), *history)[:MAX_HISTORY]
@@ -377,3 +377,9 @@ def _record(
         "cancelled": Event("ImprovementCancelled", message),
     }
     return updated(state, current=None, history=history, failures=failures), (events[action.phase],)
+
+
+def _has_failed_in_zone(action: Action, before: Action | None) -> bool:
+    """A launch that never joins makes the pool avoid its zone, which limits the retries without a suspension."""
+    was_launching = before is not None and before.phase == "launching"
+    return action.phase == "failed" and was_launching and action.launch is not None and bool(action.launch.zone)

@@ -67,12 +67,21 @@ class Provisioner:
         policy = policy_of(pool.spec, self.scheduling, archived=pool.deleting, supply=supply)
         if pool.status.join_backoffs:
             policy = replace(policy, tiers=tuple(join_backoff.restrict(tier, pool) for tier in policy.tiers))
-        if avoided := _zones_to_avoid(self.pool, self.supply):
+        if avoided := self.avoided_zones:
             policy = replace(policy, tiers=tuple(replace(tier, avoided_zones=avoided) for tier in policy.tiers))
         if self.closed:
             tiers = (replace(tier, closed=tier.closed or self.closed.get(tier.name, "")) for tier in policy.tiers)
             policy = replace(policy, tiers=tuple(tiers))
         object.__setattr__(self, "policy", policy)
+
+    @property
+    def avoided_zones(self) -> frozenset[str]:
+        """A job leaves a launch that has timed out before the pool has recorded the zone, so the backoffs count too."""
+        zones = {each.zone for each in self.pool.status.avoided_zones}
+        for entry in self.supply.launch_backoffs:
+            if entry.code == BOOT_TIMEOUT and (tier := self.pool.spec.tier(entry.tier)) is not None:
+                zones.add(self.supply.zone_of(tier, entry.place))
+        return frozenset(zones - {""})
 
     def for_job(self, job: Job, status: JobStatus, now: float) -> Provisioner:
         """Return a copy that applies the launch limits resulting from this job's earlier instances."""
@@ -212,15 +221,6 @@ class Provisioner:
             idle = was_spare and node.booted and all(claim.service for claim in node.claims.values())
             if idle and node.name not in request.excluded and request.images & spare.images <= node.images:
                 yield Alternative(node.name, f"{node.name} is an idle former spare, and using it saves a launch")
-
-
-def _zones_to_avoid(pool: Pool, supply: Supply) -> frozenset[str]:
-    """A job leaves a launch that has timed out before the pool has recorded the zone, so the backoffs count too."""
-    zones = {each.zone for each in pool.status.avoided_zones}
-    for entry in supply.launch_backoffs:
-        if entry.code == BOOT_TIMEOUT and (tier := pool.spec.tier(entry.tier)) is not None:
-            zones.add(supply.zone_of(tier, entry.place))
-    return frozenset(zones)
 
 
 def node_name(tier: str, identity: str) -> str:

@@ -62,9 +62,9 @@ class ReconcileRoutes(RouteGroup):
 
 def reconcile_now(tx: Tx, ref: Ref) -> Document:
     resource = resources.get(tx, ref)
-    if isinstance(resource, Pool) and resource.status.join_backoffs:
+    if isinstance(resource, Pool) and (resource.status.join_backoffs or resource.status.avoided_zones):
         clear_unavailable(tx, resource.name)
-        resources.replace_status(tx, resource, without_delays(resource.status))
+        resources.replace_status(tx, resource, updated(without_delays(resource.status), avoided_zones=()))
     for each in _routes_of_host(tx, resource) if isinstance(resource, RouteResource) else (resource,):
         if isinstance(each, RouteResource) and (issuance := each.status.issuance) and issuance.retry_at:
             resources.replace_status(tx, each, updated(each.status, issuance=updated(issuance, retry_at=None)))

@@ -92,7 +92,7 @@ def next_spare(
 ) -> Provision | LaunchObstacle:
     """Return a launch in the first tier that allows one, or else the obstacles of them all.
 
-    The zone is chosen with regard to `nodes`.
+    The zone is chosen with regard to `nodes`. A launch into an avoided zone is the last resort.
     """
 
     def try_tier(tier: Tier) -> Provision | LaunchObstacle:
@@ -101,11 +101,11 @@ def next_spare(
     tiers = spec.tiers_in(provisioner.pool.spec)
     if not tiers:
         return LaunchObstacle("InvalidShape", f"pool {spec.pool} no longer has any of the listed tiers: change `tiers`")
-    obstacles = []
-    for result in map(try_tier, tiers):
-        if isinstance(result, Provision):
-            return result
-        obstacles.append(result)
+    results = [try_tier(tier) for tier in tiers]
+    if launches := [result for result in results if isinstance(result, Provision)]:
+        avoided = provisioner.avoided_zones
+        return next((launch for launch in launches if avoided.isdisjoint(launch.zones)), launches[0])
+    obstacles = [result for result in results if isinstance(result, LaunchObstacle)]
     nearby = (tier for tier in provisioner.pool.spec.tiers if tier.region in (None, spec.shape.region))
     others = [tier for tier in nearby if tier.scale_out == "elastic" and isinstance(try_tier(tier), Provision)]
     names = ", ".join(tier.name for tier in (*tiers, *others))

@@ -267,12 +267,15 @@ class Relocation:
             # Backoffs end between attempts, so the first choice would hide all the others.
             refused_at = {_offer(launch): past.since or 0.0 for past, launch in reversed(self._refusals())}
             launches.sort(key=lambda launch: refused_at.get(_offer(launch), 0.0))
+        outage = None
         for launch in launches:
             if isinstance(action := self._try(self.refuse_idle_instance, launch, self._unplaced), Action):
-                return action
+                if (avoided := survey.explain_avoided_zone(self._reason, self._source, tier.name, launch.zone)) is None:
+                    return action
+                outage = outage or NoAction(avoided)
         if problem:
             survey.undrainable.add(self._source.name)
-        return problem
+        return problem or outage
 
     def _find_launch_obstacle(self, tier: TierPolicy, shape: Shape) -> str | None:
         if self._is_at_max_nodes(tier):

@@ -51,6 +51,10 @@ def return_spare(survey: Survey, node: Node) -> Iterator[Action | NoAction]:
         elif spare.reason != "AtMaxNodes":
             yield NoAction(spare.message)
         elif (idle := _find_idle_instance(survey, tier.name)) is not None:
+            zone = survey.nodes[idle].status.zone or ""
+            if avoided := survey.explain_avoided_zone("earlierTier", node, tier.name, zone):
+                yield NoAction(avoided)
+                continue
             summary = f"drain {idle}, which is idle, so that the spare {node.name} can use its reservation"
             yield Action(reason="earlierTier", node=idle, summary=summary)
         else:
@@ -68,9 +72,11 @@ def _without(nodes: Sequence[NodeView], replaced: Node) -> list[NodeView]:
     return [node for node in nodes if node.name != replaced.name]
 
 
-def _replacement(survey: Survey, reason: Reason, node: Node, spare: Provision, note: str = "") -> Action:
+def _replacement(survey: Survey, reason: Reason, node: Node, spare: Provision, note: str = "") -> Action | NoAction:
     name = node_name(spare.tier, f"{survey.pool.uid} {survey.state.started}")
     zone = next(iter(spare.zones), "")
+    if avoided := survey.explain_avoided_zone(reason, node, spare.tier, zone):
+        return NoAction(avoided)
     launch = PlannedLaunch(
         node=name, tier=spare.tier, instance_type=spare.shape.instance_type, zone=zone, is_spare=True
     )

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.cloud.instance_description import GPU
 from rmctl.controllers.cloud.outdated import find_difference
+from rmctl.controllers.fleet.avoided_zones import AVOID_SECONDS
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.tier_rollouts.progress import proven_at
 from rmctl.controllers.fleet.traffic import find_edge
@@ -202,6 +203,20 @@ class Survey:
         if last is None or self.now >= (until := (last.since or 0.0) + REST_SECONDS):
             return None
         return f"{last.message}; tier {tier} will be tried again at {moment(until)}"
+
+    def explain_avoided_zone(self, reason: Reason, source: Node, tier: str, zone: str) -> str | None:
+        """Return why the planner may not launch in the zone, or None. Unlike a job, it can wait for the zone.
+
+        An outdated instance that is running there may be replaced in place, since the fault may have been its image.
+        """
+        is_in_place = reason == "outdated" and (tier, zone) == (source.spec.tier, source.status.zone)
+        if is_in_place or zone not in self.provisioner.avoided_zones:
+            return None
+        problem = f"tier {tier} cannot launch an instance: zone {zone} is avoided"
+        ends = (each.since + AVOID_SECONDS for each in self.pool.status.avoided_zones if each.zone == zone)
+        if (end := next(ends, None)) is None:
+            return problem
+        return f"{problem} until {moment(end)}; if it is back, run {quoted('reconcile', self.pool.ref)}"
 
     def describe_unused_reservation(self) -> str | None:
         """Name a reserved tier that has unused instances while a later tier has jobs, or spares that could use it."""

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from rmctl.api.http.operations.promotion import promote
+from rmctl.api.http.operations.reconcile import reconcile_now
 from rmctl.controllers.planning.replay import DECISIONS, replay
 from rmctl.controllers.providers.machines.cloud import NODE_TAG, TIER_TAG
 from rmctl.resources.durations import HOUR
@@ -21,6 +22,7 @@ from tests.support.builders import a_bundle, a_job_entry
 from tests.support.cloud_sites import Reservation
 from tests.support.cloud_stage import Clouds
 from tests.support.elastic_fleet import ZONES, ElasticFleet, a_tier, elastic_fleet, ref_of
+from tests.support.improving import findings, state, sweep
 
 POOL = "pool/local"
 BOOT_SECONDS = 120
@@ -28,6 +30,7 @@ TIMEOUT_SECONDS = 300
 STEP_SECONDS = 30
 OLD, NEW = "ami-12c6146b", "ami-03cf127a"
 A, B, C = ZONES
+RESERVATION = "cr-0123456789abcdef0"
 SPARES = {"pool": "local", "shape": {"instanceType": "m5.large", "region": "eu-central-1"}}
 
 
@@ -212,7 +215,7 @@ def test_the_members_of_an_entry_spread_over_the_zones_that_respond(fleet: Elast
 
 
 def test_a_reserved_tier_stays_in_the_zone_of_its_reservation(fleet: ElasticFleet) -> None:
-    machine = {"image": OLD, "capacityReservation": "cr-0123456789abcdef0"}
+    machine = {"image": OLD, "capacityReservation": RESERVATION}
     set_tiers(fleet, "reserved", zones=ZONES, launchMode="reserved", machine=machine)
     fleet.site.reservations[machine["capacityReservation"]] = Reservation("m5.large", B, 3)
     start_channels(fleet, "a")
@@ -221,6 +224,158 @@ def test_a_reserved_tier_stays_in_the_zone_of_its_reservation(fleet: ElasticFlee
     fleet.apply("spare-pool/local", SPARES | {"targetCount": 1})
     assert launches(fleet, "zone") == [B, B, B]
     assert [launch["Placement"]["AvailabilityZone"] for launch in fleet.site.launches] == [A, B, B, B]
+
+
+def set_tiers_in_zones(fleet: ElasticFleet, first: str, zones: list[str], later: list[str], **pool: Any) -> None:
+    """A reserved tier's capacity is in zone A."""
+    machine = {"image": OLD, **({"capacityReservation": RESERVATION} if first == "reserved" else {})}
+    fleet.site.reservations[RESERVATION] = Reservation("m5.large", A, 4)
+    timeout = {"provisionTimeoutMs": TIMEOUT_SECONDS * 1000}
+    tiers = [
+        a_tier(first, zones=zones, launchMode=first, machine=machine, **timeout),
+        a_tier("on-demand", zones=later, **timeout),
+    ]
+    fleet.apply(POOL, {"tiers": tiers, **pool})
+
+
+@pytest.mark.parametrize(
+    ("first", "zones", "later"), [("reserved", [A], [A, B]), ("reserved", [A, B], [B]), ("spot", [A], [B])]
+)
+def test_jobs_and_spares_skip_a_tier_in_a_dead_zone(
+    fleet: ElasticFleet, first: str, zones: list[str], later: list[str]
+) -> None:
+    set_tiers_in_zones(fleet, first, zones, later)
+    start_channels(fleet, "a")
+    kill_zone(fleet, A)
+    fleet.advance(STEP_SECONDS, step=STEP_SECONDS)
+    assert STEP_SECONDS + seconds_until(fleet, fleet.is_running) <= 210
+    assert f"; launches avoid {A}" in fleet.condition(POOL)[1]
+    with fleet.store.read() as tx:
+        decisions = [event for event in events.list_for(tx, limit=10_000) if event.type in DECISIONS]
+        assert {replay(tx, event.id, fleet.manager.fleet).equal for event in decisions} == {True}
+    fleet.apply("spare-pool/local", SPARES | {"targetCount": 1, "tiers": [first, "on-demand"]})
+    assert launches(fleet, "zone") == [A, B, B]
+
+
+def test_a_tier_in_an_avoided_zone_is_used_if_no_other_can_launch(fleet: ElasticFleet) -> None:
+    set_tiers_in_zones(fleet, "reserved", [A], [B])
+    start_channels(fleet, "a")
+    fleet.cloud.sold_out_tiers.add("on-demand")
+    fleet.disconnect(instance_of(fleet, "a").tags[NODE_TAG])
+    fleet.advance(STEP_SECONDS, step=STEP_SECONDS)
+    assert STEP_SECONDS + seconds_until(fleet, fleet.is_running) <= 240
+    fleet.apply("spare-pool/local", SPARES | {"targetCount": 1, "tiers": ["reserved", "on-demand"]})
+    assert tiers_used(fleet) == ["reserved"] * 3
+
+
+def wait_hours(fleet: ElasticFleet, hours: float) -> None:
+    """Skip ahead, and then allow for the planner's launch to join or to time out."""
+    fleet.advance(hours * HOUR, step=hours * HOUR)
+    sweep(fleet)
+    fleet.advance(1)
+    fleet.advance(600, step=150)
+
+
+@pytest.mark.parametrize("user", ["job", "spare"])
+def test_the_planner_waits_for_a_dead_zone_and_then_refills_its_reservation(fleet: ElasticFleet, user: str) -> None:
+    set_tiers_in_zones(fleet, "reserved", [A], [B], disruption={"improve": ["earlierTier"]})
+    kill_zone(fleet, A)
+    if user == "job":
+        add_channel(fleet, "a")
+    else:
+        fleet.apply("spare-pool/local", SPARES | {"targetCount": 1, "tiers": ["reserved", "on-demand"]})
+    fleet.advance(900, step=150)
+    wait_hours(fleet, 2)
+    assert launches(fleet, "zone") == [A, B]
+    assert f"tier reserved cannot launch an instance: zone {A} is avoided until " in findings(fleet)[0]
+    wait_hours(fleet, 4)
+    wait_hours(fleet, 6)
+    assert [action.phase for action in state(fleet).history] == ["failed"] * 2
+    fleet.cloud.dead_zones.clear()
+    wait_hours(fleet, 6)
+    assert launches(fleet, "zone") == [A, B, A, A, A]
+    assert [instance.tags[TIER_TAG] for instance in fleet.cloud.live_instances] == ["reserved"]
+
+
+def test_reconcile_ends_the_wait_for_a_zone_whose_only_instance_was_lost(fleet: ElasticFleet) -> None:
+    set_tiers_in_zones(fleet, "reserved", [A], [B], disruption={"improve": ["earlierTier"]})
+    start_channels(fleet, "a")
+    fleet.disconnect(instance_of(fleet, "a").tags[NODE_TAG])
+    fleet.advance(900, step=60)
+    wait_hours(fleet, 1)
+    wait_hours(fleet, 1)
+    assert findings(fleet)[0].endswith("; if it is back, run `rmctl reconcile pool/local`")
+    fleet.write(lambda tx: reconcile_now(tx, ref_of(POOL)))
+    sweep(fleet)
+    seconds_until(fleet, lambda: instance_of(fleet, "a").zone == A)
+
+
+def test_an_outdated_instance_is_replaced_in_its_own_zone_even_if_that_is_avoided(fleet: ElasticFleet) -> None:
+    """The launch that never joined may have had a broken image."""
+    time_out_in_a_zone_that_accepts_nothing_new(fleet, A)
+    fleet.delete("bundle/c")
+    fleet.cloud.dead_zones.clear()
+    fleet.advance(900, step=300)
+    fleet.apply(POOL, {"disruption": {"improve": ["outdated"]}})
+    assert [each.zone for each in fleet.get(POOL).status.avoided_zones] == [A]
+    sweep(fleet)
+    seconds_until(fleet, lambda: instance_of(fleet, "a").request.image == NEW)
+
+
+# Spares
+
+
+def test_a_silent_spare_is_not_ready_while_the_brake_keeps_it(fleet: ElasticFleet) -> None:
+    set_tiers(fleet, "cloud")
+    start_channels(fleet, "abc")
+    fleet.apply("spare-pool/local", SPARES | {"targetCount": 1})
+    fleet.advance(BOOT_SECONDS, step=BOOT_SECONDS)
+    agents = dict(fleet.agents)
+    kill_zone(fleet, A)
+    fleet.advance(STEP_SECONDS, step=STEP_SECONDS)
+    fleet.advance(HOUR, step=HOUR / 2)
+    (spare,) = fleet.get("spare-pool/local").status.nodes
+    assert fleet.condition("spare-pool/local") == (
+        "Silent",
+        "has 0 of 1 spare, 1 silent; a silent spare is replaced once it is lost, which the pool's brake can delay",
+    )
+    assert fleet.why("spare-pool/local").steps[0] == f"rmctl why node/{spare.name}"
+    assert (fleet.get(POOL).status.live_spares, len(fleet.cloud.instances)) == (0, 4)
+    fleet.cloud.dead_zones.clear()
+    fleet.agents.update(agents)
+    fleet.restart_server()
+    fleet.advance(STEP_SECONDS, step=STEP_SECONDS)
+    assert fleet.condition("spare-pool/local") == ("AtTarget", "has 1 of 1 spare")
+
+
+@pytest.mark.parametrize(
+    ("cause", "policy", "tier"),
+    [
+        ("notice", "preferSpare", "on-demand"),
+        ("notice", "avoidSpare", "spot"),
+        ("forced drain", "preferSpare", "on-demand"),
+        ("drain", "preferSpare", "spot"),
+    ],
+)
+def test_a_move_with_a_deadline_takes_the_spare_that_an_eviction_would(
+    fleet: ElasticFleet, cause: str, policy: str, tier: str
+) -> None:
+    set_tiers(fleet, "spot", "on-demand")
+    needs = {"requiredCapacity": 2, "onRuntimeFailure": policy}
+    fleet.apply("bundle/a", a_bundle(a_job_entry(requirements=needs, migrationStrategy="overlap")))
+    fleet.apply("spare-pool/local", SPARES | {"targetCount": 1, "tiers": ["on-demand"]})
+    fleet.advance(BOOT_SECONDS, step=BOOT_SECONDS)
+    source = instance_of(fleet, "a")
+    node = source.tags[NODE_TAG]
+    if cause == "notice":
+        reclaim(fleet, source)
+    else:
+        fleet.apply(
+            f"drain/{node}", {"node": node, **({} if cause == "drain" else {"force": True, "reason": "repair"})}
+        )
+    fleet.advance(STEP_SECONDS, step=10)
+    assert tiers_used(fleet)[2:] == [tier]  # the spare's replacement, or the move's target
+    assert (instance_of(fleet, "a") is source) == (tier == "spot")
 
 
 # The last good settings
