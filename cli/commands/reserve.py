@@ -176,12 +176,26 @@ def extend_reservation(session: Session, target: Target, length: str) -> int:
     if not preview.get("fits"):
         out(safe(with_local_times(f"{target} is unchanged: {preview.get('reason')}")))
         return UNSCHEDULABLE
-    path = paths.item(target, target.project or session.project)
+    project = target.project or session.project
+    path = paths.item(target, project)
+    before = _booked_nodes(session, project)
     patched = session.client.send(
         "PATCH", path, {"spec": change}, query={"fieldManager": MANAGER}, content_type=MERGE_PATCH
     )
     await_goal(session, [target.pinned_to(patched)], PLACEMENT_DECIDED, parse_duration(DECISION_TIMEOUT, "--timeout"))
+    for name, nodes in _booked_nodes(session, project).items():
+        if name != target.name and before.get(name, nodes) != nodes:
+            warn(safe(f"reservation/{name} was in the way, and has moved from {before[name]} to {nodes}"))
     return _print_outcome(session, target)
+
+
+def _booked_nodes(session: Session, project: str) -> dict[str, str]:
+    """Return the nodes of each of the project's reservations. The calendar changes before their statuses do."""
+    nodes: dict[str, set[str]] = {}
+    for row in session.client.get(paths.WORKLOAD, {"bookings": "true"}).get("bookings", ()):
+        if row["project"] == project:
+            nodes.setdefault(row["name"], set()).add(row["node"])
+    return {name: ", ".join(sorted(booked)) for name, booked in nodes.items()}
 
 
 def _manifest(target: Target, spec: Document) -> Document:
@@ -274,6 +288,8 @@ def _print_outcome(session: Session, target: Target) -> int:
     output_format = session.output("json", "yaml", "name")
     reservation = fetch(session, target)
     booked = is_condition_true(reservation, "Booked") and not is_condition_true(reservation, "Unschedulable")
+    for warning in (reservation.get("status") or {}).get("warnings") or ():
+        warn(safe(with_local_times(f"{target}: {warning}")))
     if output_format:
         emit(reservation, output_format)
     elif booked:

@@ -204,6 +204,10 @@ class ReservationStatus(Status):
     """Set while the booking cannot be honored in full, and no other capacity fits."""
     unused: Unused | None = None
     """Set while no job is using a project's active reservation. Borrowers do not count."""
+    left_behind: tuple[str, ...] | None = None
+    """The job instances that stayed on their node when the booking had to move. An extension still covers them."""
+    warnings: tuple[str, ...] | None = None
+    """The jobs that an extension does not cover, or that were using the booked GPUs already."""
 
 
 def holder_of(project: str, spec: ReservationSpec) -> str | None:

@@ -110,8 +110,9 @@ def extend(tx: Tx, reservation: Allocation) -> tuple[Allocation, ...]:
     params = {"u": reservation.uid, "n": reservation.node}
     candidates = () if reservation.owner.kind == "job" else map(allocation_of, tx.execute(_jobs_inside, params).all())
     jobs = tuple(job for job in candidates if job.is_reserved and not job.must_vacate(tx.now))
-    # Another project's job extends its own allocation, since that project's limits may not allow it.
-    jobs = tuple(job for job in jobs if job.owner.project == reservation.owner.project or job.outlasts(reservation))
+    # Another project's job keeps the end that it was admitted with, if it has one. It extends its own allocation,
+    # since that project's limits may not allow it.
+    jobs = tuple(job for job in jobs if job.owner.project == reservation.owner.project or job.ends_at is None)
     if not jobs or not _covers(reservation, jobs) or not _fits_until_end(tx, reservation):
         return ()
     for job in jobs:

@@ -510,7 +510,10 @@ class ApiClient:
         """Print server warnings that have not been printed yet. Raises Unreachable on an incompatible version."""
         self.server.knows_member = "Rmctl-Member" in response.headers
         for text in response.headers.get_all("Warning") or ():
-            if text not in self.printed_warnings:
+            prefixed = ": " + text.partition('"')[2]  # a plan names the resource, and the write that follows does not
+            if text not in self.printed_warnings and not any(
+                printed.endswith(prefixed) for printed in tuple(self.printed_warnings)
+            ):
                 self.printed_warnings.add(text)
                 message = text.partition('"')[2].rstrip('"').replace('\\"', '"') or text
                 warn(for_reader(message, is_member=self.server.knows_member))

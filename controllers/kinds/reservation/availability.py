@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 from rmctl.controllers.fleet.changes import Amend
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.reservation import preemption
-from rmctl.controllers.kinds.reservation.holders import WaitingJob
+from rmctl.controllers.kinds.reservation import holders, preemption
+from rmctl.controllers.kinds.reservation.holders import Holder, WaitingJob
 from rmctl.controllers.kinds.reservation.placers import PlacerContext
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.decision import Decision
@@ -28,6 +28,7 @@ from rmctl.resources.kinds.reservation import Reservation, ReservationStatus
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.messages import abridged
 from rmctl.resources.values import changed
 
 RECHECK_SECONDS = 10.0
@@ -60,18 +61,19 @@ def observe_loans(reader: FleetReader, allocations: Sequence[Allocation]) -> lis
 
 def report(
     resource: Reservation,
-    queued: Sequence[WaitingJob],
+    holder: Holder,
     loans: Sequence[Loan],
     context: PlacerContext,
     decision: Decision,
 ) -> Decision:
     """Extend a decision that leaves the booking as it is."""
     status = decision.status
+    queued = holder.queued
     if not isinstance(status, ReservationStatus) or not status.allocations:
         return decision
     if status.phase != "active":
         return decision if queued or status.phase != "booked" else lending(resource, decision)
-    availability = _assess(resource, queued, loans, context)
+    availability = _assess(resource, holder, loans, context)
     if availability.problem is not None:
         ready, *others = status.conditions
         ready = updated(ready, message=f"{ready.message}; {availability.problem}")
@@ -88,15 +90,16 @@ def lending(resource: Reservation, decision: Decision) -> Decision:
     return replace(decision, status=updated(decision.status, lends=True)) if resource.spec.for_project else decision
 
 
-def _assess(
-    resource: Reservation, queued: Sequence[WaitingJob], loans: Sequence[Loan], context: PlacerContext
-) -> Availability:
+def _assess(resource: Reservation, holder: Holder, loans: Sequence[Loan], context: PlacerContext) -> Availability:
+    queued = holder.queued
     fleet = context.fleet
     with fleet.without([loan.allocation.id for loan in loans]):
         admitted = _admit(resource, queued, context)
         own = (each for each in queued if _wants(resource, _requests(each.job, context)[0], fleet))
         misfit = None if admitted else next(own, None)
-        problem = None if misfit is None else _describe_misfit(resource, misfit, context)
+        problem = (
+            None if misfit is None else _describe_misfit(resource, misfit, context) + _name_guests(resource, holder)
+        )
     needed = _find_needed(resource, admitted, loans, context) if admitted and loans else []
     if needed:
         names = preemption.stopping_clause(resource, [loan.allocation.id for loan in needed], fleet)
@@ -155,6 +158,12 @@ def _describe_misfit(resource: Reservation, waiting: WaitingJob, context: Placer
     if job.status.queue is not None and job.status.queue.limit is not None:
         return f"{subject}: it would exceed its project's {job.status.queue.limit} limit"
     return f"{subject}: it needs more than the reservation has left"
+
+
+def _name_guests(resource: Reservation, holder: Holder) -> str:
+    inside = (job for held, job, _ in holder.residents if held.inside == resource.uid and held.tenure != "borrowed")
+    names = sorted({holders.name_job(resource, job) for job in inside if job.project != resource.project})
+    return f"; it is in use by {abridged(names, preemption.MAX_NAMED_VICTIMS)}" if names else ""
 
 
 def _requests(job: Job, context: PlacerContext) -> list[Request]:

@@ -146,6 +146,13 @@ def jobs_of(reader: FleetReader, resource: Reservation, allocations: Sequence[Al
     return tuple(dict.fromkeys((*(job.ref for job in holder_jobs(reader, resource)), *others)))
 
 
+def jobs_in_other_reservations(resource: Reservation, members: Sequence[Allocation], fleet: FleetView) -> list[Ref]:
+    """Return the holder's jobs that are running in other reservations on the booked nodes."""
+    nearby = _job_claims(filter(None, map(fleet.node, {member.node for member in members})))
+    refs = (_job_of(claim) for claim in nearby if claim.inside and claim.reservation != resource.uid)
+    return list(dict.fromkeys(filter(resource.is_held_for, refs)))
+
+
 def holder_jobs(reader: FleetReader, resource: Reservation) -> list[Job]:
     """Of a project's jobs, which may be many, return only those that hold or need capacity."""
     if resource.spec.for_project:

@@ -10,7 +10,9 @@ from rmctl.controllers.kinds.reservation import (
     availability,
     bookings,
     faults,
+    holders,
     idle_cost,
+    left_behind,
     no_shows,
     placing,
     reports,
@@ -84,6 +86,8 @@ class ReservationController:
     def decide(self, resource: Reservation, view: ReservationView, facts: Facts) -> Decision:
         decision = idle_cost.report(resource, view.instances, self._decide(resource, view, facts))
         decision = faults.report(resource, view, decision, facts.now)
+        decision = _with_dependents(resource, view, decision, facts)
+        decision = holders.warn_of_earlier_jobs(resource, view.holder.residents, decision)
         decision = _with_availability(resource, view, decision, facts.now)
         decision = no_shows.report(resource, view, decision, facts.now)
         return _notify_related(resource, view, decision)
@@ -121,13 +125,21 @@ class ReservationController:
         return placing.place(resource, view, facts, now)
 
 
+def _with_dependents(resource: Reservation, view: ReservationView, decision: Decision, facts: Facts) -> Decision:
+    if view.pool is None or not (view.dependents.running or view.dependents.arriving):
+        return decision
+    policy = bookings.policy_for(view.pool, view.scheduling)
+    context = PlacerContext(view.fleet, policy, facts.now, facts.seed, facts.excluded)
+    return left_behind.protect(resource, view.allocations, view.dependents, context, decision)
+
+
 def _with_availability(resource: Reservation, view: ReservationView, decision: Decision, now: float) -> Decision:
     if view.pool is None or not (resource.spec.for_project or view.holder.queued or view.loans):
         return decision
     if decision.ledger_changes:  # the fleet view does not have the new booking yet
         return replace(decision, requeue_after=0.0)
     context = PlacerContext(view.fleet, bookings.policy_for(view.pool, view.scheduling), now)
-    return availability.report(resource, view.holder.queued, view.loans, context, decision)
+    return availability.report(resource, view.holder, view.loans, context, decision)
 
 
 def _notify_related(resource: Reservation, view: ReservationView, decision: Decision) -> Decision:

@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.kinds.reservation import bookings
+from rmctl.controllers.kinds.reservation import bookings, holders
+from rmctl.controllers.kinds.reservation.holders import Resident
 from rmctl.controllers.kinds.reservation.placers import Inline, Outcome, Pending, Placed, PlacerContext, rebook_in_place
 from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.controllers.scheduling.conversions import claim_of
 from rmctl.controllers.scheduling.placement_requests import reservation_request
 from rmctl.placement import FleetView, plan
+from rmctl.placement.deadline import deadline
 from rmctl.placement.rebooking import CurrentPlacement, preempt
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.reservation import Reservation
+from rmctl.resources.kinds.reservation import Reservation, names_as_holder
 from rmctl.resources.model import updated
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.values import changed
@@ -53,12 +55,19 @@ def observe(reader: FleetReader, resource: Reservation, members: Sequence[Alloca
         return None
     nearby = [other for node in sorted({each.node for each in members}) for other in reader.allocations(node=node)]
     jobs = [other for other in nearby if other.inside == resource.uid and other.tenure != "borrowed"]
+    return Extension(members, placements, jobs, list_neighbors(reader, resource, {each.node for each in members}))
+
+
+def list_neighbors(reader: FleetReader, resource: Reservation, nodes: Collection[str]) -> list[Neighbor]:
+    nearby = (other for node in nodes for other in reader.allocations(node=node))
     refs = {other.owner for other in nearby if other.owner.kind == "reservation"} - {resource.ref}
     others = (other for other in map(reader.find, sorted(refs)) if isinstance(other, Reservation))
-    return Extension(members, placements, jobs, [Neighbor(each, reader.allocations(uid=each.uid)) for each in others])
+    return [Neighbor(each, reader.allocations(uid=each.uid)) for each in others]
 
 
-def extend(resource: Reservation, extension: Extension, context: PlacerContext) -> Outcome:
+def extend(
+    resource: Reservation, extension: Extension, residents: Sequence[Resident], context: PlacerContext
+) -> Outcome:
     """The fleet must contain neither the reservation nor its jobs."""
 
     def fits(fleet: FleetView) -> bool:
@@ -73,10 +82,37 @@ def extend(resource: Reservation, extension: Extension, context: PlacerContext) 
     trial = replace(context, fleet=preempted.fleet)
     for allocation in (*placed.allocations, *extension.jobs):
         trial.fleet.put_claim(claim_of(allocation))
-    for neighbor in (each for each in neighbors if each.reservation.uid in preempted.victims):
-        moved = _move(neighbor, trial) if _is_movable(neighbor, context) else None
+    blocking = [each for each in neighbors if each.reservation.uid in preempted.victims]
+    end = placed.allocations[0].ends_at or math.inf
+    for resident in residents:
+        if resident.allocation in extension.jobs and (later := _find_continuation(resident, blocking, end, context)):
+            job = holders.name_job(resource, resident.job)
+            obstacle = f"{_describe_neighbor(resource, later)}, and cannot be moved, because {job} continues in it"
+            return Pending(f"it cannot be extended: {obstacle}; extend that one instead")
+    outcome = move_aside(resource, blocking, placed, trial)
+    return outcome if isinstance(outcome, Placed) else Pending(f"it cannot be extended: {outcome.reason}")
+
+
+def _find_continuation(
+    resident: Resident, blocking: Sequence[Neighbor], end: float, context: PlacerContext
+) -> Neighbor | None:
+    """Return the abutting reservation that lets the job run beyond `end`."""
+    job = resident.allocation
+    if not job.is_reserved:
+        return None
+    last = deadline(claim_of(job), context.fleet.held_for(names_as_holder(job.owner))) or math.inf
+    if min(last, holders.expected_end(resident.job)) <= end:
+        return None
+    held = (each for each in blocking if each.reservation.is_held_for(job.owner))
+    return next((each for each in held if deadline(claim_of(job), map(claim_of, each.members)) != job.ends_at), None)
+
+
+def move_aside(resource: Reservation, neighbors: Sequence[Neighbor], placed: Placed, trial: PlacerContext) -> Outcome:
+    """Rebook the neighbors. The fleet must contain `placed` but none of them, and receives their new bookings."""
+    for neighbor in neighbors:
+        moved = _move(neighbor, trial) if _is_movable(neighbor, trial) else None
         if moved is None:
-            return Pending(f"it cannot be extended: {_describe_neighbor(resource, neighbor)}, and cannot be moved")
+            return Pending(f"{_describe_neighbor(resource, neighbor)}, and cannot be moved")
         for allocation in moved.allocations:
             trial.fleet.put_claim(claim_of(allocation))
         releases = (Release(member.id) for member in neighbor.members)

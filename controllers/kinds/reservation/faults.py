@@ -47,9 +47,14 @@ def report(resource: Reservation, view: ReservationView, decision: Decision, now
         status = updated(status, phase="active")
         state = f"is active on {nodes}{until}"
     moving = _members_to_move(view, faults, now)
+    staying = sorted(_staying_nodes(view).intersection(bookings.nodes_to_leave(view.allocations, view.fleet, now)))
     nomination = _nominate(resource, view, moving, now)
     problem = "; ".join(fault.message for fault in faults)
-    prospect = _describe_prospect(status, nomination) if moving else ""
+    prospect = ""
+    if moving:
+        prospect = _describe_prospect(status, nomination)
+    elif staying:
+        prospect = f"; it stays on {', '.join(staying)} until its jobs can leave"
     ready = condition("Ready", False, "Degraded", f"{state}, but {problem}{prospect}")
     _, booked, *others = status.conditions
     if booked.status == "True":
@@ -64,21 +69,32 @@ def report(resource: Reservation, view: ReservationView, decision: Decision, now
 
 
 def _list_faults(resource: Reservation, view: ReservationView, now: float) -> Iterator[Fault]:
-    """A closed node is no fault while the holder's jobs are staying there, since the booking is serving them."""
-    staying = {each.allocation.node for each in view.holder.residents if not each.is_leaving}
     for name in dict.fromkeys(each.node for each in view.allocations):
         members = [each for each in view.allocations if each.node == name]
         node = view.fleet.node(name)
         is_damaged = bookings.is_damaged(members, view.fleet, view.lost)
+        is_serving = _is_serving_its_bundle(resource, view, members)
         if node is None:
             yield Fault(node=name, message=f"{name} was deleted")
         elif is_damaged and name in view.lost:
             yield Fault(node=name, message=f"{name} is lost, so nothing on it is usable")
-        elif name not in staying and (closure := bookings.describe_blocking_closure(members[0], node, now)):
+        elif (closure := bookings.describe_blocking_closure(members[0], node, now)) and not is_serving:
             yield Fault(node=name, message=closure)
         elif is_damaged:
             noun = "GPU" if resource.spec.gpus else "device"
             yield _device_fault(name, members, bookings.failed_devices(members, node), noun)
+        elif closure is None and (maintenance := bookings.describe_closure(members[0], node)):
+            gpus = len({booking.device for member in members for booking in member.devices})
+            yield Fault(node=name, message=maintenance, usable_gpus=gpus if resource.spec.gpus else 0)
+
+
+def _staying_nodes(view: ReservationView) -> set[str]:
+    return {each.allocation.node for each in view.holder.residents if not each.is_leaving}
+
+
+def _is_serving_its_bundle(resource: Reservation, view: ReservationView, members: Sequence[Allocation]) -> bool:
+    """A closed node takes nothing from a bundle whose jobs are all running. A project may submit more at any time."""
+    return members[0].node in _staying_nodes(view) and not (resource.spec.for_project or view.holder.is_waiting)
 
 
 def _device_fault(node: str, members: Sequence[Allocation], failed: Sequence[str], noun: str) -> Fault:
@@ -91,8 +107,9 @@ def _device_fault(node: str, members: Sequence[Allocation], failed: Sequence[str
 
 
 def _members_to_move(view: ReservationView, faults: Sequence[Fault], now: float) -> list[Allocation]:
-    """An active booking stays on a node that is only cordoned."""
+    """An active booking stays on a node that is only cordoned, or that its jobs cannot leave."""
     leaving = {fault.node for fault in faults}.intersection(bookings.nodes_to_leave(view.allocations, view.fleet, now))
+    leaving -= _staying_nodes(view)
     return [
         each for each in view.allocations if each.node in leaving or bookings.is_damaged([each], view.fleet, view.lost)
     ]

@@ -6,6 +6,7 @@ on one node, and adopts them.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Hashable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -15,10 +16,11 @@ from rmctl.controllers.fleet.changes import Amend
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.reservation import bookings
 from rmctl.controllers.kinds.reservation.placers import Placed, PlacerContext, reserve
+from rmctl.controllers.runtime.decision import Decision
 from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.controllers.scheduling.backlog import lacks_capacity
 from rmctl.controllers.scheduling.conversions import claim_of
-from rmctl.controllers.scheduling.placement_requests import asks_of, request_for, reservation_request
+from rmctl.controllers.scheduling.placement_requests import asks_of, estimated_end, request_for, reservation_request
 from rmctl.controllers.scheduling.turn import Turn, family_of
 from rmctl.placement import Claim, Request, place
 from rmctl.placement import Placed as Place
@@ -26,13 +28,15 @@ from rmctl.placement.gang import gang, member_request
 from rmctl.placement.loans import find_booking
 from rmctl.placement.rebooking import CurrentPlacement, keep_in_place
 from rmctl.placement.reservations import CORDONED
-from rmctl.resources.instants import earliest
+from rmctl.resources.instants import earliest, rfc3339
 from rmctl.resources.intervals import overlap
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.reservation import Reservation, ReservationSpec, ref_within
-from rmctl.resources.names import job_display_name, job_ref
+from rmctl.resources.kinds.reservation import Reservation, ReservationSpec, ReservationStatus, ref_within
+from rmctl.resources.model import updated
+from rmctl.resources.names import PERSONAL_PREFIX, job_display_name, job_ref
 from rmctl.resources.records.allocation import DRAINING, Allocation
+from rmctl.resources.records.messages import abridged
 from rmctl.resources.values import changed
 
 
@@ -59,6 +63,7 @@ class Holder(NamedTuple):
 
 
 NO_HOLDER = Holder()
+MAX_NAMED_JOBS = 3
 MAX_QUEUED = 16
 """How many queued jobs with the same requests are considered."""
 
@@ -307,4 +312,60 @@ def describe_outsiders(resource: Reservation, holder: Holder, members: Sequence[
         return None
     if not _has_capacity(reservation_request(resource, now), inside, spec.size):
         return None
-    return f"{job_display_name(outside[0].owner.name)} is on {outside[0].node}, outside the reservation"
+    job = outside[0]
+    name = next(name_job(resource, each.job) for each in holder.residents if each.allocation is job)
+    if job.inside == resource.uid and job.is_reserved:
+        return f"{name} is still on {job.node}, where it started in the reservation"
+    return f"{name} is on {job.node}, outside the reservation"
+
+
+def warn_of_earlier_jobs(resource: Reservation, residents: Sequence[Resident], decision: Decision) -> Decision:
+    """Say so if a project's GPUs were booked around a job that did not ask for them, and is using them."""
+    status = decision.status
+    if not isinstance(status, ReservationStatus) or not resource.spec.for_project or status.start is None:
+        return decision
+    booked = {(held.node, device.id) for held in status.allocations for device in held.devices}
+    earlier = []
+    used: set[tuple[str, str]] = set()
+    for held, job, _ in residents:
+        devices = booked.intersection((held.node, device) for device in _devices_of(held))
+        is_earlier = (held.starts_at or math.inf) < resource.created_at and job.spec.reservation is None
+        if devices and is_earlier and held.tenure != "borrowed":
+            earlier.append(job)
+            used |= devices
+    if not earlier or not resource.spec.gpus:
+        return decision
+    names = sorted({name_job(resource, job) for job in earlier})
+    verbs = "was already running, and occupies" if len(names) == 1 else "were already running, and occupy"
+    last = max(map(expected_end, earlier))
+    until = f" until {rfc3339(math.ceil(last))}" if last < math.inf else ""
+    share = f"{len(used)} of its {len(booked)} GPUs" if len(booked) > 1 else "its GPU"
+    return with_warning(decision, f"{abridged(names, MAX_NAMED_JOBS)} {verbs} {share}{until}")
+
+
+def with_warning(decision: Decision, warning: str) -> Decision:
+    status = decision.status
+    assert isinstance(status, ReservationStatus)
+    ready, *others = status.conditions
+    conditions = (updated(ready, message=f"{ready.message}; {warning}"), *others)
+    return replace(
+        decision, status=updated(status, conditions=conditions, warnings=(*(status.warnings or ()), warning))
+    )
+
+
+def expected_end(job: Job) -> float:
+    """Return when the running job should have ended, or infinity. An array starts task after task."""
+    started_at = job.status.started_at
+    if started_at is None or job.spec.tasks is not None:
+        return math.inf
+    return estimated_end(job.spec, started_at) or math.inf
+
+
+def name_job(resource: Reservation, job: Job) -> str:
+    """Members see each other's jobs, but other projects do not."""
+    name = job_display_name(job.name)
+    if job.project == resource.project:
+        return name
+    if job.spec.owner and resource.project.startswith(PERSONAL_PREFIX):
+        return f"{name} of {job.spec.owner}"
+    return "a job in another project"

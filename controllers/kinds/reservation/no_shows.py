@@ -69,7 +69,7 @@ def _is_excused(status: ReservationStatus, view: ReservationView) -> bool:
     """Return True if the holder is trying to use the reservation, or could not."""
     nodes = (view.fleet.node(held.node) for held in status.allocations)
     is_closed = any(node is None or not accepts_some_tenant(node.no_schedule) for node in nodes)
-    return view.holder.is_waiting or is_closed or bool(status.faults)
+    return view.holder.is_waiting or is_closed or bookings.is_damaged(view.allocations, view.fleet, view.lost)
 
 
 def _count(before: Unused, server_started_at: float, now: float) -> Unused:

@@ -132,7 +132,7 @@ def _find_place(resource: Reservation, view: ReservationView, placer: Placer, co
     """An extension takes the reservation elsewhere only if no job is using it."""
     if view.extending is None:
         return _find_new_place(resource, view, placer, context)
-    extended = extension.extend(resource, view.extending, context)
+    extended = extension.extend(resource, view.extending, view.holder.residents, context)
     if isinstance(extended, Placed) or view.extending.jobs:
         return extended
     elsewhere = _find_new_place(resource, view, Inline(), context)

@@ -12,6 +12,7 @@ from rmctl.controllers.kinds.reservation import (
     extension,
     holders,
     idle_cost,
+    left_behind,
     preemption,
 )
 from rmctl.controllers.kinds.reservation.holders import NO_HOLDER, Holder
@@ -52,6 +53,7 @@ class ReservationView:
     instances: Sequence[Node] = ()
     holder: Holder = NO_HOLDER
     holder_priority: int = 0
+    dependents: left_behind.Dependents = left_behind.NO_DEPENDENTS
     loans: Sequence[availability.Loan] = ()
     extending: extension.Extension | None = None
     turn: Turn | None = None
@@ -64,6 +66,7 @@ class ReservationView:
 def observe(resource: Reservation, reader: FleetReader) -> ReservationView:
     allocations = tuple(reader.allocations(uid=resource.uid))
     turn = reader.turn(resource)
+    holder = holders.observe(reader, resource)
     return ReservationView(
         turn=turn,
         server_started_at=reader.server_started_at,
@@ -80,6 +83,7 @@ def observe(resource: Reservation, reader: FleetReader) -> ReservationView:
         extending=extension.observe(reader, resource, allocations),
         preemption_requests=preemption.preempting(reader, resource) if allocations else (),
         jobs=bookings.jobs_of(reader, resource, allocations),
-        holder=holders.observe(reader, resource),
+        holder=holder,
+        dependents=left_behind.observe(reader, resource, allocations, holder.residents),
         holder_priority=bookings.holder_priority(reader, resource),
     )

@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+from rmctl.cli.client import paths
 from rmctl.cli.commit import find_commit
 from rmctl.cli.main import main
 from rmctl.cli.output.times import with_local_times
@@ -357,6 +358,25 @@ def test_reserve_warns_if_it_shortens_a_reservation(api: FakeApi, rmctl: Rmctl, 
         "to undo that, run `rmctl extend reservation/x 2h`"
     )
     assert [line for line in result.err.splitlines() if "shortened" in line] == ([warning] if hour < 12 else [])
+
+
+def test_extend_says_once_what_it_has_moved_and_what_it_does_not_cover(api: FakeApi, rmctl: Rmctl) -> None:
+    uncovered = "fit/primary/j on b keeps its old end"
+    stored = an_object("reservation", "x", ("True", "Active", "is active"), warnings=[uncovered])
+    stored["spec"] = {"durationSeconds": 60}
+    second = "reservation/y has the same holder at that time"
+    plan = {"items": [{"preview": {"fits": True}}]}
+    api.on("POST plan", Response(plan, headers={"Warning": f'299 - "reservation/x: {second}"'}))
+    api.on("PATCH reservations/x", Response(stored, headers={"Warning": f'299 - "{second}"'}))
+    api.lists("reservations", stored)
+    calendars = (Response({"bookings": [{"project": "default", "name": "y", "node": node}]}) for node in "ac")
+    api.on(f"GET {paths.WORKLOAD}", *calendars)
+    result = rmctl("extend", "reservation/x", "10m")
+    assert [line for line in result.err.splitlines() if "warning" in line] == [
+        f"rmctl: warning: reservation/x: {second}",
+        "rmctl: warning: reservation/y was in the way, and has moved from a to c",
+        f"rmctl: warning: reservation/x: {uncovered}",
+    ]
 
 
 @pytest.mark.parametrize(
