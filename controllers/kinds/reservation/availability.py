@@ -163,7 +163,7 @@ def _describe_misfit(resource: Reservation, waiting: WaitingJob, context: Placer
 def _name_guests(resource: Reservation, holder: Holder) -> str:
     inside = (job for held, job, _ in holder.residents if held.inside == resource.uid and held.tenure != "borrowed")
     names = sorted({holders.name_job(resource, job) for job in inside if job.project != resource.project})
-    return f"; it is in use by {abridged(names, preemption.MAX_NAMED_VICTIMS)}" if names else ""
+    return f"; it is in use by {abridged(names, holders.MAX_NAMED_JOBS)}" if names else ""
 
 
 def _requests(job: Job, context: PlacerContext) -> list[Request]:

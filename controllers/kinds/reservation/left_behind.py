@@ -69,7 +69,7 @@ def protect(
     status = decision.status
     if not isinstance(status, ReservationStatus):
         return decision
-    changes = decision.ledger_changes
+    changes = [each for each in decision.ledger_changes if isinstance(each, Reserve | Release | Amend)]
     nodes = {held.node for held in status.allocations}
     outside = [each for each in dependents.running if nodes and each.allocation.node not in nodes]
     leaves = dependents.arriving and any(isinstance(change, Release) for change in changes)
@@ -81,7 +81,7 @@ def protect(
     recorded = resource.status.left_behind or ()
     left = tuple(job.id for job, _, _ in outside if job.node in before or job.id in recorded)
     decision = replace(decision, status=updated(status, left_behind=left or None))
-    if not all(isinstance(change, Reserve | Release | Amend) for change in changes):
+    if len(changes) < len(decision.ledger_changes):
         return decision  # what a preemption frees is known only after the commit
     trial = replace(context, fleet=_after(context.fleet, changes))
     amended = {change.before.id for change in changes if isinstance(change, Amend)}
