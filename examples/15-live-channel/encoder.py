@@ -184,8 +184,10 @@ def encode(source_url: str) -> Iterator[Segment | None]:
 
 
 def run_ffmpeg(command: list[str], directory: Path) -> Iterator[Segment]:
-    with subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, bufsize=0) as ffmpeg:
+    with subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, stderr=subprocess.PIPE, bufsize=0) as ffmpeg:
         assert ffmpeg.stdout is not None
+        log = threading.Thread(target=relay_log, args=(ffmpeg,))
+        log.start()
         try:
             while select.select([ffmpeg.stdout], [], [], HUNG_SECONDS)[0] and (line := ffmpeg.stdout.readline()):
                 name, start, end = line.decode().split(",")
@@ -194,6 +196,15 @@ def run_ffmpeg(command: list[str], directory: Path) -> Iterator[Segment]:
                     yield Segment(float(start), float(end) - float(start), path.read_bytes())
                 path.unlink()
         finally:
+            ffmpeg.kill()
+            log.join()
+
+
+def relay_log(ffmpeg: subprocess.Popen[bytes]) -> None:
+    """ffmpeg would ignore a track that appears later, and the channel could be silent, so this makes it start over."""
+    for line in ffmpeg.stderr or ():
+        print(line.decode(errors="replace"), end="", file=sys.stderr, flush=True)
+        if b"New audio stream" in line or b"New video stream" in line:
             ffmpeg.kill()
 
 

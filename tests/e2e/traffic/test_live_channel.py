@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import runpy
+import socket
 import subprocess
 import threading
+from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
 from types import SimpleNamespace
@@ -187,6 +189,24 @@ def test_an_instance_waits_for_an_audio_track_that_has_no_data_yet(encode: Any, 
     packets = [feed[at : at + PACKET_BYTES] for at in range(0, len(feed), PACKET_BYTES)]
     assert encode(b"".join(packet for packet in packets if packet[1:3] not in SECOND_AUDIO_TRACK)) == []
     assert "Could not find codec parameters for stream 2 (Audio" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("before", [("-an",), ("-streamid", "1:401")], ids=["added", "renumbered"])
+def test_an_instance_reconnects_when_the_source_gains_an_audio_track(
+    before: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The source is a socket, because ffmpeg would read a file's end in advance."""
+    monkeypatch.chdir(tmp_path)
+    stream = recording(500, 8, *before) + recording(508, 3) * 200
+
+    def serve() -> None:
+        with server.accept()[0] as client, suppress(ConnectionError):
+            client.sendall(stream)
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        threading.Thread(target=serve, daemon=True).start()
+        segments = list(takewhile(bool, encoder.encode(f"tcp://127.0.0.1:{server.getsockname()[1]}")))
+    assert 0 < len(segments) < 500  # it would otherwise go on for 600 more, without that track
 
 
 @pytest.mark.parametrize("stream_id", [0xE0, 0xC0], ids=["video", "audio"])

@@ -127,6 +127,8 @@ CHANGED_VALUES: dict[str, Any] = {
     "files_generation": 7,
     "next_node": "n",
     "awaited_node": "n",
+    "waited_in_reservation": 7.0,
+    "closed_by": "Maintenance",
     "data_node": "n",
     "volumes": ("b.primary.data",),
     "resuming": True,
