@@ -180,7 +180,7 @@ class Cascade:
         reserved = active or self._use_reservation(upcoming_shares, compliant=compliant)
         # A reservation may be unable to follow its job, so only a job that prefers spares leaves an active one.
         may_leave = active is None or self.request.spare == "prefer"
-        if reserved is not None and not (may_leave and reserved.node in self.chances):
+        if reserved is not None and not (may_leave and reserved.node in self.chances) and not _outstays(reserved):
             return reserved
         reserved_choice, self.special_choice = self.special_choice, None
         result = self._try_tiers(compliant=compliant)
@@ -378,3 +378,8 @@ def sort_key(entry: Ranked) -> tuple[tuple[int, ...], str]:
 def find_nodes(names: Iterable[str], fleet: FleetView, pool: str, tier: TierPolicy) -> list[NodeView]:
     nodes = (fleet.node(name) for name in names)
     return [node for node in nodes if node is not None and node.pool == pool and node.tier == tier.name]
+
+
+def _outstays(placed: Placed) -> bool:
+    """Return True if a guest would occupy a shared reservation for the rest of its window, and beyond."""
+    return placed.inside is not None and placed.inside.shared and placed.inside.adopted

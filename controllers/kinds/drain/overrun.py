@@ -27,7 +27,7 @@ def report(drain: Drain, view: DrainView, decision: Decision, now: float) -> Dec
     if status.phase in ("partial", "failed"):  # these are problems already, and say what is in the way
         return decision
     node = drain.spec.node
-    remedy = f"run {quoted('uncordon', node)}, or {quoted('drain', node, '--until', 'TIME')} to set a later end"
+    remedy = f"run {quoted('uncordon', node)}, or {quoted('drain', node, '--until', 'now+1hour')} to set a later end"
     message = f"{node} is still cordoned, although its maintenance was to end at {rfc3339(end)}: {remedy}"
     conditions = [condition("Ready", False, "Overrun", message)]
     if status.phase == "done":

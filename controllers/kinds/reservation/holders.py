@@ -28,10 +28,12 @@ from rmctl.placement.gang import gang, member_request
 from rmctl.placement.loans import find_booking
 from rmctl.placement.rebooking import CurrentPlacement, keep_in_place
 from rmctl.placement.reservations import CORDONED
+from rmctl.resources import conditions
 from rmctl.resources.instants import earliest, rfc3339
 from rmctl.resources.intervals import overlap
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.pool_queue import GPU
 from rmctl.resources.kinds.reservation import Reservation, ReservationSpec, ReservationStatus, ref_within
 from rmctl.resources.model import updated
 from rmctl.resources.names import PERSONAL_PREFIX, job_display_name, job_ref
@@ -60,6 +62,8 @@ class Holder(NamedTuple):
     """One of its jobs has yet to be placed, so reserved capacity that is idle is not surplus."""
     queued: Sequence[WaitingJob] = ()
     """The jobs that lack nothing but capacity, or the start of the reservation."""
+    is_awaited: bool = False
+    """One of the waiting jobs could use what is reserved."""
 
 
 NO_HOLDER = Holder()
@@ -69,7 +73,8 @@ MAX_QUEUED = 16
 
 
 def observe(reader: FleetReader, resource: Reservation) -> Holder:
-    residents, is_waiting = [], False
+    residents = []
+    waiting = []
     start, end = resource.window(reader.now)
     queued: dict[Hashable, list[WaitingJob]] = {}
     for job in bookings.holder_jobs(reader, resource):
@@ -83,7 +88,8 @@ def observe(reader: FleetReader, resource: Reservation) -> Holder:
                 alike.append(WaitingJob(job, reader.turn(job)))
         held = reader.allocations(uid=job.uid)
         is_done = job.status.phase == "completed" or job.status.verdict is not None or not job.spec.active
-        is_waiting = is_waiting or not (held or is_done)
+        if not (held or is_done):
+            waiting.append(job)
         if job.project != resource.project:  # a reservation does not follow the jobs that it is shared with
             held = [each for each in held if each.inside == resource.uid]
         lost = bookings.lost_nodes(reader, held)
@@ -95,7 +101,15 @@ def observe(reader: FleetReader, resource: Reservation) -> Holder:
                 is_leaving = DRAINING in node.no_schedule and _may_leave(job, reader.by_name(Drain, node.name))
                 residents.append(Resident(allocation, job, is_leaving))
     residents.sort(key=lambda each: (each.allocation.inside != resource.uid, -each.allocation.capacity_milli))
-    return Holder(residents, is_waiting, [each for alike in queued.values() for each in alike])
+    is_awaited = any(_is_useful(resource.spec, job) and not _is_too_large(resource.spec, job) for job in waiting)
+    return Holder(residents, bool(waiting), [each for alike in queued.values() for each in alike], is_awaited)
+
+
+def _is_too_large(spec: ReservationSpec, job: Job) -> bool:
+    """Return True if the job fits no node, and the reservation could not change that."""
+    ready = conditions.find(job.status.conditions, "Ready")
+    gpus = sum(ask.count for ask in asks_of(job.spec) if ask.kind == GPU)
+    return ready is not None and ready.reason == "NoFit" and 0 < spec.gpus < gpus
 
 
 def _is_queued(job: Job, *, is_named: bool) -> bool:

@@ -60,16 +60,17 @@ def report(resource: Reservation, view: ReservationView, decision: Decision, now
 def _is_used(resource: Reservation, view: ReservationView) -> bool:
     """A job enqueues its reservations when it gets or releases capacity, so none is too short to be seen."""
     inside = map(view.fleet.claim, bookings.allocations_inside(resource, view.allocations, view.fleet))
-    if any(claim is not None and not claim.borrowed for claim in inside):
-        return True
-    return any(each.allocation.inside == resource.uid for each in view.holder.residents)
+    users = [claim.devices for claim in inside if claim is not None and not claim.borrowed]
+    residents = (each.allocation for each in view.holder.residents if each.allocation.inside == resource.uid)
+    has_devices = [*map(bool, users), *(bool(each.devices) for each in residents)]
+    return any(has_devices) if resource.spec.devices else bool(has_devices)
 
 
 def _is_excused(status: ReservationStatus, view: ReservationView) -> bool:
     """Return True if the holder is trying to use the reservation, or could not."""
     nodes = (view.fleet.node(held.node) for held in status.allocations)
     is_closed = any(node is None or not accepts_some_tenant(node.no_schedule) for node in nodes)
-    return view.holder.is_waiting or is_closed or bookings.is_damaged(view.allocations, view.fleet, view.lost)
+    return view.holder.is_awaited or is_closed or bookings.is_damaged(view.allocations, view.fleet, view.lost)
 
 
 def _count(before: Unused, server_started_at: float, now: float) -> Unused:

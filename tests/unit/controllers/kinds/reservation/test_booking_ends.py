@@ -133,6 +133,14 @@ def test_a_colleagues_job_that_is_first_in_the_queue_outlives_it(stage: QueueSta
     assert stage.states("user--cy/rival") == ["Queued"]
 
 
+def test_a_colleagues_long_job_prefers_a_free_node_to_the_booking(stage: QueueStage) -> None:
+    book(stage, durationSeconds=70, sharedWith=SHARED)
+    stage.join("n2", runs_owners=True)
+    stage.submit("user--ben/long", 4, **LONG)
+    stage.submit("user--ana/own", 4, timeLimitSeconds=10)
+    assert stage.states("user--ben/long", "user--ana/own") == ["n2", "n1"]
+
+
 def test_borrowers_are_not_recalled_for_a_job_that_stays_out(stage: QueueStage) -> None:
     book_before_a_rival(stage, sharedWith=SHARED, durationSeconds=HOUR)
     stage.submit("spot", 4, **SPOT)

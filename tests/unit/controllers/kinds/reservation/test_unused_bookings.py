@@ -112,3 +112,11 @@ def test_time_in_which_the_holder_could_not_use_it_does_not_count(stage: QueueSt
     assert 100 <= unused_seconds(stage) < 200
     stage.fleet.advance(200, step=20)
     assert phase(stage) == "expired"
+
+
+@pytest.mark.parametrize("gpus", [0, 8], ids=["needs no GPU", "fits no node"])
+def test_a_job_that_cannot_use_the_gpus_does_not_keep_the_booking(stage: QueueStage, gpus: int) -> None:
+    stage.submit("user--ana/j", gpus)
+    stage.fleet.advance(220, step=20)
+    assert phase(stage) == "expired"
+    assert stage.states("user--ana/j") == ["NoFit" if gpus else "n1"]
