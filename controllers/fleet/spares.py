@@ -33,7 +33,9 @@ def note_start(tx: Tx, instance: Instance) -> None:
         return
     job = resources.by_uid(tx, instance.uid)
     if isinstance(job, Job) and not job.spec.node_service:
-        _update(tx, node, consumed=True, returnable=False)
+        # The job may be gone before the node's next reconcile, and the spare's wait must not count as idle time.
+        spare = updated(node.status.spare or SpareStatus(), consumed=True, returnable=False)
+        resources.replace_status(tx, node, updated(node.status, spare=spare, idle_since=None))
 
 
 def current_status(node: Node, allocations: Sequence[Allocation], now: float) -> SpareStatus:

@@ -9,6 +9,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.job.core.conversions import placement_request
 from rmctl.controllers.kinds.job.core.view import JobView, Sibling
 from rmctl.controllers.kinds.node.schedulable import is_drained
+from rmctl.controllers.planning.lost_instances import suggest_termination
 from rmctl.controllers.planning.queue_position import (
     describe_holds,
     describe_position,
@@ -88,7 +89,8 @@ def explain(reader: FleetReader, job: Job) -> Explanation | None:
         nodes = _nodes(job_trace, describe_holds(turn, request))
         return Explanation(job_trace.message, nodes, advice, None, result.rejections, position)
     _mark_drained_as_cordoned(reader, pool, view)
-    suggestions = (*advice, *would_fit(request, view, policy, size=missing))
+    lost = suggest_termination(reader, request, view, provisioner, missing) if scheduled.placed is None else ()
+    suggestions = (*lost, *advice, *would_fit(request, view, policy, size=missing, may_remove_jobs=not lost))
     first_step = next((suggestion.command for suggestion in suggestions if suggestion.command), None)
     return Explanation(job_trace.message, _nodes(job_trace, {}), suggestions, first_step, result.rejections)
 

@@ -265,7 +265,8 @@ class _Report:
             return {"reason": "" if ready is None else f"it {ready.message}"}
         self._advised += 1
         explanation = explain(reader, job) if self._advised <= MAX_ADVISED_JOBS else None
-        advice = advice_of(explanation.would_fit if explanation else (), self._created)
+        assumed_lost = (Ref("node", name) for name in self._nodes)  # a command would delete a healthy node
+        advice = advice_of(explanation.would_fit if explanation else (), (*self._created, *assumed_lost))
         return {"reason": refusal.message, "wouldFit": list(advice)}
 
     def _has_ready_peer(self, reader: FleetReader, job: Job) -> bool:

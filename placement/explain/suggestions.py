@@ -63,7 +63,9 @@ class Suggestion(NamedTuple):
     command: str | None = None
 
 
-def would_fit(request: Request, fleet: FleetView, policy: PoolPolicy, *, size: int = 1) -> tuple[Suggestion, ...]:
+def would_fit(
+    request: Request, fleet: FleetView, policy: PoolPolicy, *, size: int = 1, may_remove_jobs: bool = True
+) -> tuple[Suggestion, ...]:
     """Suggest up to five changes that would each make the job schedulable, least disruptive first.
 
     The result is empty if the job already fits, or if no small change would help. For a gang, `size` members must fit.
@@ -74,6 +76,8 @@ def would_fit(request: Request, fleet: FleetView, policy: PoolPolicy, *, size: i
     study = diagnose_request(request, fleet, policy)
     suggestions: list[Suggestion] = []
     for proposals, limit in PROPOSALS:
+        if proposals is remove_other_job and not may_remove_jobs:
+            continue
         confirmed = (
             suggestion
             for trial in islice(proposals(study), MAX_TRIALS_PER_KIND)

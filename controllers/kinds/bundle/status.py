@@ -485,6 +485,8 @@ def resilience_condition(bundle: Bundle, jobs: Sequence[Job], domains: Mapping[s
             misplaced.append((job, "SameNode"))
     if violations:
         remedy = next(filter(None, (_suggest_migration(job, jobs, reason) for job, reason in misplaced)), fallback)
+        if misplaced and misplaced[0][1] == "InterruptiblePrimary":
+            remedy += ". A pool with `disruption.improve: [separate]` separates the replicas automatically"
         return condition(
             "ResilienceDegraded", True, violations[0][0], "; ".join(text for _, text in violations) + remedy
         )

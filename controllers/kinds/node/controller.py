@@ -330,8 +330,18 @@ def request_drain(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     is_retained = view.data and (expired or (is_drained and retained_volumes.must_stay(node, view.data)))
     if is_retained and not retained_volumes.is_retained(builder.conditions):
         builder = builder.reporting(retained_volumes.node_condition(node, view.data))
-    drains = termination.drains(node, view.drain, allocations, idle=expired and not view.data)
+    skips_wait = node.deleting and _has_nothing_to_wait_for(builder)
+    drains = termination.drains(node, view.drain, allocations, idle=expired and not view.data, skips_wait=skips_wait)
     return builder.with_status(idle_since=since).adding(changes=drains).requeue_at(None if expired else until)
+
+
+def _has_nothing_to_wait_for(builder: NodeDecisionBuilder) -> bool:
+    """No job can move off a lost node, so its drain would only delay the replacements that its instance blocks."""
+    view = builder.view
+    if builder.liveness.phase != "lost" or view.data or view.is_stale:
+        return False
+    specs = (view.specs.get(allocation.owner) for allocation in view.job_allocations)
+    return all(spec is not None and spec.on_disconnect != "hold" for spec in specs)
 
 
 def warm_spare(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:

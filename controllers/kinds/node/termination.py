@@ -17,6 +17,7 @@ from rmctl.resources.records.effect import Effect
 
 JOB_CHECK_SECONDS = 30.0
 """Fallback polling interval in case of a crash. Normally the last job to leave enqueues its node."""
+LOST_DRAIN_TIMEOUT_MS = 1000
 
 
 def single_use_job(node: Node, jobs: Sequence[str]) -> str | None:
@@ -88,12 +89,13 @@ def idle_until(node: Node, pool: PoolSpec | None, since: float | None) -> float 
 
 
 def drains(
-    node: Node, drain: Drain | None, allocations: Sequence[Allocation], *, idle: bool
+    node: Node, drain: Drain | None, allocations: Sequence[Allocation], *, idle: bool, skips_wait: bool
 ) -> tuple[RequestDrain, ...]:
     """Return the drain that precedes terminating an idle instance, or a deleted node that still has jobs."""
     is_draining = drain is not None and drain.is_active and drain.spec.targets is None
     if is_managed(node) and node.deleting and allocations and not is_draining and node.status.terminate is None:
-        return (RequestDrain(node.name, {"force": True, "reason": "the node is being deleted"}),)
+        timeout = {"timeoutMs": LOST_DRAIN_TIMEOUT_MS} if skips_wait else {}
+        return (RequestDrain(node.name, {"force": True, "reason": "the node is being deleted", **timeout}),)
     return (RequestDrain(node.name, {"reason": "no jobs"}),) if idle else ()
 
 

@@ -21,7 +21,7 @@ from tests.simulation.model.cloud import SimInstance
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.cloud_sites import Reservation
 from tests.support.cloud_stage import Clouds
-from tests.support.elastic_fleet import ZONES, ElasticFleet, a_tier, elastic_fleet, ref_of
+from tests.support.elastic_fleet import SMALL, ZONES, ElasticFleet, a_tier, elastic_fleet, ref_of
 from tests.support.improving import findings, state, sweep
 
 POOL = "pool/local"
@@ -163,6 +163,52 @@ def test_jobs_and_spares_spread_a_tier_and_leave_a_dead_zone(fleet: ElasticFleet
     assert f"; launches avoid {A}, whose instances stopped responding" in fleet.condition(POOL)[1]
     fleet.apply("spare-pool/local", SPARES | {"targetCount": 2})
     assert Counter(launches(fleet, "zone")[5:]) == {B: 2, C: 2}
+
+
+def lose_zone_at_limit(fleet: ElasticFleet, limit: str) -> str:
+    """Run three channels in three zones, at a limit of three instances. Return the lost node of channel a."""
+    shapes = [{**SMALL, "pricePerHour": 0.1}]
+    tier = a_tier("cloud", zones=ZONES, candidateInstanceTypes=shapes, maxNodes=3 if limit == "maxNodes" else 9)
+    fleet.apply(POOL, {"tiers": [tier], "limits": {"spendPerHour": 0.35 if limit == "spendPerHour" else 9}})
+    add_channel(fleet, "a")
+    start_channels(fleet, "bc")
+    lost = instance_of(fleet, "a")
+    kill_zone(fleet, lost.zone)
+    fleet.advance(120, step=STEP_SECONDS)
+    return lost.tags[NODE_TAG]
+
+
+def advice_for(fleet: ElasticFleet, channel: str) -> list[str]:
+    sections = fleet.why(f"job/{channel}/primary/web").sections
+    return [str(row) for section in sections if section.id == "would-fit" for row in section.rows]
+
+
+@pytest.mark.parametrize("limit", ["maxNodes", "spendPerHour"])
+def test_a_job_that_a_lost_instance_keeps_from_launching_is_told_to_delete_it(fleet: ElasticFleet, limit: str) -> None:
+    node = lose_zone_at_limit(fleet, limit)
+    first, second = advice_for(fleet, "a")
+    assert first == f"1. lost instance {node} no longer counted against the pool's limits: rmctl delete node/{node}"
+    assert second.endswith("rmctl edit pool/local")
+    assert fleet.why("job/a/primary/web").steps == (f"rmctl delete node/{node}",)
+    fleet.delete(f"node/{node}")
+    assert seconds_until(fleet, fleet.is_running) <= BOOT_SECONDS + STEP_SECONDS
+
+
+def test_a_lost_instance_is_not_blamed_if_the_job_would_not_fit_without_it(fleet: ElasticFleet) -> None:
+    lose_zone_at_limit(fleet, "maxNodes")
+    add_channel(fleet, "large", vcpu=64)
+    assert [row for row in advice_for(fleet, "large") if "lost" in row] == []
+
+
+def test_nobody_is_told_to_delete_a_lost_instance_that_a_job_is_waiting_for(fleet: ElasticFleet) -> None:
+    set_tiers(fleet, "cloud", zones=ZONES, maxNodes=3)
+    fleet.apply("bundle/a", a_bundle(a_job_entry(requirements={"requiredCapacity": 2}, onDisconnect="hold")))
+    start_channels(fleet, "bc")
+    node = instance_of(fleet, "a").tags[NODE_TAG]
+    fleet.disconnect(node)
+    fleet.advance(120, step=STEP_SECONDS)
+    add_channel(fleet, "d")
+    assert advice_for(fleet, "d")[0].endswith(f"limits: rmctl why node/{node}")
 
 
 def test_a_zone_is_avoided_by_every_tier_for_hours_after_a_launch_never_joined(fleet: ElasticFleet) -> None:
@@ -376,6 +422,23 @@ def test_a_move_with_a_deadline_takes_the_spare_that_an_eviction_would(
     fleet.advance(STEP_SECONDS, step=10)
     assert tiers_used(fleet)[2:] == [tier]  # the spare's replacement, or the move's target
     assert (instance_of(fleet, "a") is source) == (tier == "spot")
+
+
+def test_an_old_spare_on_which_a_move_crashes_immediately_starts_its_idle_timeout_again(fleet: ElasticFleet) -> None:
+    """A terminated instance would take with it the crash that halts its tier's rollout."""
+    set_tiers(fleet, "spot")
+    start_channels(fleet, "a")
+    fleet.apply("spare-pool/local", SPARES | {"targetCount": 1})
+    fleet.advance(BOOT_SECONDS, step=BOOT_SECONDS)
+    fleet.advance(HOUR, step=HOUR)
+    (spare,) = fleet.get("spare-pool/local").status.nodes
+    fleet.becomes_ready = False
+    reclaim(fleet, instance_of(fleet, "a"))
+    agent = fleet.agents[spare.name]
+    (name,) = agent.instances
+    agent.report(name, state="exited", code=1, cause="exited", ran_seconds=1.0)
+    fleet.advance(10, step=5)
+    assert not agent.machine.ended
 
 
 # The last good settings

@@ -545,5 +545,7 @@ def test_every_view_says_that_a_lost_instance_is_assumed_to_count_towards_max_no
     node = nodes_of(fleet)["a/primary/web"]
     caveat = f"This assumes that the provider does not terminate {node}, which would make room under the pool's limits"
     assert f"{caveat}." in lines(fleet.lose(f"node/{node}"))
+    advice = f"lost instance {node} no longer counted against the pool's limits"
+    assert fleet.lose(f"node/{node}")["jobs"][0]["wouldFit"][0] == advice  # no command, since the node is healthy
     assert page_row(fleet, node)[2].endswith(caveat)
     assert survives(fleet)[1].endswith(f"{caveat}. See `rmctl plan --lose node/{node}`")

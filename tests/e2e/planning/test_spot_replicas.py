@@ -89,6 +89,7 @@ def test_both_replicas_use_spot_in_a_shortage_until_separate_can_part_them(fleet
     assert set(tiers(fleet)) == {"spot"}
     assert degradation(fleet)[0] == "InterruptiblePrimary"
     assert "If the pool has a durable node, run `rmctl migrate a/backup/" in degradation(fleet)[1]
+    assert "`disruption.improve: [separate]`" in degradation(fleet)[1]
     fleet.cloud.full.clear()
     fleet.advance(900, step=300)
     improve(fleet, "separate", "earlierTier")

@@ -265,7 +265,7 @@ def test_identical_unschedulable_jobs_share_one_search_for_advice(store: Store, 
     entries = (a_job_entry("web", count=3), a_job_entry("db", requirements={"requiredCapabilities": ["ssd"]}))
     searched = []
     monkeypatch.setattr(
-        "rmctl.controllers.planning.explanation.would_fit", lambda asked, *_, size: searched.append(asked.job) or ()
+        "rmctl.controllers.planning.explanation.would_fit", lambda asked, *_, **__: searched.append(asked.job) or ()
     )
     placements = previews.plan(store, ch=a_bundle(*entries))
     assert (searched, [placement.missing for placement in placements]) == (["web", "db"], [(), (), (), ("ssd",)])
