@@ -33,6 +33,10 @@ class Secret(_Arguments):
     key: Name
 
 
+class SecretKeys(_Arguments):
+    name: Name
+
+
 class Own(_Arguments):
     kind: Name
     name: Name
@@ -49,18 +53,19 @@ class Prune(_Arguments):
 
 class Scale(_Arguments):
     entry: Name
-    count: Annotated[int, Field(ge=1)]
+    count: Annotated[int, Field(ge=0)]
 
 
 class Restart(_Arguments):
     bundle: Name
 
 
-Call = Get | List | Secret | Own | Prune | Scale | Restart
+Call = Get | List | Secret | SecretKeys | Own | Prune | Scale | Restart
 BY_METHOD: dict[str, type[Call]] = {
     "get": Get,
     "list": List,
     "secret": Secret,
+    "secret_keys": SecretKeys,
     "own": Own,
     "prune": Prune,
     "scale": Scale,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from typing import Any, NamedTuple, TypeVar
@@ -37,6 +37,25 @@ def spec_of(definition: Definition, stored: Document, *, deleting: bool) -> Any:
         if not deleting:
             raise
         return _parse_leniently(definition.spec, known)
+
+
+def list_dropped_fields(definition: Definition, stored: Document) -> tuple[str, ...]:
+    """Return the paths of the fields that `spec_of` drops because the model does not have them."""
+    return tuple(_list_missing(stored, _drop_unknown(definition.spec, stored), "spec"))
+
+
+def _list_missing(stored: Any, known: Any, path: str) -> Iterator[str]:
+    if stored is known:
+        return
+    if isinstance(stored, dict):
+        for name, value in stored.items():
+            if name in known:
+                yield from _list_missing(value, known[name], f"{path}.{name}")
+            else:
+                yield f"{path}.{name}"
+    elif isinstance(stored, list):
+        for index, value in enumerate(stored):
+            yield from _list_missing(value, known[index], f"{path}[{index}]")
 
 
 def status_of(definition: Definition, stored: Document, spec: Any, *, deleting: bool) -> Any:

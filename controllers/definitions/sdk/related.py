@@ -28,14 +28,24 @@ class Object:
     """Whether it is a child of the resource that is being reconciled."""
 
 
+@dataclass(frozen=True)
+class OwnerTraits:
+    """What the server must know about the definition to write its children."""
+
+    independent_children: bool = False
+    dropped_fields: tuple[str, ...] = ()
+    """The paths of the stored spec's fields that the definition's model does not have."""
+
+
 class RelatedResources:
     """A change to anything that was read triggers a reconcile. Writes are stored together with the result.
 
     These methods are never awaited. They raise ValueError for an invalid argument.
     """
 
-    def __init__(self, ask: Ask) -> None:
+    def __init__(self, ask: Ask, traits: OwnerTraits) -> None:
         self._ask = ask
+        self._traits = traits
 
     def get(self, kind: str, name: str) -> Object | None:
         """Return a resource of this project, a node or a pool, or None if it does not exist."""
@@ -50,6 +60,11 @@ class RelatedResources:
         """Return a value from one of this project's secrets, or None if it is not set."""
         value: str | None = self._call("secret", name=name, key=key)
         return value
+
+    def secret_keys(self, name: str) -> builtins.list[str]:
+        """Return the sorted names of a secret's keys, or an empty list if it does not exist."""
+        keys: builtins.list[str] = self._call("secret_keys", name=name)
+        return keys
 
     def own(
         self,
