@@ -6,6 +6,8 @@ EMPTY = "empty manifest"
 TOP_LEVEL = "manifest must be an object or a List"
 COMPOSE_FILE = "a compose file cannot share a file with other documents; move it to its own file"
 UNNAMED_COMPOSE_FILE = "this is a compose file; name it with its own -f, or move it out of the directory"
+COMPOSE_FILE_IN_CHECKOUT = "this is a compose file; replace it with the output of `rmctl convert`, or move it elsewhere"
+OUTSIDE_CHECKOUT = "is not in the checkout: it is missing, or leads outside"
 TOO_LARGE = "larger than {limit} bytes ({mib} MiB)"
 SPEC_TOO_LARGE = "spec is {size} bytes, limit is 1048576 (1 MiB)"
 

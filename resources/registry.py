@@ -159,11 +159,15 @@ def define(name: str, propose: Propose | None = None) -> Kind:
     known = BY_NAME.get(name)
     if known is not None and (propose is None or known.propose is propose or name in BUILT_IN):
         return known
-    plural = plural_of(name)
-    short = SHORT.get(name, ())
-    kind = Kind(name, plural, Defined, DefinedSpec, DefinedStatus, short, order=DEFINED_ORDER, propose=propose)
-    BY_NAME[name] = BY_PLURAL[plural] = kind
+    kind = custom_kind(name, propose)
+    BY_NAME[name] = BY_PLURAL[kind.plural] = kind
     return kind
+
+
+def custom_kind(name: str, propose: Propose | None = None) -> Kind:
+    """Describe a custom kind without registering it."""
+    short = SHORT.get(name, ())
+    return Kind(name, plural_of(name), Defined, DefinedSpec, DefinedStatus, short, order=DEFINED_ORDER, propose=propose)
 
 
 def plural_of(name: str) -> str:

@@ -13,7 +13,7 @@ from rmctl.cli.errors import BadManifest, ManifestProblem, RejectedField
 from rmctl.cli.manifests.compose_detection import is_compose, read_project
 from rmctl.cli.manifests.compose_options import NO_OPTIONS, ComposeOptions
 from rmctl.cli.manifests.file_inlining import BadFile, inline_files
-from rmctl.cli.manifests.files import STDIN, ManifestSource, sources
+from rmctl.cli.manifests.files import STDIN, ManifestSource, checkout_sources, sources
 from rmctl.cli.manifests.manifest import API_VERSION, Manifest
 from rmctl.cli.manifests.parameter_literals import find_changed_literals
 from rmctl.cli.output.terminal import print_info, safe, warn
@@ -51,11 +51,18 @@ class FileOrigin:
 
 
 def load(
-    names: Sequence[str], *, recursive: bool = False, compose: ComposeOptions = NO_OPTIONS, names_only: bool = False
+    names: Sequence[str],
+    *,
+    recursive: bool = False,
+    compose: ComposeOptions = NO_OPTIONS,
+    names_only: bool = False,
+    checkout: Path | None = None,
 ) -> list[Manifest]:
     """Load the documents from files and directories, in order. Files that contain no documents are skipped.
 
     All compose files are merged into one bundle, which comes last. With `names_only`, that bundle has no spec.
+    With `checkout`, a resolved path, the names are directories in it, nothing outside it is read, and compose files are
+    refused, because they read the environment.
     Raises BadManifest for the first invalid file, or if no file contains a document.
     """
     if not names:
@@ -63,12 +70,13 @@ def load(
     manifests: list[Manifest] = []
     compose_files: list[ManifestSource] = []
     has_documents = False
-    for source, may_be_compose in _sources(names, recursive, compose):
+    for source, may_be_compose in _sources(names, recursive, compose, checkout):
         lines = Lines(source.text)
         documents = None if is_compose(source) else _read_documents(source, lines)
         if documents is None or (len(documents) == 1 and _has_services(documents[0].value)):
             if not may_be_compose:
-                raise BadManifest([ManifestProblem(safe(source.name), messages.UNNAMED_COMPOSE_FILE)])
+                problem = messages.COMPOSE_FILE_IN_CHECKOUT if checkout else messages.UNNAMED_COMPOSE_FILE
+                raise BadManifest([ManifestProblem(safe(source.name), problem)])
             compose_files.append(source)
             continue
         for parsed in documents:
@@ -89,13 +97,18 @@ def load(
     return manifests
 
 
-def _sources(names: Sequence[str], recursive: bool, options: ComposeOptions) -> Iterator[tuple[ManifestSource, bool]]:
+def _sources(
+    names: Sequence[str], recursive: bool, options: ComposeOptions, checkout: Path | None
+) -> Iterator[tuple[ManifestSource, bool]]:
     """Yield each file, and whether it may be a compose file.
 
     A compose project's directory stands for its compose file, since its other YAML files belong to the services. In
     any other directory, merging the compose files could combine unrelated projects.
     """
     for name in names:
+        if checkout is not None:
+            yield from ((source, False) for source in checkout_sources(checkout, name))
+            continue
         is_directory = name != "-" and Path(name).is_dir()
         if is_directory and (project := read_project(Path(name))):
             from rmctl.cli.manifests.compose import read_listed_files
@@ -159,7 +172,7 @@ def _resources(source: ManifestSource, lines: Lines, parsed: Parsed, value: Any,
         raise _field_error(source, lines, parsed, join_path(base, "spec"), messages.SPEC_TOO_LARGE.format(size=size))
     manifest = Manifest(document, FileOrigin(source.name, lines, parsed, base, flat))
     try:
-        blobs = inline_files(document, source.name, in_work_tree=True)
+        blobs = inline_files(document, source.name, in_work_tree=True, checkout=source.checkout)
     except BadFile as error:
         raise BadManifest([ManifestProblem(manifest.where(error.field), str(error))]) from None
     yield replace(manifest, blobs=blobs) if blobs else manifest

@@ -6,8 +6,9 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rmctl.cli import messages
 from rmctl.cli.errors import BadManifest, RejectedField
-from rmctl.cli.manifests.files import GIT, STDIN, read_file
+from rmctl.cli.manifests.files import GIT, STDIN, is_in_checkout, read_file
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.text import join_path
 from rmctl.resources.records.blobs import ROOT
@@ -19,6 +20,7 @@ KIB = 1024
 MAX_BUNDLE_FILE_BYTES = 64 * KIB
 MAX_TEMPLATE_FILE_BYTES = 256 * KIB
 """Larger files become blobs. The server enforces the same limits on the total of all texts."""
+LFS_POINTER = "version https://git-lfs.github.com/spec/"
 
 
 class LocalBlob(NamedTuple):
@@ -44,14 +46,20 @@ class NotText(NamedTuple):
 
 
 def inline_files(
-    document: Document, source: str, *, in_work_tree: bool = False, outside: Collection[str] = ()
+    document: Document,
+    source: str,
+    *,
+    in_work_tree: bool = False,
+    outside: Collection[str] = (),
+    checkout: Path | None = None,
 ) -> list[LocalBlob]:
     """Replace each `from`, and return the blobs that the document now refers to. Raises BadFile.
 
     `source` is the manifest's path. With `in_work_tree`, a path may lead anywhere in the manifest's Git work tree.
-    The paths in `outside` may lead anywhere.
+    The paths in `outside` may lead anywhere. With `checkout`, `source` is relative to it, and a path must lead to a
+    small text file inside it.
     """
-    directory = Path() if source == STDIN else Path(source).parent
+    directory = Path() if source == STDIN else Path(checkout or "", source).parent
     archives: dict[Path, Archive] = {}
     blobs = []
     for files_field, files, limit in _all_files(document.get("spec")):
@@ -64,10 +72,12 @@ def inline_files(
                 raise BadFile(f"{field}.upload", "expected true or false")
             if other := next((key for key in ("text", "blob") if key in rest), None):
                 raise BadFile(field, f"has both {other} and from; remove one of them")
-            path = _locate(directory, local, f"{field}.from", outside, in_work_tree=in_work_tree)
+            path = _locate(directory, local, f"{field}.from", outside, checkout, in_work_tree=in_work_tree)
             if name == ROOT and path.is_file():
                 raise BadFile(f"{field}.from", f'"{local}" must be a directory, because "." is the job directory')
             text = NotText("has upload: true") if upload else _read_text(path, local, f"{field}.from", limit)
+            if checkout is not None:
+                _check_inlinable(text, local, f"{field}.from")
             if isinstance(text, str):
                 files[name] = {"text": text, **rest} if rest else text
             elif rest.get("fill") or "each" in rest:
@@ -92,10 +102,16 @@ def _all_files(spec: Any) -> Iterator[tuple[str, dict[str, Any], int]]:
             yield f"{path}.files", files, MAX_TEMPLATE_FILE_BYTES if part is spec else MAX_BUNDLE_FILE_BYTES
 
 
-def _locate(directory: Path, name: Any, field: str, outside: Collection[str], *, in_work_tree: bool) -> Path:
+def _locate(
+    directory: Path, name: Any, field: str, outside: Collection[str], checkout: Path | None, *, in_work_tree: bool
+) -> Path:
     if not isinstance(name, str) or not name or "\0" in name:
         raise BadFile(field, "expected a file path")
     path = directory / name
+    if checkout is not None:
+        if not is_in_checkout(path, checkout):
+            raise BadFile(field, f'"{name}" {messages.OUTSIDE_CHECKOUT}')
+        return path
     target, base = path.resolve(), directory.resolve()
     if target.is_relative_to(base) or name in outside:
         return path
@@ -123,6 +139,13 @@ def _read_text(path: Path, name: str, field: str, limit: int) -> str | NotText:
         return data.decode()
     except UnicodeDecodeError as error:
         return NotText(f"has invalid UTF-8 at byte {error.start}")
+
+
+def _check_inlinable(text: str | NotText, name: str, field: str) -> None:
+    if isinstance(text, NotText):
+        raise BadFile(field, f'"{name}" {text.reason}; only small text files can be deployed from a checkout')
+    if text.startswith(LFS_POINTER):
+        raise BadFile(field, f'"{name}" is stored in Git LFS, which is not fetched; commit the file itself')
 
 
 def _pack(path: Path, name: str, field: str) -> Archive:

@@ -33,6 +33,8 @@ class ManifestSource(NamedTuple):
 
     name: str
     text: str
+    checkout: Path | None = None
+    """If set, `name` is relative to this directory, and the manifest may refer to nothing outside it."""
 
     @property
     def is_json(self) -> bool:
@@ -42,6 +44,10 @@ class ManifestSource(NamedTuple):
             return suffix == ".json"
         head = self.text.lstrip(" \t\r\n")
         return head[:1] == "[" or (head[:1] == "{" and head[1:].lstrip(" \t\r\n")[:1] in ('"', "}", ""))
+
+
+class EmptyDirectory(BadManifest):
+    """A directory of a checkout is missing, or has no file that is named like a manifest."""
 
 
 SourceFilter = Callable[[ManifestSource], bool]
@@ -66,14 +72,46 @@ def sources(
 
 
 def _read_directory(directory: Path, recursive: bool, allow_utf16: SourceFilter | None) -> Iterator[ManifestSource]:
-    """Read a directory's manifests, skipping hidden entries, which typically belong to editors, git or macOS."""
-    entries = sorted(directory.rglob("*") if recursive else directory.iterdir())
-    visible = (path for path in entries if not any(part.startswith(".") for part in path.relative_to(directory).parts))
-    files = [path for path in visible if path.suffix.lower() in SUFFIXES and path.is_file()]
+    files = [path for path in _list_candidates(directory, recursive=recursive) if path.is_file()]
     if not files:
         raise _file_error(str(directory), messages.DIRECTORY)
     for path in files:
         yield _decode(str(path), read_file(str(path)), allow_utf16)
+
+
+def checkout_sources(checkout: Path, directory: str) -> Iterator[ManifestSource]:
+    """Like `sources` with `recursive`, for a directory of a checkout that is not trusted."""
+    start = checkout / directory
+    if not is_in_checkout(start, checkout) or not start.is_dir():
+        raise EmptyDirectory([ManifestProblem(safe(directory), "no such directory in the checkout")])
+    paths = [path for path in _list_candidates(start, recursive=True) if path.is_symlink() or path.is_file()]
+    if not paths:
+        raise EmptyDirectory([ManifestProblem(safe(directory), messages.DIRECTORY)])
+    for path in paths:
+        name = str(path.relative_to(checkout))
+        if not is_in_checkout(path, checkout):  # skipping a broken link would prune its resources
+            raise _file_error(name, messages.OUTSIDE_CHECKOUT)
+        try:
+            data = read_file(str(path))
+        except BadManifest as error:
+            raise _file_error(name, error.problems[0].message) from None
+        yield _decode(name, data, None)._replace(checkout=checkout)
+
+
+def is_in_checkout(path: Path, checkout: Path) -> bool:
+    """Return False for a missing path too, so that no message reveals what exists outside. `checkout` is resolved."""
+    try:
+        # Without `strict`, a chain of links that is too long to resolve would be returned half resolved.
+        return GIT not in Path(os.path.realpath(path, strict=True)).relative_to(checkout).parts
+    except (OSError, ValueError):
+        return False
+
+
+def _list_candidates(directory: Path, *, recursive: bool) -> list[Path]:
+    """List the entries named like manifests, except hidden ones, which typically belong to editors, git or macOS."""
+    entries = sorted(directory.rglob("*") if recursive else directory.iterdir())
+    visible = (path for path in entries if not any(part.startswith(".") for part in path.relative_to(directory).parts))
+    return [path for path in visible if path.suffix.lower() in SUFFIXES]
 
 
 def read_file(name: str) -> bytes:
