@@ -1,4 +1,4 @@
-"""Git worktrees for child runs."""
+"""Git worktrees for child runs, and sandboxed fetches."""
 
 from rmctl.controllers.definitions.sdk.worktrees import (
     Asked,
@@ -13,19 +13,39 @@ from rmctl.controllers.definitions.sdk.worktrees import (
     later,
     vacated,
 )
+from rmctl.controllers.providers.git_sandbox import (
+    Checkout,
+    GitFailed,
+    Remote,
+    Revision,
+    SshKey,
+    check_ref,
+    check_url,
+    is_ssh_url,
+    open_remote,
+)
 from rmctl.controllers.providers.git_worktrees import Login
 
 __all__ = [
     "Asked",
     "Begun",
+    "Checkout",
     "Claim",
     "Clone",
+    "GitFailed",
     "Later",
     "Login",
     "Occupied",
     "Place",
+    "Remote",
+    "Revision",
+    "SshKey",
     "begun",
+    "check_ref",
+    "check_url",
+    "is_ssh_url",
     "kept",
     "later",
+    "open_remote",
     "vacated",
 ]

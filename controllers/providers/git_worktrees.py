@@ -7,7 +7,7 @@ import os
 import re
 import shutil
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -189,11 +189,11 @@ def run_git(
             return GitResult(-1, "", f"timed out after {format_duration(seconds)}")
         finally:
             if git.returncode is None:
-                _kill_tree(git.pid)
-    return GitResult(git.returncode, out.decode(errors="replace").rstrip("\n"), _error_message(errors, git.returncode))
+                kill_tree(git.pid)
+    return GitResult(git.returncode, out.decode(errors="replace").rstrip("\n"), error_message(errors, git.returncode))
 
 
-def _kill_tree(pid: int) -> None:
+def kill_tree(pid: int) -> None:
     """Kill git and its child processes.
 
     Git's remote helper holds the network connection, and would keep running after git if the remote server stalls.
@@ -204,7 +204,7 @@ def _kill_tree(pid: int) -> None:
             process.kill()
 
 
-def _error_message(errors: bytes, code: int) -> str:
+def error_message(errors: bytes, code: int) -> str:
     """Return the tail of git's error output, which contains the cause."""
     text = " ".join(errors.decode(errors="replace").split())
     text = USER_IN_ADDRESS.sub("…@", text)
@@ -214,22 +214,25 @@ def _error_message(errors: bytes, code: int) -> str:
 
 
 def _environment(parent_env: Mapping[str, str], directory: str, login: Login | None) -> dict[str, str]:
-    """Build git's environment, dropping inherited GIT_* variables. The token never appears in arguments or files."""
-    settings = list(SETTINGS.items())
-    if login is not None:
-        secret = base64.b64encode(f"x-access-token:{login.token}".encode()).decode()
-        header = f"http.{login.site}/.extraHeader"
-        settings += [
-            (header, ""),
-            (header, f"Authorization: Basic {secret}"),
-        ]  # the empty value clears any headers configured in the clone
+    """Build git's environment, dropping inherited GIT_* variables."""
+    settings = [*SETTINGS.items(), *(login_settings(login) if login else ())]
     if certificates := parent_env.get("SSL_CERT_FILE"):  # git does not read this variable
         settings.append(("http.sslCAInfo", certificates))
     inherited = {name: value for name, value in parent_env.items() if not name.startswith("GIT_")}
-    variables = {
-        "GIT_CONFIG_COUNT": str(len(settings)),
-        "GIT_CEILING_DIRECTORIES": str(Path(directory).resolve().parent),
-    }
+    ceiling = {"GIT_CEILING_DIRECTORIES": str(Path(directory).resolve().parent)}
+    return {**inherited, **NON_INTERACTIVE_ENV, **ceiling, **settings_variables(settings)}
+
+
+def login_settings(login: Login) -> list[tuple[str, str]]:
+    secret = base64.b64encode(f"x-access-token:{login.token}".encode()).decode()
+    header = f"http.{login.site}/.extraHeader"
+    # The empty value clears any headers configured in the clone.
+    return [(header, ""), (header, f"Authorization: Basic {secret}")]
+
+
+def settings_variables(settings: Sequence[tuple[str, str]]) -> dict[str, str]:
+    """Pass settings through the environment, so that a token never appears in arguments or files."""
+    variables = {"GIT_CONFIG_COUNT": str(len(settings))}
     for number, (name, value) in enumerate(settings):
         variables |= {f"GIT_CONFIG_KEY_{number}": name, f"GIT_CONFIG_VALUE_{number}": value}
-    return {**inherited, **NON_INTERACTIVE_ENV, **variables}
+    return variables
