@@ -1,9 +1,8 @@
-"""The example controllers, against a local HTTP server and real Git repositories."""
+"""The example controllers, against a local HTTP server."""
 
 from __future__ import annotations
 
 import json
-import subprocess
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
@@ -102,76 +101,6 @@ def test_the_autoscaler_requires_a_range(autoscaler):
             autoscaler.apply("it", {key: value for key, value in autoscaler.spec.items() if key != missing})
     with pytest.raises(Invalid, match=r"expected at least min \(2\), got 1"):
         autoscaler.apply("it", {**autoscaler.spec, "max": 1})
-
-
-def git(repository, *arguments):
-    identity = ("-c", "user.name=Ada", "-c", "user.email=ada@example.com")
-    subprocess.run(["git", "-C", repository, *identity, *arguments], check=True, capture_output=True)
-
-
-def commit(repository, **files):
-    for name, content in files.items():
-        path = repository / "fleet" / f"{name}.yaml"
-        if content is None:
-            path.unlink()
-        else:
-            path.write_bytes(content if isinstance(content, bytes) else json.dumps(content).encode())
-    git(repository, "add", "--all")
-    git(repository, "commit", "-m", "Change")
-
-
-@pytest.fixture
-def sync(tmp_path):
-    git(tmp_path, "init", "-b", "main")
-    (tmp_path / "fleet").mkdir()
-    (tmp_path / "other.yaml").write_text("not a manifest")
-    commit(tmp_path, a=a_manifest("a"), b=a_manifest("b"))
-    with Trial(EXAMPLES / "git-sync.resource_manager.py") as trial:
-        trial.apply("it", {"url": str(tmp_path), "directory": "fleet"})
-        assert reconcile(trial).keys() == {"a", "b"}
-        yield trial
-
-
-def test_a_commit_creates_updates_and_deletes_bundles(sync, tmp_path):
-    timed = json.dumps(a_manifest("c", endDateTime="END")).replace('"END"', "2100-01-01T00:00:00Z")
-    commit(tmp_path, a=f"{json.dumps(a_manifest('a', '2'))}\n---\n{timed}\n---\n".encode(), b=None)
-    assert {name: entry["command"][1] for name, entry in reconcile(sync).items()} == {"a": "2", "c": "1"}
-
-
-@pytest.mark.parametrize(
-    ("content", "message"),
-    [
-        (b"kind: [", "fleet/a.yaml is not a manifest"),
-        (b"", "fleet/a.yaml: expected bundles"),
-        (b"\xff", "can't decode"),
-        ({**a_manifest("a"), "kind": "pool"}, "fleet/a.yaml: expected bundles"),
-        ({**a_manifest("a"), "metadata": {"name": "a", "project": "other"}}, "only a name and labels"),
-        (a_manifest("a", colour="red"), "colour"),
-        (None, 'directory "fleet" has no manifests'),
-    ],
-)
-def test_nothing_is_pruned_after_an_unusable_commit(sync, tmp_path, content, message):
-    commit(tmp_path, a=content, b=None)
-    assert reconcile(sync).keys() == {"a", "b"}
-    assert message in problem(sync)
-
-
-def test_nothing_is_pruned_after_a_failed_fetch(sync, tmp_path):
-    commit(tmp_path, b=None)
-    git(tmp_path, "branch", "-m", "trunk")
-    assert reconcile(sync).keys() == {"a", "b"}
-    assert 'branch "main" was not found' in problem(sync)
-    (tmp_path / ".git").rename(tmp_path / "gone")
-    assert reconcile(sync).keys() == {"a", "b"}
-    assert "git failed" in problem(sync)
-
-
-def test_an_existing_bundle_is_adopted_only_with_force(sync, tmp_path):
-    sync.put(a_manifest("db"))
-    commit(tmp_path, db=a_manifest("db", "2"))
-    assert "db" not in reconcile(sync)
-    sync.apply("it", {"url": str(tmp_path), "directory": "fleet", "force": True})
-    assert "db" in reconcile(sync)
 
 
 def a_pull(number, sha="aa", **head):

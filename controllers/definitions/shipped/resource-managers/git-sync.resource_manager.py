@@ -1,0 +1,285 @@
+"""Deploys the manifests in a directory of a Git repository, and prunes the resources that are removed from it."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import PurePosixPath
+from typing import Annotated, NamedTuple, Self
+
+from pydantic import AfterValidator, Field, model_validator
+
+from rmctl import Context, Object, Resource, Result, Spec, Status, condition_false, condition_true, resource_manager
+from rmctl.git import Checkout, GitFailed, Remote, Revision, SshKey, check_ref, check_url, is_ssh_url, open_remote
+from rmctl.manifests import InvalidManifest, Manifest, NoManifests, read_manifests
+from rmctl.resources.commands import quoted
+
+KIND = "git-sync"
+POLL_SECONDS = 60
+RETRY_SECONDS = 15
+MAX_CACHED_DIRECTORIES = 32
+SHORT_HASH_LENGTH = 7
+
+
+def check_directory(directory: str) -> str:
+    normal = posixpath.normpath(directory)
+    if not directory.isprintable() or normal.split("/")[0] in ("", ".."):
+        raise ValueError(f"expected a path relative to the repository's root, got {directory!r}")
+    return normal
+
+
+GitRef = Annotated[str, Field(max_length=255), AfterValidator(check_ref)]
+
+
+class GitSyncSpec(Spec):
+    url: Annotated[str, Field(max_length=2048), AfterValidator(check_url)]
+    """The repository, as `https://HOST/PATH`, `ssh://USER@HOST/PATH` or `USER@HOST:PATH`."""
+    ref: GitRef | None = None
+    """A branch, a tag, a full ref such as `refs/pull/12/head`, or a full commit hash. Defaults to the branch `main`."""
+    branch: GitRef | None = None
+    """Short for `ref: refs/heads/BRANCH`."""
+    directory: Annotated[str, Field(max_length=1024), AfterValidator(check_directory)] = "."
+    """The directory whose manifests are deployed, including those in its subdirectories."""
+    secret: Annotated[str, Field(pattern=r"^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$")] | None = None
+    """A secret with the key `token` for HTTPS, or with `sshKey` and `knownHosts` for SSH."""
+    force: bool = False
+    """Whether to adopt existing resources that have no owner, and to revert manual edits."""
+
+    @model_validator(mode="after")
+    def _is_complete(self) -> Self:
+        if self.ref and self.branch:
+            raise ValueError("has both ref and branch; remove branch")
+        if is_ssh_url(self.url) and self.secret is None:
+            raise ValueError("an SSH URL needs a secret with the keys sshKey and knownHosts")
+        return self
+
+
+class GitSyncStatus(Status):
+    commit: str | None = None
+    """The hash of the last commit that was applied. `Ready` says whether all of it is running."""
+    subject: str | None = None
+    """The first line of that commit's message."""
+    resources: tuple[str, ...] = ()
+    """The children as `KIND/NAME`, including those that are waiting to be pruned."""
+
+
+Sync = Resource[GitSyncSpec, GitSyncStatus]
+
+
+class SyncFailed(Exception):
+    """Raised only before the first write, so nothing is deployed or pruned."""
+
+    def __init__(self, reason: str, message: str) -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
+class Directory(NamedTuple):
+    """A directory at one commit. If there is a `problem`, its manifests are unknown unless it `is_empty`."""
+
+    subject: str
+    manifests: Sequence[Manifest] = ()
+    problem: str = ""
+    is_empty: bool = False
+
+
+class Changes(NamedTuple):
+    """`omitted` are the children without a manifest. Of these, `moved` have one in another sync's directory."""
+
+    commit: str
+    directory: Directory
+    omitted: Sequence[Object]
+    moved: Sequence[Object]
+    prune_problem: str
+
+
+_directories: dict[tuple[str, str, str], Directory] = {}
+
+
+class Commit:
+    """Fetches at most once, and only for a directory that is not cached. Every change of a child causes a reconcile."""
+
+    def __init__(self, remote: Remote, url: str, revision: Revision) -> None:
+        self._remote = remote
+        self._url = url
+        self._checkout: Checkout | None = None
+        self.revision = revision
+
+    def read(self, directory: str) -> Directory:
+        key = (self._url, self.revision.commit, directory)
+        _directories[key] = _directories.pop(key, None) or self._read(directory)
+        if len(_directories) > MAX_CACHED_DIRECTORIES:
+            del _directories[next(iter(_directories))]
+        return _directories[key]
+
+    def _read(self, directory: str) -> Directory:
+        checkout = self._checkout = self._checkout or self._remote.check_out(self.revision)
+        for path in checkout.submodules:
+            if PurePosixPath(path).is_relative_to(directory) or PurePosixPath(directory).is_relative_to(path):
+                return Directory(checkout.subject, problem=f"{path}: is a submodule, which is not fetched")
+        try:
+            return Directory(checkout.subject, read_manifests(checkout.path, directory))
+        except InvalidManifest as error:
+            return Directory(checkout.subject, problem=str(error), is_empty=isinstance(error, NoManifests))
+
+
+@resource_manager(
+    KIND,
+    spec=GitSyncSpec,
+    status=GitSyncStatus,
+    every=POLL_SECONDS,
+    deadline=300,
+    independent_children=True,
+    plan=["ref"],
+    logs="operators",
+)
+def reconcile(ctx: Context, sync: Sync) -> Result:
+    if sync.deleting:
+        return ctx.settled()
+    try:
+        changes = observe(ctx, sync)
+    except SyncFailed as failure:
+        if ctx.dry_run:  # a plan of a commit that cannot be deployed must fail
+            raise
+        return report(ctx, failure.reason, str(failure))
+
+    subject = changes.directory.subject
+    label = f"{changes.commit[:SHORT_HASH_LENGTH]} {subject}".strip()
+    ctx.cause(label)
+    for manifest in changes.directory.manifests:
+        metadata = {"labels": manifest.labels, "annotations": manifest.annotations}
+        try:
+            ctx.own(manifest.kind, manifest.name, manifest.spec, force=sync.spec.force, **metadata)
+        except ValueError as error:  # returning a result would store the children that were declared so far
+            raise InvalidManifest(f"{label}: {manifest.location}: {error}") from None
+    if changes.commit != sync.status.commit:
+        ctx.event("Synced", label)
+    names = {name_of(each) for each in (*changes.directory.manifests, *changes.omitted)}
+    status = GitSyncStatus(commit=changes.commit, subject=subject, resources=tuple(sorted(names)))
+    if changes.prune_problem:
+        return ctx.settled(status, conditions=[condition_false("Ready", "PruneWaiting", changes.prune_problem)])
+    for kind in sorted({"bundle", *(child.kind for child in changes.omitted)}):
+        ctx.prune(kind, keep=[child.name for child in changes.moved if child.kind == kind])
+    return ctx.settled(status)
+
+
+def observe(ctx: Context, sync: Sync) -> Changes:
+    """Raises SyncFailed."""
+    spec = sync.spec
+    try:
+        with open_remote(spec.url, read_credential(ctx, sync)) as remote:
+            revision = remote.resolve(spec.ref or f"refs/heads/{spec.branch or 'main'}")
+            return compare(ctx, sync, Commit(remote, spec.url, revision))
+    except GitFailed as error:
+        advice = f"; {advise_on_access(sync)}" if error.reason == "NotAuthorised" else ""
+        raise SyncFailed(error.reason, f"{error}{advice}") from None
+
+
+def read_credential(ctx: Context, sync: Sync) -> str | SshKey | None:
+    name = sync.spec.secret
+    if name is None:
+        return None
+
+    def read(key: str) -> str:
+        if value := (ctx.secret(name, key) or "").strip():
+            return value
+        remedy = quoted("secret set", name, key, project=sync.metadata.project)
+        raise SyncFailed("NoSecret", f'secret "{name}" has no {key}; run {remedy}')
+
+    return SshKey(read("sshKey"), read("knownHosts")) if is_ssh_url(sync.spec.url) else read("token")
+
+
+def advise_on_access(sync: Sync) -> str:
+    spec = sync.spec
+    if spec.secret is None:
+        return "check url, or set secret to a secret with the key token"
+    if is_ssh_url(spec.url):
+        return f'check url, and sshKey and knownHosts in secret "{spec.secret}"'
+    return f"check url, or run {quoted('secret set', spec.secret, 'token', project=sync.metadata.project)}"
+
+
+def compare(ctx: Context, sync: Sync, commit: Commit) -> Changes:
+    directory = commit.read(sync.spec.directory)
+    short_hash = commit.revision.commit[:SHORT_HASH_LENGTH]
+    problem = directory.problem or find_manifest_problem(ctx, sync, directory.manifests)
+    if problem and not directory.is_empty:
+        raise SyncFailed("InvalidManifest", f"commit {short_hash}: {problem}")
+
+    omitted = list_omitted(ctx, sync, directory.manifests)
+    elsewhere: set[str] = set()
+    prune_problem = ""
+    for sibling, path in list_siblings(ctx, sync, directory.manifests) if omitted else ():
+        other = commit.read(path)
+        elsewhere |= {name_of(manifest) for manifest in other.manifests}
+        if other.problem and not other.is_empty:
+            prune_problem = f"it may have moved to {KIND}/{sibling}, whose manifests are invalid: {other.problem}"
+    moved = [child for child in omitted if name_of(child) in elsewhere]
+    removed = [child for child in omitted if name_of(child) not in elsewhere]
+    if directory.is_empty and (removed or not moved):
+        raise SyncFailed("NoManifests", f"commit {short_hash}: {problem}; nothing is pruned")
+    prune_problem = f"{name_of(removed[0])} is not pruned, because {prune_problem}" if removed and prune_problem else ""
+    return Changes(commit.revision.commit, directory, omitted, moved, prune_problem)
+
+
+def find_manifest_problem(ctx: Context, sync: Sync, manifests: Sequence[Manifest]) -> str | None:
+    """Check before the first `ctx.own`, after which only an exception could discard the commit."""
+    project = sync.metadata.project
+    for manifest in manifests:
+        if manifest.kind in ("pool", "node"):
+            return f"{manifest.location}: a {manifest.kind} belongs to no project; apply it with `rmctl apply`"
+        if manifest.kind == "secret":
+            return f"{manifest.location}: a secret has no manifest; set it with `rmctl secret set`"
+        if manifest.project not in ("", project):
+            return f'{manifest.location}: is for project "{manifest.project}", but this sync is in "{project}"'
+        if (manifest.kind, manifest.name) == (KIND, sync.key):
+            return f"{manifest.location}: a sync cannot deploy itself; move this file out of its directory"
+    for manifest in {manifest.kind: manifest for manifest in manifests}.values():
+        try:
+            ctx.get(manifest.kind, manifest.name)
+        except ValueError as error:
+            return f"{manifest.location}: {str(error).removeprefix('ctx.get: ')}"
+    return None
+
+
+def list_omitted(ctx: Context, sync: Sync, manifests: Sequence[Manifest]) -> list[Object]:
+    """Look children up by name, since a list would reconcile this sync whenever any bundle of the project changes."""
+    declared = set(map(name_of, manifests))
+    if sync.status.commit is None:  # an earlier definition of this kind may have left bundles
+        candidates = [bundle for bundle in ctx.list("bundle") if name_of(bundle) not in declared]
+    else:
+        candidates = []
+        for kind, _, name in (each.partition("/") for each in sync.status.resources if each not in declared):
+            with suppress(ValueError):  # its kind is no longer defined
+                candidates += filter(None, [ctx.get(kind, name)])
+    return [child for child in candidates if child.owned and not child.deleting]
+
+
+def list_siblings(ctx: Context, sync: Sync, manifests: Sequence[Manifest]) -> list[tuple[str, str]]:
+    """Return the name and directory of each other sync of this repository, including those that this commit adds.
+
+    Their refs are ignored: a sibling that is behind, or a plan of a pull request, must not turn a move into a deletion.
+    """
+    specs = {other.name: other.spec for other in ctx.list(KIND) if other.name != sync.key and not other.deleting}
+    declared = [(manifest.name, manifest.spec) for manifest in manifests if manifest.kind == KIND]
+    return [
+        (name, posixpath.normpath(str(spec.get("directory", "."))))
+        for name, spec in (*specs.items(), *declared)
+        if normalize_url(str(spec.get("url"))) == normalize_url(sync.spec.url)
+    ]
+
+
+def normalize_url(url: str) -> str:
+    return url.rstrip("/").removesuffix(".git")
+
+
+def name_of(resource: Manifest | Object) -> str:
+    return f"{resource.kind}/{resource.name}"
+
+
+def report(ctx: Context, reason: str, message: str) -> Result:
+    """An outage may pass by itself. Every other failure needs a commit, a secret or a new spec."""
+    ready = condition_false("Ready", reason, message)
+    if reason == "FetchFailed":
+        return ctx.requeue_after(RETRY_SECONDS, conditions=[ready])
+    return ctx.settled(conditions=[ready, condition_true("Stalled", reason, message)])
