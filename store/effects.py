@@ -161,9 +161,15 @@ def record(tx: Tx, owner: ManagedResource[Any, Any], effect: Effect) -> EffectRe
         if effect.kind not in ROUTINE_KINDS:
             events.add_new(tx, owner.ref, owner.uid, Event("EffectPending", new.description))
         return new
-    existing = find(tx, owner.uid, effect.key)
+    existing = find_matching(tx, owner.uid, effect)
     assert existing is not None
-    if existing.kind != effect.kind or existing.fingerprint != effect.fingerprint:
+    return existing
+
+
+def find_matching(tx: Tx, uid: str, effect: Effect) -> EffectRecord | None:
+    """Return the record with the effect's key. Raises EffectMismatch if it has a different request."""
+    existing = find(tx, uid, effect.key)
+    if existing is not None and (existing.kind != effect.kind or existing.fingerprint != effect.fingerprint):
         stored, requested = (
             {"kind": source.kind, "target": source.target, "request": source.request} for source in (existing, effect)
         )

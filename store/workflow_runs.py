@@ -42,10 +42,7 @@ def ensure(tx: Tx, owner: ManagedResource[Any, Any], request: RunRequest) -> Run
     A new attempt resumes where the interrupted one stopped. Schedulers are notified after the commit. Raises
     EffectMismatch if the key was recorded with a different workflow or input.
     """
-    latest = find(tx, owner.uid, request.key)
-    if latest is not None and (latest.workflow, latest.fingerprint) != (request.workflow, request.fingerprint):
-        stored, requested = ({"workflow": source.workflow, "input": source.input} for source in (latest, request))
-        raise EffectMismatch(request.key, stored, requested)
+    latest = find_matching(tx, owner.uid, request)
     if latest is not None and latest.state != "interrupted":
         return latest
     if latest is not None:
@@ -65,6 +62,15 @@ def ensure(tx: Tx, owner: ManagedResource[Any, Any], request: RunRequest) -> Run
     )
     put(tx, run)
     return run
+
+
+def find_matching(tx: Tx, uid: str, request: RunRequest) -> RunRecord | None:
+    """Return a request's latest attempt. Raises EffectMismatch if it has a different workflow or input."""
+    latest = find(tx, uid, request.key)
+    if latest is not None and (latest.workflow, latest.fingerprint) != (request.workflow, request.fingerprint):
+        stored, requested = ({"workflow": source.workflow, "input": source.input} for source in (latest, request))
+        raise EffectMismatch(request.key, stored, requested)
+    return latest
 
 
 def create_attempt(tx: Tx, run: RunRecord, attempt: int) -> RunRecord:
