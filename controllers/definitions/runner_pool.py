@@ -8,7 +8,7 @@ from pathlib import Path
 
 from rmctl.controllers.definitions.files.loading import InvalidDefinition
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed
-from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits, RunnerProcess
+from rmctl.controllers.definitions.ipc.runner_process import DefinitionOptions, RunnerLimits, RunnerProcess
 from rmctl.controllers.definitions.runner.dev_session import DevRunner
 from rmctl.resources.canonical_json import Document
 
@@ -34,6 +34,10 @@ class RunnerPool:
         self._checked_out: set[RunnerProcess] = set()
         self._load_failures: dict[tuple[Path, str], tuple[float, str]] = {}
         self._closed = False
+
+    def sibling(self) -> RunnerPool:
+        """Return an empty pool with the same limits, which can be closed separately."""
+        return RunnerPool(self.limits, self._pid_directory, self._clock)
 
     def acquire(self, path: Path, digest: str, project: str = "") -> RunnerProcess | DevRunner:
         """Return a development session or a runner for this file and digest. Raises InvalidDefinition."""
@@ -127,6 +131,7 @@ class RunnerPool:
         match response:
             case {"loaded": str(), "deadline": int() | float() as deadline} if deadline > 0:
                 process.deadline = float(deadline)
+                process.options = DefinitionOptions.parse(response)
                 return process
         self.retire(process, now=True)
         raise InvalidDefinition(str(response.get("unusable", f"{path}: the runner sent an invalid message")))

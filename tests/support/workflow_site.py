@@ -107,11 +107,12 @@ class WorkflowSite:
 
 
 @contextmanager
-def a_site(setup: str) -> Iterator[WorkflowSite]:
+def a_site(setup: str, *flags: str) -> Iterator[WorkflowSite]:
     """`setup` is an engine for one server on SQLite, or `postgres` for two servers."""
     with a_fleet() as first, a_fleet() as second:
         fleets = [first, second] if setup == "postgres" else [first]
         site = WorkflowSite(fleets, first.directory, "dbos" if setup == "dbos" else "store")
+        site.flags += flags
         if setup == "postgres":
             site.flags += ("--store", postgres.shared().create())
             for name, fleet in zip("ab", fleets, strict=True):

@@ -60,6 +60,19 @@ class RunnerLimits:
         return tuple(os.environ[name] for name in self.pass_on if name in os.environ)
 
 
+@dataclass(frozen=True)
+class DefinitionOptions:
+    """`plan` has the fields that are open to a viewer's plan, and is None if plans must not run the definition."""
+
+    plan: frozenset[str] | None = None
+    opens_logs: bool = False
+
+    @classmethod
+    def parse(cls, loaded: Document) -> DefinitionOptions:
+        fields = loaded.get("plan")
+        return cls(frozenset(map(str, fields)) if isinstance(fields, list) else None, loaded.get("logs") == "operators")
+
+
 class RunnerProcess(ChildProcess):
     """A runner process for a single file. The direct child is its guard; after `load`, `pid` is the runner's.
 
@@ -72,6 +85,7 @@ class RunnerProcess(ChildProcess):
         self.path = path
         self.digest = digest
         self.deadline = 0.0
+        self.options = DefinitionOptions()
         self.interrupted = False
         self._limits = limits
         self._tail = bytearray()

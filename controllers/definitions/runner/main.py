@@ -18,7 +18,7 @@ from rmctl.controllers.definitions.ipc.channel import LOCATION_PREFIX, MAX_SERVE
 from rmctl.controllers.definitions.ipc.child import connect_to_parent
 from rmctl.controllers.definitions.ipc.errors import locate
 from rmctl.controllers.definitions.ipc.guard import is_alive
-from rmctl.controllers.definitions.runner.execution import reconcile, resolve, schema
+from rmctl.controllers.definitions.runner.execution import describe_options, reconcile, resolve, schema
 from rmctl.controllers.definitions.sdk.context import Cancellation, Cancelled
 from rmctl.controllers.definitions.sdk.effects import CancelTask, EndReconcile
 from rmctl.controllers.definitions.sdk.models import Definition
@@ -52,7 +52,8 @@ class DefinitionRunner:
         except InvalidDefinition as error:
             self._send({"unusable": str(error)})
             return
-        self._send({"loaded": loaded.name, "deadline": loaded.deadline})
+        options = describe_options(loaded) if isinstance(loaded, Definition) else {}
+        self._send({"loaded": loaded.name, "deadline": loaded.deadline, **options})
         while True:
             message = self._inbox.get()
             before = frozenset(threading.enumerate())

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import threading
 from collections import OrderedDict
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from contextvars import ContextVar
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,6 +28,7 @@ TURN_TIMEOUT_SECONDS = 2.0
 Key = tuple[Path, str, str]
 MAX_CACHED_SCHEMAS = 256
 MAX_CONCURRENT_SCHEMA_LOADS = 4
+_in_plan: ContextVar[Definitions | None] = ContextVar("definitions_in_plan", default=None)
 
 
 class DefinitionFile(NamedTuple):
@@ -55,6 +59,33 @@ class Definitions:
         registry.SHADOWED.update(shadowed)
         registry.SHADOWED.intersection_update(shadowed)
 
+    @contextmanager
+    def validating(self) -> Iterator[None]:
+        """Validate this thread's specs with these definitions, and wait for each instead of raising Unresolved.
+
+        That suits a plan, which holds no lock, and would have to repeat its reconciles.
+        """
+        token = _in_plan.set(self)
+        try:
+            yield
+        finally:
+            _in_plan.reset(token)
+
+    @contextmanager
+    def with_kinds_of(self, candidate: Definitions) -> Iterator[None]:
+        """Register kinds that are not installed. Other requests see them meanwhile, as kinds whose file is missing."""
+        added = [registry.define(kind, self.propose) for kind in candidate.list_kinds() if kind not in registry.BY_NAME]
+        try:
+            yield
+        finally:
+            for kind in added:
+                if kind.name not in self.list_kinds():
+                    registry.BY_NAME.pop(kind.name, None)
+                    registry.BY_PLURAL.pop(kind.plural, None)
+
+    def list_kinds(self) -> frozenset[str]:
+        return self._directories.kinds()
+
     def find(self, ref: Ref) -> DefinitionFile:
         """Return the file that defines a resource's kind in its project. Raises Undefined."""
         path = self._directories.find_file(ref.project, ref.kind)
@@ -73,6 +104,15 @@ class Definitions:
 
     def propose(self, ref: Ref, spec: Document) -> Document:
         """Return the initial status for a spec. Raises Unresolved, Undefined or Invalid."""
+        if (planned := _in_plan.get()) is None:
+            return self._get_proposal(ref, spec)
+        try:
+            return planned._get_proposal(ref, spec)  # noqa: SLF001
+        except Unresolved as unresolved:
+            unresolved.resolve()
+        return planned._get_proposal(ref, spec)  # noqa: SLF001
+
+    def _get_proposal(self, ref: Ref, spec: Document) -> Document:
         file = self.find(ref)
         with self._lock:
             cached = self._cache.get((file.path, file.digest, fingerprint(spec)))

@@ -1,0 +1,39 @@
+"""`rmctl plan KIND/NAME --set FIELD=TEXT`: plans a stored resource with some of its fields replaced."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+import typer
+
+from rmctl.cli.client.fetching import fetch
+from rmctl.cli.client.session import Session
+from rmctl.cli.client.targets import named_targets
+from rmctl.cli.errors import UsageError
+from rmctl.cli.views.editable import editable
+from rmctl.cli.views.wire import Document
+from rmctl.resources.canonical_json import without
+
+OVERRIDE_MANAGER = "rmctl-plan"
+"""A plan stores nothing, so this field manager never owns a field, and omitting one does not remove it."""
+
+
+def reject_file(word: str | None) -> str | None:
+    """A file without -f gets the same hint as with the other commands that read manifests."""
+    if word is not None and (not re.fullmatch(r"\w[\w-]*/.+", word) or word.endswith((".yaml", ".yml", ".json"))):
+        raise typer.BadParameter(f"unexpected extra argument ({word})")
+    return word
+
+
+def build_override(session: Session, word: str, assignments: Sequence[str]) -> Document:
+    """Return a document with only the assigned fields. Values stay text, so that the tag `1.10` is no number."""
+    spec = {}
+    for assignment in assignments:
+        name, equals, text = assignment.partition("=")
+        if not name or not equals:
+            raise UsageError(f'--set: expected FIELD=TEXT, such as ref=main, got "{assignment}"')
+        spec[name.removeprefix("spec.")] = text
+    (target,) = named_targets([word], session.kind)
+    stored = editable(fetch(session, target))
+    return {**stored, "metadata": without(stored["metadata"], "labels", "annotations"), "spec": spec}
