@@ -19,7 +19,7 @@ from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, write_options
 from rmctl.api.http.sandboxes import copy_fleet, preview_drain
 from rmctl.controllers.fleet import drains
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.commands import command
+from rmctl.resources.commands import command, quoted
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import Drain, DrainSpec
 from rmctl.resources.names import Ref
@@ -115,12 +115,23 @@ def _check_times(tx: Tx, nodes: list[str], spec: DrainSpec) -> None:
     if spec.end_at is not None and spec.end_at <= tx.now:
         raise bad_request(f"endAt: {rfc3339(spec.end_at)} has passed; give a later time, or omit it")
     if spec.start_at is None:
+        if spec.end_at is not None:
+            _check_not_scheduled(tx, nodes)
         return
     if spec.start_at <= tx.now:
         raise bad_request(f"startAt: {rfc3339(spec.start_at)} has passed; omit it to drain now")
     for node in nodes:
         if (drain := resources.by_name(tx, Drain, node)) is not None and drain.is_active:
             raise conflict(drain.ref, "is in progress, so it cannot be scheduled", hint=command("uncordon", node))
+
+
+def _check_not_scheduled(tx: Tx, nodes: list[str]) -> None:
+    """Someone who gives only an end most likely wants to extend the maintenance, and not to begin it early."""
+    for node in nodes:
+        if (drain := resources.by_name(tx, Drain, node)) is not None and drain.scheduled_at is not None:
+            start = rfc3339(drain.scheduled_at)
+            hint = f"to change its end, also pass --at {start}; to drain now, first run {quoted('uncordon', node)}"
+            raise conflict(drain.ref, f"is scheduled for {start}, but this drain would begin now", hint=hint)
 
 
 def _warn_of_replaced(tx: Tx, nodes: list[str]) -> Iterator[str]:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from rmctl.controllers.fleet.changes import Amend, LedgerChange, Release, Reserve
+from rmctl.controllers.fleet.changes import Amend, LedgerChange, Prolong, Release, Reserve
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.reservation import bookings, extension, holders
 from rmctl.controllers.kinds.reservation.extension import Neighbor
@@ -69,6 +69,35 @@ def protect(
     status = decision.status
     if not isinstance(status, ReservationStatus):
         return decision
+    is_edited = resource.status.booked_generation != resource.generation
+    kept = [] if is_edited else _keep_later_ends(resource, dependents.running, decision.ledger_changes)
+    decision = _protect_outsiders(resource, members, dependents, context, decision)
+    return replace(decision, ledger_changes=(*decision.ledger_changes, *kept))
+
+
+def _keep_later_ends(
+    resource: Reservation, running: Sequence[Resident], changes: Sequence[LedgerChange]
+) -> list[Prolong]:
+    """A returning booking gives its end to the jobs inside it, which may hold their capacity for longer by now."""
+    booked = (each.allocation for each in changes if isinstance(each, Reserve))
+    ends = {member.node: member.ends_at for member in booked if member.uid == resource.uid}
+    kept = []
+    for job, _, _ in running:
+        end = ends.get(job.node)
+        if job.id in (resource.status.left_behind or ()) and end is not None and (job.reserved_until or 0.0) > end:
+            kept.append(Prolong(job, job.ends_at))
+    return kept
+
+
+def _protect_outsiders(
+    resource: Reservation,
+    members: Sequence[Allocation],
+    dependents: Dependents,
+    context: PlacerContext,
+    decision: Decision,
+) -> Decision:
+    status = decision.status
+    assert isinstance(status, ReservationStatus)
     changes = [each for each in decision.ledger_changes if isinstance(each, Reserve | Release | Amend)]
     nodes = {held.node for held in status.allocations}
     outside = [each for each in dependents.running if nodes and each.allocation.node not in nodes]

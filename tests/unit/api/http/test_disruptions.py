@@ -166,6 +166,17 @@ def test_an_impossible_end_of_maintenance_is_refused(site: Site, options: dict[s
     assert problem in response.text
 
 
+@pytest.mark.parametrize("query", ["", "?dryRun=All"])
+def test_a_later_end_does_not_start_a_scheduled_drain(site: Site, query: str) -> None:
+    site.run(a_job_entry("web"), "a", free="b")
+    body = {"nodes": ["a"], "whenEmpty": "keep", "endAt": "2100-01-02T00:00:00Z"}
+    site.client.post(f"{API}/nodes/drain", json={**body, "startAt": "2100-01-01T00:00:00Z"}).raise_for_status()
+    response = site.client.post(f"{API}/nodes/drain{query}", json={**body, "endAt": "2100-01-03T00:00:00Z"})
+    assert response.status_code == 409
+    assert "also pass --at 2100-01-01T00:00:00Z" in response.text
+    assert site.client.get(f"{API}/drains/a").json()["spec"]["startAt"] == "2100-01-01T00:00:00Z"
+
+
 def test_declaring_a_node_lost_warns_of_the_data_that_it_abandons(site: Site) -> None:
     def annotate(node: str, key: str = "rmctl/lost") -> list[str]:
         body = {"metadata": {"annotations": {key: "2026-01-01T00:00:00Z"}}}

@@ -168,3 +168,24 @@ def test_a_booking_names_the_colleagues_job_that_fills_it(stage: QueueStage) -> 
     stage.submit("user--ben/b", 2, seconds=600, **BATCH)
     stage.submit(JOB, 1, seconds=600, **BATCH)
     assert ready(stage.get("reservation", R))[1].endswith("; it is in use by b/primary/j of ben")
+
+
+def test_a_job_keeps_its_deadline_when_its_booking_returns_to_a_repaired_gpu(stage: QueueStage) -> None:
+    middle, end = later(stage, 1200), later(stage, 2400)
+    book(stage, 2, start=later(stage, 0), end=middle, durationSeconds=None)
+    book(stage, 2, NEXT, start=middle, end=end, durationSeconds=None)
+    book(stage, 1, "user--ben/h", BEN, start=end)
+    stage.submit(JOB, 1, **LONG)
+    agent = stage.fleet.agents["n1"]
+    healthy = agent.inventory
+    fail_second_gpu(stage)
+    stage.delete("user--eve/e")
+    stage.fleet.advance(2)
+    deadline = status(stage, NEXT).end
+    assert (booked(stage), booked(stage, NEXT), stage.job(JOB).cut_short_at) == (["n2"], ["n2"], deadline)
+    agent.inventory = healthy
+    stage.fleet._connect(agent)
+    stage.fleet.wait(lambda: booked(stage) == ["n1"], 900)
+    assert stage.job(JOB).cut_short_at == deadline
+    stage.fleet.advance(1300, step=100)
+    assert (stage.states(JOB), stage.job(JOB).cut_short_at) == (["n1"], deadline)
