@@ -1,7 +1,7 @@
 """Keeps a service with `afterRestartLimit: retry` off the hot spares, once one of them has not helped it.
 
 Its crashes then have a cause that all nodes share, such as a lost source, and every spare that it takes is replaced.
-The same is assumed of a version that crashes before it has ever been ready for a minute.
+The same is assumed of a version that would be retried although it crashes before it has ever been ready for a minute.
 """
 
 from __future__ import annotations
@@ -49,7 +49,8 @@ def explain_avoidance(builder: DecisionBuilder) -> str | None:
     """Return why the job avoids spares, or None."""
     if (spare := builder.status.crashed_on_spare) is not None:
         return f"the job crashed on the hot spare {spare}, and has not been ready for a minute since"
-    is_unproven = builder.view.keeps_trying and builder.view.proof != "thisVersion"
-    if is_unproven and builder.status.consecutive_failures and builder.job.spec.states_retry:
+    view, spec = builder.view, builder.job.spec
+    is_retried = view.keeps_trying and spec.states_retry and (view.proof is not None or spec.retries_until_end)
+    if is_retried and view.proof != "thisVersion" and builder.status.consecutive_failures:
         return "the job has crashed, and its version has never been ready for a minute"
     return None
