@@ -68,6 +68,9 @@ class VolumeBackup(BackupPolicy):
     """Stop the volume's users while its files are backed up."""
     verify: Verify | None = None
     """A restore drill, which proves the backups by starting a job on the latest one."""
+    request: Annotated[Text, Field(min_length=1, max_length=1024)] | None = None
+    """Any text, such as the image of an upgrade. A new one makes a backup due, and `status.lastBackup.request` repeats
+    it once a backup that began afterwards has succeeded."""
 
     @model_validator(mode="after")
     def _one_method(self) -> VolumeBackup:
@@ -162,6 +165,17 @@ class Backup(Frozen):
     """Set if the backup would not bring back its jobs' data. Such a backup is used only if it is named by its ID."""
     repository: str | None = None
     """The repository that holds it. If unset, that is `status.repository`."""
+    request: str | None = None
+    """The policy's `request`, if the backup began after it was set."""
+
+
+class BackupRequest(Frozen):
+    """The progress of the policy's `request`."""
+
+    text: str
+    """The request."""
+    state: Literal["waiting", "due", "done"] = "waiting"
+    """`due`: its backup is taken and retried like a scheduled one. `done`: a backup has satisfied it."""
 
 
 class BackupFailure(Frozen):
@@ -252,6 +266,8 @@ class Operation(Frozen):
     """Whether it is a first backup or a retry, which gives way to any request until it has stopped the users."""
     scheduled_at: Instant | None = None
     """For a scheduled backup and its retries, the time that it was scheduled for."""
+    request: str | None = None
+    """For a backup, the policy's `request` that it is going to satisfy."""
     stops_users: bool = False
     """For a backup, whether the users are stopped while it is taken."""
     force: bool = False
@@ -305,6 +321,8 @@ class VolumeStatus(Status):
     """Set from a restore of the server until the volume's next backup, restore, import or reset."""
     chosen_in_epoch: int | None = None
     """The `epoch` in which an operator chose the data on a restored server, by a restore, import, reset or adoption."""
+    backup_request: BackupRequest | None = None
+    """Set while the policy has a `request`."""
     backup_failure: BackupFailure | None = None
     """Set from a failed backup until one succeeds."""
     repository: RepositoryStatus | None = None
@@ -335,6 +353,12 @@ class VolumeStatus(Status):
     @property
     def unclaimed(self) -> list[Copy]:
         return [copy for copy in self.copies if copy.state == "unclaimed"]
+
+    @property
+    def open_request(self) -> str | None:
+        """The policy's `request`, until a backup has satisfied it."""
+        request = self.backup_request
+        return None if request is None or request.state == "done" else request.text
 
     @property
     def own_backups(self) -> tuple[str, ...]:

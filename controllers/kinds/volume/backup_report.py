@@ -47,11 +47,18 @@ def describe_first_backup(builder: VolumeDecisionBuilder) -> str:
         case "occupied":
             contents = f"holds {counted(repository.others, 'backup')}" if repository.others else "may hold backups"
             history = quoted("volume history", Name(builder.volume.ref))
-            return f"its repository {contents} of other data, so {scheduled}; {history} lists them"
+            text = f"its repository {contents} of other data, so {scheduled}"
+            if status.open_request is not None:
+                waiting = f'backup.request "{status.open_request}" is waiting for it, or for {_back_up(builder)}'
+                return f"{text}; {waiting}; {history} lists the others"
+            return f"{text}; {history} lists them"
         case "empty" if (job := find_unready_user(builder)) is not None and not policy.stop:
             return f"its repository works, and its first backup is waiting for {job.ref} to be ready"
         case "empty" if policy.stop:
             return f"its repository works; a backup stops its jobs, so {scheduled}, unless you run {_back_up(builder)}"
+        case _ if status.open_request is not None:  # its backup was aborted
+            due = f"the backup at {rfc3339(int(status.next_backup_at))}"
+            return f'backup.request "{status.open_request}" is waiting for {due}, or for {_back_up(builder)}'
         case _:
             return scheduled if status.last_backup is None else ""
 

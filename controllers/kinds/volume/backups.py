@@ -1,4 +1,4 @@
-"""Decides when a volume is backed up: for a new policy, on schedule, and again after a failure."""
+"""Decides when a volume is backed up: for a new policy, on schedule, on request, and again after a failure."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from rmctl.controllers.kinds.volume.decision import VolumeDecisionBuilder
 from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.volume import ABORTED, BackupFailure, Operation, RepositoryStatus
+from rmctl.resources.kinds.volume import ABORTED, BackupFailure, BackupRequest, Operation, RepositoryStatus
 from rmctl.resources.model import updated
 from rmctl.resources.records.copies import REPOSITORY_DAMAGED, RESTIC, Snapshot
 from rmctl.resources.records.copy_requests import BackUp, Repository
@@ -21,6 +21,19 @@ STOP_WINDOW_SECONDS = 3600.0
 """How long after its scheduled time the retry of a backup may still stop jobs."""
 BLOCKED_RECHECK_SECONDS = 30.0
 """The users enqueue the volume when they change, but their peers do not."""
+
+
+def follow_request(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
+    """Record a new request. No backup that has begun satisfies it, even one that was taken for the same text."""
+    policy, status = builder.volume.spec.backup, builder.status
+    text = None if policy is None else policy.request
+    if text == (None if status.backup_request is None else status.backup_request.text):
+        return builder
+    return builder.with_status(
+        backup_request=None if text is None else BackupRequest(text=text),
+        last_backup=status.last_backup and updated(status.last_backup, request=None),
+        operation=status.operation and updated(status.operation, request=None),
+    )
 
 
 def withdraw(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
@@ -59,7 +72,7 @@ def schedule(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     if ended is not None and not ended.used_other_repository(url):
         builder = _record(builder, ended)
     builder = _check_repository(builder, Repository(url, policy.secret))
-    builder = _begin_scheduled(builder, policy.schedule.next_after(builder.now))
+    builder = _begin_scheduled(_make_request_due(builder), policy.schedule.next_after(builder.now))
     return _begin_first(_retry(builder))
 
 
@@ -91,7 +104,7 @@ def _follow_damage(builder: VolumeDecisionBuilder, url: str) -> VolumeDecisionBu
         if record.code == REPOSITORY_DAMAGED and operations.repository_of(record) == url:
             return _with_repository(builder, damaged=True)
     verified, last = builder.find_ended("verify"), builder.status.last_backup
-    if verified is not None and last is not None and verified.backup == last:
+    if verified is not None and verified.backup is not None and last is not None and verified.backup.id == last.id:
         return _with_repository(builder, damaged=None)
     return builder
 
@@ -157,6 +170,20 @@ def _fail_check(builder: VolumeDecisionBuilder, error: str) -> VolumeDecisionBui
     failure = BackupFailure(at=builder.now, error=error, is_check=earlier is None or earlier.is_check)
     builder = builder.with_status(backup_failure=failure).noting(f"repository check failed: {error}", warning=True)
     return _with_repository(builder, check_at=retry_at).requeue_at(retry_at)
+
+
+def _make_request_due(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
+    """A request may be as old as its manifest, so it never makes new, empty data the latest backup of other data."""
+    status, request, repository = builder.status, builder.status.backup_request, builder.status.repository
+    if request is None or request.state == "done" or repository is None:
+        return builder
+    if repository.state in ("unchecked", "occupied"):
+        return builder.with_status(backup_request=updated(request, state="waiting"))
+    is_starting = repository.state == "empty" and is_in_use(builder.view.users) and find_unready_user(builder)
+    if request.state == "due" or is_starting or not _is_idle(builder):
+        return builder
+    due = min(builder.now, status.next_backup_at or builder.now)
+    return builder.with_status(backup_request=updated(request, state="due"), next_backup_at=due)
 
 
 def _begin_scheduled(builder: VolumeDecisionBuilder, upcoming: float) -> VolumeDecisionBuilder:

@@ -142,6 +142,7 @@ STEPS: tuple[Callable[[VolumeDecisionBuilder], VolumeDecisionBuilder], ...] = (
     copies.follow_users,
     image_copies.follow_job,
     catch_up.follow_repository,
+    backups.follow_request,
     backups.withdraw,
     drill.advance,
     operations.advance,

@@ -115,7 +115,7 @@ def _prepare(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDeci
     operation = updated(operation, node=target.node, warning=target.warning)
     if operation.action == "backup" and current is not None:
         stops = backup_stops_users(builder.volume, builder.view.users)
-        operation = updated(operation, copy_id=current.id, stops_users=stops)
+        operation = updated(operation, copy_id=current.id, stops_users=stops, request=builder.status.open_request)
     elif operation.action != "adopt":
         copy = copies.new_copy(builder, target.node)
         copy = copy if operation.drill is None else updated(copy, name=copy.name + DRILL_SUFFIX)
@@ -447,6 +447,9 @@ def _back_up(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDeci
         return _enter(builder, operation, "filled")
     backup = backup_of(snapshot, record)
     backup = updated(backup, at=min(backup.at, whole_milliseconds(record.created_at)))  # the node's clock may be ahead
+    if (wanted := builder.status.backup_request) is not None and (operation.request or wanted.state == "done"):
+        backup = updated(backup, request=wanted.text)
+        builder = builder.with_status(backup_request=updated(wanted, state="done"))
     return _finish(builder.with_status(last_backup=backup, catch_up=None), updated(operation, backup=backup))
 
 

@@ -14,7 +14,7 @@ from rmctl.resources.records.retention import KEEP_RECENT, RECENT_HOURS, REMOVED
 
 def flags(policy: VolumeBackup, operation: Operation) -> tuple[str, ...]:
     """A manual backup removes nothing. An agent of 0.3.0 passes the flags to restic, so it needs `KEEP_RECENT`."""
-    if policy.keep is None or not operation.automatic:
+    if policy.keep is None or _is_manual(operation):
         return ()
     return (*policy.keep.flags(), KEEP_RECENT)
 
@@ -22,16 +22,20 @@ def flags(policy: VolumeBackup, operation: Operation) -> tuple[str, ...]:
 def trigger(operation: Operation, site: Site) -> Literal["", "schedule", "manual"]:
     if not site.is_current:
         return ""
-    return "schedule" if operation.automatic else "manual"
+    return "manual" if _is_manual(operation) else "schedule"
 
 
 def find_warning(policy: VolumeBackup, operation: Operation, site: Site) -> str | None:
-    if policy.keep is None or operation.automatic or site.is_current:
+    if policy.keep is None or not _is_manual(operation) or site.is_current:
         return None
     return (
         f"the agent on {site.name} is too old to mark a backup as manual, so after {RECENT_HOURS} hours backup.keep "
         "counts this one as scheduled; upgrade the agent"
     )
+
+
+def _is_manual(operation: Operation) -> bool:
+    return not operation.automatic or operation.request is not None
 
 
 def list_events(snapshot: Snapshot) -> tuple[Event, ...]:
