@@ -109,6 +109,20 @@ class _Discarded(NamedTuple):
     rowcount: int = 1
 
 
+def attempt_on_any(tx: Tx, fn: Callable[[Tx], T]) -> T:
+    """Like `Tx.attempt`, but also for a draft that is not journaling."""
+    if not isinstance(tx, Draft):
+        return tx.attempt(fn)
+    roll_back, carried = tx.cache.savepoint(), len(tx.other_rows)
+    try:
+        return fn(tx)
+    except Exception:
+        roll_back()
+        del tx.other_rows[carried:]
+        tx.scratch.clear()
+        raise
+
+
 def with_drafted(
     tx: Tx, kind: str, stored: tuple[AnyResource, ...], matches: Callable[[AnyResource], bool]
 ) -> tuple[AnyResource, ...]:

@@ -9,6 +9,7 @@ from typing import Any
 
 from sqlalchemy import bindparam, select
 
+from rmctl.resources.labels import INDEPENDENT_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import KINDS
 from rmctl.resources.resource import ManagedResource
@@ -24,7 +25,7 @@ from rmctl.store.resource_rows import RESOURCES
 PAUSED = "rmctl/paused"
 """The annotation of a paused resource. Its value is the reason."""
 GROUPS = {kind.name: kind.group for kind in KINDS if kind.group is not None}
-_columns = select(table.c.kind, table.c.project, table.c.name, table.c.annotations, table.c.owner)
+_columns = select(table.c.kind, table.c.project, table.c.name, table.c.annotations, table.c.labels, table.c.owner)
 _by_uid = prepared(_columns.where(table.c.uid == bindparam("u")), key=["uid"])
 _by_name = prepared(
     _columns.where(table.c.kind == bindparam("k"), table.c.project == "", table.c.name == bindparam("n")),
@@ -47,7 +48,7 @@ def find_pause(tx: Tx, resource: ManagedResource[Any, Any]) -> tuple[Ref, str] |
     """If the resource, an ancestor or its group is paused, return the paused resource and the reason."""
     if PAUSED in resource.annotations:
         return resource.ref, resource.annotations[PAUSED]
-    keys: list[Ref | str] = [] if resource.owner is None else [resource.owner]
+    keys: list[Ref | str] = [] if resource.owner is None or INDEPENDENT_LABEL in resource.labels else [resource.owner]
     keys += [Ref(kind, name) for kind in GROUPS if isinstance(name := getattr(resource.spec, kind, None), str)]
     for start in keys:
         key: Ref | str | None = start
@@ -60,9 +61,9 @@ def find_pause(tx: Tx, resource: ManagedResource[Any, Any]) -> tuple[Ref, str] |
 
 
 def _annotations_of(tx: Tx, key: Ref | str) -> tuple[Ref, Mapping[str, Any], str | None] | None:
-    """Read a resource's annotations and owner by group ref or UID. The rest of the row may be corrupt."""
+    """Read a resource's annotations, and the owner whose pause covers it. The rest of the row may be corrupt."""
     if (cached := RESOURCES.peek(tx, key)) is not None:
-        return cached.ref, cached.annotations, cached.owner
+        return cached.ref, cached.annotations, None if INDEPENDENT_LABEL in cached.labels else cached.owner
     rows = (
         tx.execute(_by_name, {"k": key.kind, "n": key.name})
         if isinstance(key, Ref)
@@ -72,7 +73,7 @@ def _annotations_of(tx: Tx, key: Ref | str) -> tuple[Ref, Mapping[str, Any], str
     if row is None:
         return None
     annotations = json.loads(row.annotations) if PAUSED in row.annotations else {}
-    return Ref(row.kind, row.name, row.project), annotations, row.owner
+    return Ref(row.kind, row.name, row.project), annotations, None if f'"{INDEPENDENT_LABEL}":' in row.labels else row.owner
 
 
 def paused_with(tx: Tx, resource: ManagedResource[Any, Any]) -> tuple[Ref, ...]:

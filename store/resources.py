@@ -10,7 +10,7 @@ from sqlalchemy import bindparam, exists, func, select
 
 from rmctl.resources import conditions, registry, spec_index
 from rmctl.resources.canonical_json import Document, canonical, without
-from rmctl.resources.labels import OWNER_KIND_LABEL, OWNER_NAME_LABEL, owner_labels
+from rmctl.resources.labels import CHILD_LABELS, KEEP_ANNOTATION, OWNER_KIND_LABEL, RELEASED_LABEL, owner_labels
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.registry import BUILT_IN
@@ -37,7 +37,7 @@ from rmctl.store.resource_rows import (
     texts_of,
     with_texts,
 )
-from rmctl.store.specs import generations
+from rmctl.store.specs import declarations, dropped_fields, generations, managed_fields
 
 R = TypeVar("R", bound=AnyResource)
 
@@ -153,6 +153,31 @@ def descendants(tx: Tx, resource: AnyResource) -> list[AnyResource]:
     return [each for child in children(tx, resource.uid) for each in (child, *descendants(tx, child))]
 
 
+def list_cascade(tx: Tx, resource: AnyResource) -> list[AnyResource]:
+    """Return the descendants that are deleted along with a custom resource."""
+    if resource.ref.kind in BUILT_IN:
+        return []
+    deleted = (child for child in children(tx, resource.uid) if not outlives_owner(tx, child))
+    return [each for child in deleted for each in (child, *list_cascade(tx, child))]
+
+
+def list_survivors(tx: Tx, resource: AnyResource) -> list[AnyResource]:
+    """Return the descendants that a custom resource's deletion releases. They keep their own children."""
+    owners = [each for each in (resource, *list_cascade(tx, resource)) if each.ref.kind not in BUILT_IN]
+    return [child for owner in owners for child in children(tx, owner.uid) if outlives_owner(tx, child)]
+
+
+def outlives_owner(tx: Tx, child: AnyResource) -> bool:
+    """Return True if a prune or a cascade releases the child, instead of deleting it."""
+    if registry.stored_kind(child.ref.kind).outlives_owner:
+        return True
+    return _is_marked_to_keep(child) and not child.deleting and declarations.find(tx, child.uid) is not None
+
+
+def _is_marked_to_keep(child: AnyResource) -> bool:
+    return child.annotations.get(KEEP_ANNOTATION) == "true"
+
+
 def ensure_indexed(tx: Tx) -> None:
     """Write the hidden labels of the resources that an earlier release has stored. Corrupt rows are skipped."""
     if meta.find(tx, INDEX_VERSION) != spec_index.VERSION:
@@ -262,10 +287,23 @@ def adopt(tx: Tx, stored: AnyResource, old: AnyResource | None) -> None:
 
 def set_owner(tx: Tx, resource: AnyResource, owner: AnyResource | None) -> AnyResource:
     """Make a resource the child of a custom resource, or release it. Raises Conflict."""
-    labels = without(dict(resource.labels), OWNER_KIND_LABEL, OWNER_NAME_LABEL)
+    labels = without(dict(resource.labels), *CHILD_LABELS, RELEASED_LABEL)
     if owner is None:
         return _write(tx, resource, changed(resource, owner=None, labels=labels))
     return _write(tx, resource, changed(resource, owner=owner.uid, labels=labels | owner_labels(owner.ref)))
+
+
+def release(tx: Tx, child: AnyResource, owner: AnyResource) -> None:
+    """Detach a child that `outlives_owner`. Only `rmctl/keep` offers it to other owners."""
+    labels = without(dict(child.labels), *CHILD_LABELS)
+    annotations = dict(child.annotations)
+    if _is_marked_to_keep(child):
+        labels[RELEASED_LABEL] = annotations.pop(KEEP_ANNOTATION)
+    _write(tx, child, changed(child, owner=None, labels=labels, annotations=annotations))
+    if (declared := declarations.find(tx, child.uid)) is not None:
+        declarations.put(tx, child.uid, declared._replace(former_owner=str(owner.ref)))
+        managed_fields.put(tx, child.uid, str(owner.ref), {})  # or its next writer would have a conflict
+    events.add(tx, child.ref, child.uid, Event("Released", f"was released by {owner.ref}"))
 
 
 def replace_status(
@@ -422,8 +460,8 @@ def _delete_children(tx: Tx, owner: AnyResource) -> None:
         child = find(tx, listed.ref)  # deleting a sibling may have changed it
         if child is None or child.owner != owner.uid:
             continue
-        if registry.stored_kind(child.ref.kind).outlives_owner:
-            set_owner(tx, child, None)
+        if outlives_owner(tx, child):
+            release(tx, child, owner)
         else:
             request_deletion(tx, child)
 
@@ -455,6 +493,8 @@ def _has_dependents(tx: Tx, resource: AnyResource) -> bool:
 def _remove(tx: Tx, resource: AnyResource) -> None:
     generations.retain_deleted(tx, resource)
     RESOURCES.delete(tx, resource)
+    if resource.ref.kind not in BUILT_IN:
+        dropped_fields.forget(tx, resource.uid)
     tx.watches.written(tx, "removal", resource)
     queue.remove(tx, resource.ref)
     revision = changes.append(tx, "DELETED", resource.ref, resource.uid, change_of(tx, with_texts(resource)))

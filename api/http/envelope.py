@@ -78,6 +78,8 @@ class Submission:
     prefix: str = ""
     """The document's `generateName`. Until a number is assigned, the name in `ref` is a placeholder."""
     system_labels: Mapping[str, str] = field(default_factory=dict)
+    inherited_rows: Mapping[str, str] = field(default_factory=dict)
+    """The `managed_fields` rows that an adoption has just written, which a draft cannot read back."""
 
     @property
     def owned_fields(self) -> Document:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.kinds import BUNDLE, find_kind
+from rmctl.cli.client.kinds import BUNDLE, VOLUME, find_kind
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.transport.http import error_from_status
@@ -18,10 +18,11 @@ from rmctl.resources.deletion import MAX_DELETIONS_PER_REQUEST
 NOT_FOUND, CONFLICT, SERVER_ERROR = 404, 409, 500
 WITH_VOLUMES_SINCE = "0.4.0"
 OWNERS_SINCE = "0.6.0"
+ORPHAN = {"propagationPolicy": "Orphan"}
 
 
 def request_deletions(
-    session: Session, targets: Sequence[Target], uid: str, *, dry_run: bool, volumes: Sequence[Target] = ()
+    session: Session, targets: Sequence[Target], uid: str, *, dry_run: bool, volumes: Sequence[Target] = (), orphan: bool = False
 ) -> list[Target | ApiStatusError]:
     """Return each target with its UID if its deletion was accepted, or else its not-found or conflict error.
 
@@ -31,42 +32,67 @@ def request_deletions(
     """
     results: list[Target | ApiStatusError] = []
     try:
-        while len(targets) - len(results) > 1:
+        while len(targets) - len(results) > 1 and not orphan:
             batch = targets[len(results) : len(results) + MAX_DELETIONS_PER_REQUEST]
             results += _delete_batch(session, batch, volumes, dry_run=dry_run)
     except ApiStatusError as error:
         if error.code >= SERVER_ERROR and error.reason != CORRUPT:  # the batch may have been stored
             raise
     rest = targets[len(results) :]
-    return results + [_delete_one(session, target, uid, volumes, dry_run=dry_run) for target in rest]
+    return results + [_delete_one(session, target, uid, volumes, dry_run=dry_run, orphan=orphan) for target in rest]
 
 
-def preview_deletions(session: Session, targets: Sequence[Target]) -> list[dict[str, Any]]:
+def preview_deletions(session: Session, targets: Sequence[Target], *, orphan: bool = False) -> list[dict[str, Any]]:
     """Return each target's result in a dry run."""
     starts = range(0, len(targets), MAX_DELETIONS_PER_REQUEST)
     batches = (targets[start : start + MAX_DELETIONS_PER_REQUEST] for start in starts)
-    return [item for batch in batches for item in _post_batch(session, batch, (), dry_run=True)]
+    return [item for batch in batches for item in _post_batch(session, batch, (), dry_run=True, orphan=orphan)]
 
 
 def list_owned_bundles(session: Session, targets: Sequence[Target]) -> list[Target]:
     """Return the bundles that are deleted along with the custom resources among `targets`."""
-    owners = [target for target in targets if find_kind(target.kind.name) is None]
-    if not owners or session.client.server.predates(OWNERS_SINCE):
-        return []
     return [
         Target(BUNDLE, owned["name"], owner.project)
-        for owner, item in zip(owners, preview_deletions(session, owners), strict=True)
+        for owner, item in _preview_owners(session, targets)
         for owned in item.get("descendants", ())
         if owned["kind"] == BUNDLE.name
     ]
 
 
+def preview_children(session: Session, targets: Sequence[Target], *, orphan: bool) -> dict[Target, list[dict[str, str]]]:
+    """Return the kind, name and outcome of each custom resource's descendants in a dry run."""
+    children = {}
+    for owner, item in _preview_owners(session, targets, orphan=orphan):
+        kept = item.get("kept", [])
+        # A server of version 0.6.0 has no `kept`, but keeps volumes too.
+        descendants = [each for each in item.get("descendants", ()) if each not in kept]
+        children[owner] = [
+            {
+                "kind": each["kind"],
+                "name": each.get("key", each["name"]),
+                "outcome": "would be kept" if each in kept or each["kind"] == VOLUME.name else "would be deleted",
+            }
+            for each in (*descendants, *kept)
+        ]
+    return children
+
+
+def _preview_owners(
+    session: Session, targets: Sequence[Target], *, orphan: bool = False
+) -> list[tuple[Target, dict[str, Any]]]:
+    owners = [target for target in targets if find_kind(target.kind.name) is None]
+    if not owners or session.client.server.predates(OWNERS_SINCE):
+        return []
+    return list(zip(owners, preview_deletions(session, owners, orphan=orphan), strict=True))
+
+
 def _post_batch(
-    session: Session, targets: Sequence[Target], volumes: Sequence[Target], *, dry_run: bool
+    session: Session, targets: Sequence[Target], volumes: Sequence[Target], *, dry_run: bool, orphan: bool = False
 ) -> list[dict[str, Any]]:
     entries = [
         {"kind": target.kind.name, "name": target.name, "project": target.project or session.project}
         | _with_volumes(session, target, volumes)
+        | (ORPHAN if orphan else {})
         for target in targets
     ]
     return list(session.client.send("POST", paths.BATCH_DELETE, {"resources": entries, "dryRun": dry_run})["items"])
@@ -104,9 +130,11 @@ def _delete_batch(
 
 
 def _delete_one(
-    session: Session, target: Target, uid: str, volumes: Sequence[Target], *, dry_run: bool
+    session: Session, target: Target, uid: str, volumes: Sequence[Target], *, dry_run: bool, orphan: bool
 ) -> Target | ApiStatusError:
     body: dict[str, Any] = {"kind": "DeleteOptions", "apiVersion": "v1", **_with_volumes(session, target, volumes)}
+    if orphan:
+        body |= ORPHAN
     if uid:
         body["preconditions"] = {"uid": uid}
     if dry_run:

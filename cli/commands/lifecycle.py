@@ -286,8 +286,9 @@ def pause(
 ) -> int:
     """Stop reconciling resources. Running jobs keep running; jobs that exit are not restarted. Deletions still proceed.
 
-    Pausing a bundle also pauses its jobs; pausing a pool also pauses everything in it. `rmctl pause server` stops the
-    server from starting any effect.
+    Pausing a bundle also pauses its jobs; pausing a pool also pauses everything in it. Pausing a custom resource also
+    pauses its children, unless they are independent, as a git-sync's are. `rmctl pause server` stops the server from
+    starting any effect.
     """
     session: Session = context.obj
     if what == [SERVER]:

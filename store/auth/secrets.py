@@ -177,6 +177,12 @@ class Ownership(NamedTuple):
     digests: dict[str, str]
     owner_generation: int
     written_at: list[float]
+    is_omitted: bool = False
+    """Whether `ctx.prune` has let go of it, so that another owner may adopt it with `force`."""
+    is_released: bool = False
+    """Whether `--cascade=orphan` has offered it to any owner."""
+    may_unlock_backups: bool = True
+    """False only if its whole history is known, and no volume has ever named it for its backups."""
 
 
 def get_history(tx: Tx, project: str, name: str, key: str) -> History:
@@ -287,6 +293,20 @@ def find_ownership(tx: Tx, project: str, name: str) -> Ownership | None:
 
 def put_ownership(tx: Tx, project: str, name: str, ownership: Ownership) -> None:
     meta.put(tx, _owned_name(project, name), ownership._asdict())
+
+
+def list_owned(tx: Tx, owner: Ref) -> dict[str, Ownership]:
+    """Return the ownership of each of this owner's secrets, by name."""
+    prefix = _owned_name(owner.project, "")
+    entries = {name.removeprefix(prefix): Ownership(**each) for name, each in meta.list_by_prefix(tx, prefix).items()}
+    return {name: each for name, each in entries.items() if (each.kind, each.name) == (owner.kind, owner.name)}
+
+
+def mark_backup_secret(tx: Tx, project: str, name: str) -> None:
+    """Remember this for good, because a backup repository outlives the volume that names its secret."""
+    ownership = find_ownership(tx, project, name)
+    if ownership is not None and not ownership.may_unlock_backups:
+        put_ownership(tx, project, name, ownership._replace(may_unlock_backups=True))
 
 
 def _owned_name(project: str, name: str) -> str:

@@ -242,3 +242,21 @@ class DraftCache(Cache):
         super().record_write(ref, resource)
         if resource is None:
             self.put_missing(ref)
+
+    def savepoint(self) -> Callable[[], None]:
+        """Return a function that discards all later writes. Unlike `undo`, it has no database to fall back on."""
+        drafted = {kind: dict(writes) for kind, writes in self.drafted.items()}
+        lists = {name: entries.copy() for name, entries in self._lists.items()}
+        count = len(self.written)
+
+        def roll_back() -> None:
+            self.drafted = defaultdict(dict, drafted)
+            self._lists = defaultdict(OrderedDict, lists)
+            for ref in self.written[count:]:
+                self._evict(ref)
+                self._missing.discard(ref)
+                if ref in self.drafted[ref.kind]:
+                    self.record_write(ref, self.drafted[ref.kind][ref])
+            del self.written[count:]
+
+        return roll_back

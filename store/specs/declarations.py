@@ -28,6 +28,8 @@ class Declaration(NamedTuple):
     undone_under: int | None = None
     """The owner's generation when it first noticed that the write was undone."""
     is_pruned: bool = False
+    former_owner: str = ""
+    """The `KIND/NAME` of the owner that has released the child. Version 0.6.0 did not record it."""
 
 
 _find = prepared(select(table.c.document).where(table.c.uid == bindparam("u")), key=["uid"])

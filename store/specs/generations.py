@@ -37,6 +37,8 @@ DELETED_RETENTION_SECONDS = 86_400.0
 OPERATIONS = frozenset(kind.name for kind in KINDS if kind.one_shot)
 WITHOUT_HISTORY = OPERATIONS | {kind.name for kind in KINDS if not kind.applied}
 NOT_RESTORED = WITHOUT_HISTORY | {kind.name for kind in KINDS if kind.has_agent}
+CAUSE_SEPARATOR = "\n"
+"""The column `written_by` holds the writer's name, and may continue with this and the cause."""
 AnyResource = ManagedResource[Any, Any]
 
 
@@ -64,6 +66,8 @@ class Generation:
     reason: str = ""
     guard: str | None = None
     """The ID of the `apply --undo-on-failure` guard that has watched this generation."""
+    cause: str = ""
+    """What an owner has passed to `ctx.cause`, such as a commit."""
 
 
 class Deleted(NamedTuple):
@@ -168,6 +172,7 @@ def record(
     needed: Iterable[int] = (),
     *,
     release: str | None = None,
+    cause: str = "",
 ) -> None:
     """Record the current generation, as written by a user, and delete the oldest ones unless they are `needed`.
 
@@ -175,7 +180,8 @@ def record(
     """
     if resource.ref.kind in WITHOUT_HISTORY:
         return
-    values = {**_row(resource), "applied": "{}", "written_by": by, "at": tx.now, "repeats": repeats}
+    writer = f"{by}{CAUSE_SEPARATOR}{cause}" if cause else by
+    values = {**_row(resource), "applied": "{}", "written_by": writer, "at": tx.now, "repeats": repeats}
     tx.defer(_insert, {**values, "release_digest": release})
     if resource.generation > RETAINED_GENERATIONS:
         first_recent = resource.generation - RETAINED_GENERATIONS + 1
@@ -332,11 +338,12 @@ def origin(tx: Tx, resource: AnyResource) -> Origin:
 def _read(rows: Any) -> Iterator[Generation]:
     for row in rows:
         owners = {name: json.loads(text) for name, text in json.loads(row.applied).items()}
+        written_by, _, cause = row.written_by.partition(CAUSE_SEPARATOR)
         yield Generation(
             row.generation,
             json.loads(row.spec),
             owners,
-            row.written_by,
+            written_by,
             row.at,
             row.repeats,
             row.ready_at,
@@ -346,6 +353,7 @@ def _read(rows: Any) -> Iterator[Generation]:
             _pins(row.images),
             row.reason or "",
             row.guard,
+            cause,
         )
 
 

@@ -82,10 +82,11 @@ def record_write(
         case _:
             verb, reason = _describe_metadata_change(before or resource, resource)
     add = events.add_new if outcome == "created" else events.add
-    add(tx, resource.ref, resource.uid, _event(verb, caller.name, printable(reason[:MAX_REASON]), {}))
+    add(tx, resource.ref, resource.uid, _event(verb, caller.name, printable(reason[:MAX_REASON]) or caller.cause, {}))
     if spec_changed and outcome != "deleted":
         release = _release_digest(resource.document) if isinstance(resource, Bundle) else None
-        generations.record(tx, resource, caller.name, repeats, _last_good_generations(tx, resource), release=release)
+        needed = _last_good_generations(tx, resource)
+        generations.record(tx, resource, caller.name, repeats, needed, release=release, cause=caller.cause)
         if outcome == "configured" and repeats is None:
             extend_guard(tx, resource)
             guard_rollout(tx, caller, resource)

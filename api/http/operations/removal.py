@@ -16,7 +16,6 @@ from rmctl.api.http.write_rules.hooks import hooks_of
 from rmctl.api.http.write_rules.volumes import warn_of_lost_volumes
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import Ref
-from rmctl.resources.registry import stored_kind
 from rmctl.store import effects, nodes, resource_rows, resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
@@ -57,7 +56,7 @@ def _remove(tx: Tx, ref: Ref, uid: object, reason: str, caller: Caller) -> tuple
 def _remove_tree(tx: Tx, resource: AnyResource, reason: str, by: str) -> list[Document]:
     leftovers: list[Document] = []
     for child in resources.children(tx, resource.uid):
-        if not stored_kind(child.ref.kind).outlives_owner:
+        if not resources.outlives_owner(tx, child):
             leftovers += _remove_tree(tx, child, reason, by)
     return leftovers + _remove_one(tx, resource, reason, by)
 

@@ -42,6 +42,7 @@ class Own(_Arguments):
     name: Name
     spec: dict[str, Any]
     labels: dict[str, str]
+    annotations: dict[str, str] = Field(default_factory=dict)
     force: bool
     essential: bool = True
 
@@ -60,7 +61,18 @@ class Restart(_Arguments):
     bundle: Name
 
 
-Call = Get | List | Secret | SecretKeys | Own | Prune | Scale | Restart
+class Cause(_Arguments):
+    text: str
+
+
+class Traits(_Arguments):
+    """What the runner knows about the definition. It sends this first, unless every field has its default."""
+
+    independent_children: bool = False
+    dropped_fields: list[str] = Field(default_factory=list)
+
+
+Call = Get | List | Secret | SecretKeys | Own | Prune | Scale | Restart | Cause | Traits
 BY_METHOD: dict[str, type[Call]] = {
     "get": Get,
     "list": List,
@@ -70,6 +82,8 @@ BY_METHOD: dict[str, type[Call]] = {
     "prune": Prune,
     "scale": Scale,
     "restart": Restart,
+    "cause": Cause,
+    "traits": Traits,
 }
 
 

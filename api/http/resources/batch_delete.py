@@ -21,8 +21,8 @@ from rmctl.resources.deletion import MAX_DELETIONS_PER_REQUEST
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import FieldError
 from rmctl.resources.wire import API_VERSION
-from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
 
 PRECONDITIONS = ("uid", "resourceVersion")
 SKIPPED_CODES = (404, 409)
@@ -34,6 +34,7 @@ class DeletionRequest(NamedTuple):
     uid: str | None
     resource_version: int | None
     with_volumes: frozenset[str]
+    orphan: bool
 
 
 class BatchDeleteRoutes(RouteGroup):
@@ -46,7 +47,7 @@ class BatchDeleteRoutes(RouteGroup):
         resolve_kind = old_clients.kind_resolver(request.headers)
         body = await messages.unvalidated_document(request)
         entries, dry_run = request_refs.read(
-            body, (*PRECONDITIONS, "withVolumes"), MAX_DELETIONS_PER_REQUEST, resolve_kind
+            body, (*PRECONDITIONS, "withVolumes", "propagationPolicy"), MAX_DELETIONS_PER_REQUEST, resolve_kind
         )
         deletions = list(map(_read_preconditions, entries))
         caller, client = messages.caller(request), old_clients.client_version(request.headers)
@@ -70,15 +71,16 @@ def _read_preconditions(entry: request_refs.RequestItem) -> DeletionRequest:
     if errors:
         raise bad_request(f"{entry.path}.resourceVersion: {errors[0].message}, got {envelope.quoted(version)}")
     with_volumes = read_with_volumes(entry.fields, f"{entry.path}.")
-    return DeletionRequest(entry.ref, uid and envelope.printable(uid), number, with_volumes)
+    policy = entry.fields.get("propagationPolicy")
+    if policy not in (None, "Orphan"):
+        raise bad_request(f'{entry.path}.propagationPolicy: expected "Orphan", got {envelope.quoted(policy)}')
+    return DeletionRequest(entry.ref, uid and envelope.printable(uid), number, with_volumes, policy is not None)
 
 
 def _delete(tx: Tx, deletion: DeletionRequest, caller: Caller, client: str) -> Document:
     """Delete one resource, and return its item in the response."""
     ref = deletion.ref
     item: Document = {"kind": ref.kind, "name": ref.name, **({"project": ref.project} if ref.project else {})}
-    live = resources.find(tx, ref)
-    descendants = [] if live is None else resources.descendants(tx, live)
     try:
         deleted = writes.delete(
             tx,
@@ -88,14 +90,23 @@ def _delete(tx: Tx, deletion: DeletionRequest, caller: Caller, client: str) -> D
             resource_version=deletion.resource_version,
             client=client,
             with_volumes=deletion.with_volumes,
+            orphan=deletion.orphan,
         )
     except Problem as problem:
         if problem.code not in SKIPPED_CODES:
             raise
         return item | {"outcome": "skipped", "error": problem.status()}
     item |= {"uid": deleted.before.uid, "outcome": "deleted" if deleted.after is None else "deleting"}
-    if descendants:
-        item["descendants"] = [{"kind": each.ref.kind, "name": each.name} for each in descendants]
-    if volumes := [volume for each in (deleted.before, *descendants) for volume in lost_volumes(tx, each)]:
+    # Released clients delete the volumes of the bundles in `descendants`, so it must not list a bundle that is kept.
+    if descendants := [*deleted.cascade, *(each for each in deleted.survivors if each.ref.kind == "volume")]:
+        item["descendants"] = list(map(_identify, descendants))
+    if deleted.survivors:
+        item["kept"] = list(map(_identify, deleted.survivors))
+    if volumes := [volume for each in (deleted.before, *deleted.cascade) for volume in lost_volumes(tx, each)]:
         item["deletesVolumes"] = [volume.to_document() for volume in volumes]
     return item | {"warnings": list(deleted.warnings)} if deleted.warnings else item
+
+
+def _identify(resource: AnyResource) -> Document:
+    key = {} if resource.key == resource.name else {"key": resource.key}
+    return {"kind": resource.ref.kind, "name": resource.name, **key}

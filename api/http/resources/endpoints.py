@@ -204,8 +204,6 @@ class ResourceRoutes(RouteGroup):
         with_volumes = read_with_volumes(options, "")
 
         def delete_and_audit(tx: Tx) -> tuple[Document, Warnings]:
-            if orphan:
-                writes.reject_orphaning(tx, ref)
             deleted = writes.delete(
                 tx,
                 ref,
@@ -214,6 +212,7 @@ class ResourceRoutes(RouteGroup):
                 resource_version=version,
                 client=client,
                 with_volumes=with_volumes,
+                orphan=orphan,
             )
             if deleted.after is None:
                 return deletion_status(deleted.before), deleted.warnings

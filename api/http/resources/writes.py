@@ -32,6 +32,7 @@ from rmctl.api.http.write_rules import (
     field_ownership,
     generated_names,
     grants,
+    ownership,
     reservations,
     reserved_jobs,
     scaled_counts,
@@ -60,13 +61,15 @@ from rmctl.resources.durations import format_age
 from rmctl.resources.kind import Undefined, Unresolved
 from rmctl.resources.kinds.custom import Defined, status_of
 from rmctl.resources.kinds.manifest_rules import new_value_errors
-from rmctl.resources.labels import ID_LABEL, OWNER_KIND_LABEL, OWNER_NAME_LABEL, PERSONAL_LABEL, SYSTEM
+from rmctl.resources.kinds.volume import VolumeSpec
+from rmctl.resources.labels import CHILD_LABELS, ID_LABEL, PERSONAL_LABEL, RELEASED_LABEL, SYSTEM
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.messages import shortened
-from rmctl.resources.registry import BUILT_IN, BY_NAME, stored_kind
+from rmctl.resources.registry import BUILT_IN, BY_NAME
 from rmctl.resources.resource import USER_ANNOTATION, Spec, Status
 from rmctl.resources.validation import FieldError, Invalid
 from rmctl.store import queue, resources
+from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
 from rmctl.store.specs import declarations, generations, managed_fields
@@ -105,6 +108,8 @@ class Deletion(NamedTuple):
     before: AnyResource
     after: AnyResource | None
     warnings: tuple[str, ...]
+    cascade: Sequence[AnyResource]
+    survivors: Sequence[AnyResource]
 
 
 class _ValidatedSpec(NamedTuple):
@@ -189,7 +194,7 @@ def apply(
         raise forbidden(ref, "cannot be applied")
     validation.check_preconditions(live, submission)
     warnings = validation.ignored_fields(live, submission)
-    rows = {} if live is None else managed_fields.texts(tx, live.uid)
+    rows = {} if live is None else {**managed_fields.texts(tx, live.uid), **submission.inherited_rows}
     inputs = None if live is None else (live.uid, live.generation, live.labels, live.annotations, rows)
     merged = options.memo.get_or_compute(
         ("merge", ref), inputs, lookups, lambda _: _merge(submission, live, rows, options, yielding=yielding)
@@ -257,7 +262,8 @@ def _merge(
     merged = merge.three_way(current, owned, with_kept(applied), others)
     # The manager that has created a resource owns its system labels too, but cannot apply them.
     if system_labels := {key: value for key, value in live.labels.items() if key.startswith(SYSTEM)}:
-        merged = {**merged, "labels": {**(merged.get("labels") or {}), **system_labels}}
+        labels = {**(merged.get("labels") or {}), **system_labels}
+        merged = {**merged, "labels": canonical_json.without(labels, RELEASED_LABEL)}  # this manager takes it over
     return _MergeResult(
         field_ownership.update_last_applied(live, manager, desired, merged),
         changed_rows(field_ownership.after_apply(owners, manager, applied, [conflict.path for conflict in taken])),
@@ -305,8 +311,9 @@ def delete(
     resource_version: int | None = None,
     client: str = "",
     with_volumes: frozenset[str] = frozenset(),
+    orphan: bool = False,
 ) -> Deletion:
-    """Request and audit a resource's deletion. This is idempotent. Raises Problem before writing anything."""
+    """Request and audit a resource's deletion. This is idempotent. Raises Problem before deleting anything."""
     personal.check_kind(caller, ref.project, ref.kind)
     check_deletion_by_old_client(tx, ref, client)  # even if the bundle is gone, since its volumes outlive it
     live = get_live(tx, ref, uid)
@@ -314,9 +321,12 @@ def delete(
         raise stale(ref, resource_version, live.resource_version)
     hooks = hooks_of(ref.kind)
     hooks.validate_deletion(tx, live, False)
+    if orphan:
+        ownership.keep_children(tx, live)
+    cascade, survivors = resources.list_cascade(tx, live), resources.list_survivors(tx, live)
     tree_warnings = [
         *_warn_of_owner(tx, live, "which recreates it if it still declares it"),
-        *check_cascade(tx, live, caller, with_volumes),
+        *check_cascade(tx, live, caller, with_volumes, names_survivors=not orphan),
     ]
     after = resources.request_deletion(tx, live)
     if not live.deleting:
@@ -324,22 +334,22 @@ def delete(
     elif isinstance(live, Defined):  # nothing else retries a custom resource's stalled cleanup
         queue.enqueue(tx, ref)
     lost_volumes = () if after is None else tuple(warn_of_lost_volumes(tx, after, with_volumes))
-    return Deletion(live, after, (*lost_volumes, *hooks.deletion_warnings(tx, live, caller), *tree_warnings))
+    warnings = (*lost_volumes, *hooks.deletion_warnings(tx, live, caller), *tree_warnings)
+    return Deletion(live, after, warnings, cascade, survivors)
 
 
-def check_cascade(tx: Tx, owner: AnyResource, caller: Caller, with_volumes: frozenset[str] = frozenset()) -> list[str]:
+def check_cascade(tx: Tx, owner: AnyResource, caller: Caller, with_volumes: frozenset[str] = frozenset(), *, names_survivors: bool = True) -> list[str]:
     """Raise the problem, or return the warnings, that deleting each of an owner's descendants by name would."""
     warnings = []
-    for resource in resources.descendants(tx, owner):
-        if not stored_kind(resource.ref.kind).outlives_owner:
-            hooks = hooks_of(resource.ref.kind)
-            hooks.validate_deletion(tx, resource, False)
-            warnings += [
-                *warn_of_lost_volumes(tx, resource, with_volumes),
-                *hooks.deletion_warnings(tx, resource, caller),
-            ]
-        elif resource.name not in with_volumes:
-            warnings.append(f"{owner.ref}: keeping {resource.ref}; to delete it, run {quoted('delete', resource.ref)}")
+    for resource in resources.list_cascade(tx, owner):
+        hooks = hooks_of(resource.ref.kind)
+        hooks.validate_deletion(tx, resource, False)
+        warnings += [*warn_of_lost_volumes(tx, resource, with_volumes), *hooks.deletion_warnings(tx, resource, caller)]
+    warnings += [
+        f"{owner.ref}: keeping {resource.ref}; to delete it, run {quoted('delete', resource.ref)}"
+        for resource in resources.list_survivors(tx, owner)
+        if names_survivors and (resource.ref.kind != "volume" or resource.name not in with_volumes)
+    ]
     return warnings
 
 
@@ -351,15 +361,6 @@ def get_live(tx: Tx, ref: Ref, uid: object) -> AnyResource:
     if uid is not None and uid != live.uid:
         raise conflict(ref, f"has been deleted and recreated (have uid {uid}, now {live.uid})")
     return live
-
-
-def reject_orphaning(tx: Tx, ref: Ref) -> None:
-    """Raise a conflict if the resource owns other resources, because deletion always cascades."""
-    live = resources.find(tx, ref)
-    owned = resources.children(tx, live.uid) if live is not None else ()
-    if owned:
-        hint = "kubectl delete without --cascade=orphan"
-        raise conflict(ref, f"cannot be deleted without the resources that it owns, such as {owned[0].ref}", hint=hint)
 
 
 def _update(
@@ -427,6 +428,8 @@ def _store(
         raise invalid([*errors, *checked.errors], ref)
     checked = _without_spent_priority(tx, live, checked, options, lookups)
     spec, warnings = checked.document, list(checked.warnings)
+    if isinstance(checked.parsed, VolumeSpec) and checked.parsed.backup is not None:
+        secrets.mark_backup_secret(tx, ref.project, checked.parsed.backup.secret)
     warnings += reservations.check_write(tx, options.caller, ref, checked.parsed, live, lookups)
     if live is None:
         system = hooks_of(ref.kind).on_create(tx, ref, spec)
@@ -447,7 +450,7 @@ def _store(
             generation=generation,
             spec=checked.parsed,
         )
-        return created, warnings
+        return created, warnings + ownership.warn_of_annotations(tx, None, created)
     if options.manager == VERBS_MANAGER:  # an apply or an undo may repeat an earlier restart
         deadlines.check_restart(live, checked.parsed, tx.now)
     if options.caller is not None:
@@ -455,12 +458,13 @@ def _store(
     if live.deletion_timestamp is not None:
         live = revive(tx, live, spec)
         if live.owner is None:
-            labels = canonical_json.without(labels, OWNER_KIND_LABEL, OWNER_NAME_LABEL)
+            labels = canonical_json.without(labels, *CHILD_LABELS)
     if live.user is not None:
         annotations = {**annotations, USER_ANNOTATION: live.user}
     document = spec if moved else None
     stored = resources.replace(tx, live, document=document, labels=labels, annotations=annotations, spec=checked.parsed)
     reserved_jobs.check_preemptible(tx, live, stored)
+    warnings += ownership.warn_of_annotations(tx, live, stored)
     return stored, warnings + reserved_jobs.check_protection(tx, live, stored)
 
 

@@ -33,7 +33,7 @@ class References:
     """Resolves a spec's references, first against the current batch and then against the store.
 
     `criteria` lists the criterion IDs that a pool's ranking may use. `secret_keys` holds the (project, secret, key)
-    of each value that the batch sets.
+    of each value that the batch sets. The routes and addresses of the bundles in `leaving` count as free.
     """
 
     def __init__(
@@ -43,7 +43,9 @@ class References:
         *,
         criteria: Collection[str] = (),
         secret_keys: Collection[tuple[str, str, str]] = (),
+        leaving: Collection[Ref] = (),
     ) -> None:
+        self._leaving = leaving
         self._secret_keys = secret_keys
         self._tx = tx
         self._criteria = criteria
@@ -135,7 +137,8 @@ class References:
 
     @cached_property
     def _untouched_bundles(self) -> Mapping[Ref, BundleSpec]:
-        return {ref: spec for ref, spec in list_claiming_bundles(self._tx).items() if ref not in self._batch}
+        stored = list_claiming_bundles(self._tx)
+        return {ref: spec for ref, spec in stored.items() if ref not in self._batch and ref not in self._leaving}
 
     @cached_property
     def _claims(self) -> Mapping[Claim, Sequence[Ref]]:

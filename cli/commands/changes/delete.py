@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Annotated, Any, NamedTuple
 
 import typer
 
 from rmctl.cli.client import paths, volumes
 from rmctl.cli.client.compose_bundles import load_manifests, refuse_data_loss
-from rmctl.cli.client.deleting import CONFLICT, NOT_FOUND, list_owned_bundles, preview_deletions, request_deletions
+from rmctl.cli.client.deleting import CONFLICT, NOT_FOUND, list_owned_bundles, preview_children, preview_deletions, request_deletions
 from rmctl.cli.client.fetching import has_bundle, select_targets
 from rmctl.cli.client.kinds import NODE, VOLUME
 from rmctl.cli.client.members import named_servers
@@ -25,6 +26,7 @@ from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out, out_lines, print_info
+from rmctl.resources.names import display_ref
 
 
 class Responses(NamedTuple):
@@ -79,6 +81,9 @@ def delete(
     abandon_volumes: Annotated[
         bool, typer.Option("--abandon-volumes", help="delete a node even though it holds persistent volumes")
     ] = False,
+    cascade: Annotated[
+        str, typer.Option(metavar="orphan", help="keep a custom resource's children running, without an owner")
+    ] = "",
 ) -> int:
     """Stop the resources' jobs and delete the resources.
 
@@ -89,6 +94,7 @@ def delete(
     session: Session = context.obj
     timeout_seconds = parse_duration(timeout, "--timeout")
     _check_flags(dry_run, reason, force=force)
+    orphan = _read_cascade(cascade, force=force, delete_volumes=delete_volumes)
     output_format = session.output("json", "yaml", "name")
     compose = ComposeOptions(env_files, name=name)
     if not files:
@@ -118,20 +124,28 @@ def delete(
     retire = bool(files) and not delete_volumes
     _confirm(session, targets, retire=retire, yes=bool(dry_run or yes or delete_volumes))
     _abandon_volumes(session, targets if abandon_volumes and not dry_run else ())
-    accepted, deleting, missing, in_use = _request_deletion(session, targets, uid, dry_run=bool(dry_run), retire=retire)
+    request = partial(_request_deletion, session, uid=uid, dry_run=bool(dry_run), retire=retire, orphan=orphan)
+    accepted, deleting, missing, in_use = request(targets)
     while wait and deleting and not dry_run:
         await_goal(session, deleting, DeletedGoal(), timeout_seconds)
         blocked = [target for target, _ in in_use]  # a pool becomes deletable once its bundles are gone
-        more, deleting, newly_missing, in_use = _request_deletion(session, blocked, uid, dry_run=False, retire=retire)
+        more, deleting, newly_missing, in_use = request(blocked)
         accepted, missing = accepted + more, missing + newly_missing
     outcome = "would be deleted" if dry_run else "deleted" if wait else "is being deleted"
+    children = preview_children(session, accepted, orphan=orphan) if dry_run else {}
     if output_format in ("json", "yaml"):
-        items = [{"kind": target.kind.name, "name": target.name, "outcome": outcome} for target in accepted]
+        items = [
+            {"kind": target.kind.name, "name": target.name, "outcome": outcome}
+            | ({"children": children[target]} if children.get(target) else {})
+            for target in accepted
+        ]
         if not missing or ignore_not_found:
             emit({"items": items}, output_format)
     else:
         for target in accepted:
             out(str(target) if output_format == "name" else f"{target} {outcome}")
+            for child in () if output_format else children.get(target, ()):
+                out(f"  {display_ref(child['kind'], child['name'])} {child['outcome']}")
     if in_use:
         raise in_use[0][1]
     if missing and not ignore_not_found:
@@ -146,6 +160,18 @@ def _check_flags(dry_run: str, reason: str, *, force: bool) -> None:
         raise UsageError("--force and --dry-run cannot be combined")
     if force and not reason:
         raise UsageError("--force requires --reason, which is recorded in the audit log")
+
+
+def _read_cascade(cascade: str, *, force: bool, delete_volumes: bool) -> bool:
+    """Return True if the children are to be kept."""
+    if cascade not in ("", "orphan"):
+        raise UsageError(f'--cascade "{cascade}": must be orphan; without the flag, the children are deleted')
+    if cascade and delete_volumes:
+        raise UsageError("--cascade=orphan and --delete-volumes cannot be combined")
+    if cascade and force:
+        hint = "delete it with --cascade=orphan --no-wait first, and then with --force"
+        raise UsageError("--cascade=orphan and --force cannot be combined", hint=hint)
+    return bool(cascade)
 
 
 def _check_server_flags(*flags: object) -> None:
@@ -222,12 +248,12 @@ def _select_by_label(session: Session, what: list[str], selector: str) -> list[T
     return [target for kind_target in kinds for target in select_targets(session, kind_target.kind, selector)]
 
 
-def _request_deletion(session: Session, targets: list[Target], uid: str, *, dry_run: bool, retire: bool) -> Responses:
+def _request_deletion(session: Session, targets: list[Target], uid: str, *, dry_run: bool, retire: bool, orphan: bool) -> Responses:
     """Send the delete requests. Any error other than a missing resource or one in use is raised."""
     others = [target for target in targets if target.kind != VOLUME]
     doomed = [target for target in targets if target.kind == VOLUME]
     results = (
-        *request_deletions(session, others, uid, dry_run=dry_run, volumes=doomed),
+        *request_deletions(session, others, uid, dry_run=dry_run, volumes=doomed, orphan=orphan),
         *(volumes.delete(session, volume, uid, dry_run=dry_run, retire=retire) for volume in doomed),
     )
     responses = Responses([], [], [], [])

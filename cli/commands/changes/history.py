@@ -44,6 +44,9 @@ def history(
     if any(item.get("images") for item in items):
         digests = ("DIGEST", *map(_digests, items))
         rows = [(*row[:3], digest, *row[3:]) for row, digest in zip(rows, digests, strict=True)]
+    if any(item.get("cause") for item in items):
+        causes = ("CAUSE", *(str(item.get("cause") or "-") for item in items))
+        rows = [(*row[:3], cause, *row[3:]) for row, cause in zip(rows, causes, strict=True)]
     out_lines(table_lines(rows))
     since_expiry = clock.since(response.get("restorableUntil"))
     if since_expiry is not None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import builtins
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any
 
 from rmctl.controllers.definitions.sdk.effects import Ask
@@ -45,7 +45,8 @@ class RelatedResources:
 
     def __init__(self, ask: Ask, traits: OwnerTraits) -> None:
         self._ask = ask
-        self._traits = traits
+        if traits != OwnerTraits():
+            self._call("traits", **asdict(traits))
 
     def get(self, kind: str, name: str) -> Object | None:
         """Return a resource of this project, a node or a pool, or None if it does not exist."""
@@ -73,23 +74,30 @@ class RelatedResources:
         spec: Mapping[str, Any],
         *,
         labels: Mapping[str, str] | None = None,
+        annotations: Mapping[str, str] | None = None,
         force: bool = False,
         essential: bool = True,
     ) -> Object:
         """Create or update a child, and return it. For the kind `secret`, `spec` maps keys to values.
 
-        `force` adopts an existing resource that has no owner, and reverts other people's edits, but never an undo.
-        A child that is not `essential` need not be ready for its owner to be.
+        A released resource is adopted. `force` adopts any other resource that has no owner, and reverts people's edits,
+        but never an undo or another controller's write. A child that is not `essential` need not be ready for its owner to be.
         """
-        options = {"labels": labels or {}, "force": force, "essential": essential}
+        options = {"labels": labels or {}, "annotations": annotations or {}, "force": force, "essential": essential}
         return Object(**self._call("own", kind=kind, name=name, spec=spec, **options))
 
     def prune(self, kind: str, *, with_data: bool = False) -> None:
         """Delete the children of this kind that this reconcile does not `own`.
 
-        Without `with_data`, a reconcile that would remove a volume from such a child is refused.
+        Without `with_data`, a reconcile that would remove a volume from such a child is refused. Volumes, secrets and
+        children with the annotation `rmctl/keep` are released instead. The secrets that this reconcile does `own` lose
+        the keys that it no longer sets.
         """
         self._call("prune", kind=kind, with_data=with_data)
+
+    def cause(self, text: str) -> None:
+        """Label this reconcile's writes in `rmctl history` and in the audit log, for example with a commit."""
+        self._call("cause", text=text)
 
     def scale(self, entry: str, count: int) -> None:
         """Like `rmctl scale`. `entry` is `BUNDLE/JOB`, or `BUNDLE` if it has only one entry."""

@@ -44,6 +44,7 @@ class VersionRow(NamedTuple):
     problem: str
     outcome: str
     is_current: bool
+    cause: str = ""
 
 
 def describe_halt(resource: AnyResource) -> str:
@@ -73,9 +74,9 @@ def _version(bundle: Bundle, job: Job) -> JobVersion:
 
 
 def list_changes(tx: Tx, resource: AnyResource) -> tuple[VersionRow, ...]:
-    """Return the spec's history, newest first, unless it has never changed. A bundle's jobs have no history."""
+    """Return the spec's history, newest first, unless it has one spec and no cause. A job has no history."""
     history = generations.of(tx, resource.uid)
-    if len(history) < 2:
+    if len(history) < 2 and not any(each.cause for each in history):
         return ()
     changes, versions = [], VersionHistory.read(tx, resource)
     being_undone = generations.list_being_undone(history, resource)
@@ -93,7 +94,7 @@ def list_changes(tx: Tx, resource: AnyResource) -> tuple[VersionRow, ...]:
         )
         outcome = ", ".join(filter(None, outcomes))
         changes.append(
-            VersionRow(new.number, new.written_by, new.at or 0.0, fields, problem or "", outcome, is_current)
+            VersionRow(new.number, new.written_by, new.at or 0.0, fields, problem or "", outcome, is_current, new.cause)
         )
     return tuple(changes)
 
