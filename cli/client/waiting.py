@@ -201,7 +201,7 @@ class WaitTracker:
         self.progress.update(title(document), text, _progress_stage(document))
 
     def _raise_if_stalled(self, document: Document) -> None:
-        stall = stalled_condition(document)
+        stall = {} if _awaits_other_commit(self.goal, document) else stalled_condition(document)
         if stall and not isinstance(self.goal, DeletedGoal) and self.goal != WaitCondition("Stalled"):
             problem = f"is stalled ({stall.get('reason')}): {stall.get('message', '')}".rstrip(": ")
         elif _is_out_of_reach(self.goal, document):
@@ -287,6 +287,14 @@ def stalled_condition(document: Document) -> Document:
     """Return the Stalled condition if it is true for the current spec, otherwise an empty dict."""
     stall = condition(document, "Stalled")
     return stall if ready(document).stalled and _is_current(stall, document) else {}
+
+
+def _awaits_other_commit(goal: Goal, document: Document) -> bool:
+    """Return True if a sync's conditions refer to an earlier commit, which the awaited one may fix."""
+    if document.get("kind") != "git-sync" or not isinstance(goal, JsonPathGoal):
+        return False
+    is_commit = goal.expression.strip("{}.") == "status.commit"
+    return is_commit and status(document).get("latestCommit") not in (None, goal.value)
 
 
 def _is_out_of_reach(goal: Goal, document: Document) -> bool:

@@ -82,7 +82,7 @@ def undescribed(schema: Any, path: str) -> Iterator[str]:
             yield from undescribed(inner, path)
 
 
-@pytest.mark.parametrize("kind", ["bundle", "pull-request", "repository"])
+@pytest.mark.parametrize("kind", ["bundle", "git-sync", "pull-request", "repository"])
 def test_every_field_has_a_description(kind: str) -> None:
     """Write a docstring below the field. A manifest's metadata, spec and status are described by their models."""
     schemas = REFERENCE["models_of"](kind).schemas

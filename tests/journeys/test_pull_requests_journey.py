@@ -5,16 +5,12 @@ Besides ordinary pull requests, there is a formatter, a bot that rebases, and a 
 
 from __future__ import annotations
 
-import ctypes
 import json
 import re
-import socket
-from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
-from tests.support.forge_proxy import EVERY_SIDE, a_killing_proxy
+from tests.support.forge_proxy import EVERY_SIDE, a_killing_proxy, listen_on
 from tests.support.gitea import OWNER, GiteaRepository, a_gitea
 from tests.support.journeys import MARKS, a_journey
 from tests.support.waiting import until
@@ -31,18 +27,6 @@ repos:
 UNTIDY_SCRIPT = "exit\t\n"
 """The hook trims it, although `lint` accepts it and it is outside the rule's paths."""
 PRE_COMMIT = '#!/bin/sh\nPYTHONPATH=/srv/libraries exec python3 -m pre_commit "$@"\n'
-
-
-def listen_on(machine) -> socket.socket:
-    """Return a listener on the machine's loopback interface."""
-
-    def listen():
-        with Path(f"/proc/{machine.pid}/ns/net").open() as network:
-            assert ctypes.CDLL(None).setns(network.fileno(), 0) == 0
-        return socket.create_server(("127.0.0.1", 0))
-
-    with ThreadPoolExecutor(1) as thread:
-        return thread.submit(listen).result()
 
 
 def a_protected_repository(gitea) -> GiteaRepository:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import ctypes
 import socket
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
 from tests.support.gitea import Gitea
 
@@ -14,11 +17,30 @@ ACTIONS = {"git-receive-pack": "push", "merge": "merge"}
 EVERY_SIDE = ("before push", "after push", "before merge", "after merge")
 
 
+def listen_on(machine) -> socket.socket:
+    """Return a listener on the machine's loopback interface."""
+
+    def listen():
+        with Path(f"/proc/{machine.pid}/ns/net").open() as network:
+            assert ctypes.CDLL(None).setns(network.fileno(), 0) == 0
+        return socket.create_server(("127.0.0.1", 0))
+
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(listen).result()
+
+
 @contextmanager
 def a_killing_proxy(
-    gitea: Gitea, listener: socket.socket, moments: list[str], kill: Callable[[], None]
+    gitea: Gitea,
+    listener: socket.socket,
+    moments: list[str],
+    kill: Callable[[], None],
+    relays: Callable[[bytes], bool] = lambda _body: True,
 ) -> Iterator[str]:
-    """Yield the proxy's URL. Each moment is removed from the list when it has come."""
+    """Yield the proxy's URL. Each moment is removed from the list when it has come.
+
+    `relays` sees each request's body, and may delay the request, or drop it by returning False.
+    """
 
     def kills(moment: str) -> bool:
         if moment not in moments:
@@ -31,7 +53,7 @@ def a_killing_proxy(
         def do_GET(self) -> None:
             action = ACTIONS.get(self.path.rpartition("/")[2])
             body = self.rfile.read(int(self.headers.get("content-length", 0)))
-            if kills(f"before {action}"):
+            if kills(f"before {action}") or not relays(body):
                 return
             response = gitea.http.request(self.command, gitea.url + self.path, headers=dict(self.headers), content=body)
             if response.is_success and kills(f"after {action}"):

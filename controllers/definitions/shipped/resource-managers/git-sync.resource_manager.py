@@ -10,7 +10,18 @@ from typing import Annotated, NamedTuple, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
-from rmctl import Context, Object, Resource, Result, Spec, Status, condition_false, condition_true, resource_manager
+from rmctl import (
+    Context,
+    Object,
+    Resource,
+    Result,
+    Spec,
+    Status,
+    condition_false,
+    condition_true,
+    condition_unknown,
+    resource_manager,
+)
 from rmctl.git import Checkout, GitFailed, Remote, Revision, SshKey, check_ref, check_url, is_ssh_url, open_remote
 from rmctl.manifests import InvalidManifest, Manifest, NoManifests, read_manifests
 from rmctl.resources.commands import quoted
@@ -60,6 +71,8 @@ class GitSyncStatus(Status):
     """The hash of the last commit that was applied. `Ready` says whether all of it is running."""
     subject: str | None = None
     """The first line of that commit's message."""
+    latest_commit: str | None = None
+    """The hash of the commit that the conditions refer to. It differs from `commit` until that commit is applied."""
     resources: tuple[str, ...] = ()
     """The children as `KIND/NAME`, including those that are waiting to be pruned."""
 
@@ -137,13 +150,27 @@ class Commit:
 def reconcile(ctx: Context, sync: Sync) -> Result:
     if sync.deleting:
         return ctx.settled()
+    spec = sync.spec
     try:
-        changes = observe(ctx, sync)
-    except SyncFailed as failure:
+        with open_remote(spec.url, read_credential(ctx, sync)) as remote:
+            revision = remote.resolve(spec.ref or f"refs/heads/{spec.branch or 'main'}")
+            if revision.commit != sync.status.latest_commit and not ctx.dry_run:
+                return announce(ctx, sync, revision.commit)
+            changes = compare(ctx, sync, Commit(remote, spec.url, revision))
+    except (GitFailed, SyncFailed) as failure:
         if ctx.dry_run:  # a plan of a commit that cannot be deployed must fail
             raise
-        return report(ctx, failure.reason, str(failure))
+        return report(ctx, sync, failure)
+    return deploy(ctx, sync, changes)
 
+
+def announce(ctx: Context, sync: Sync, commit: str) -> Result:
+    """Store the hash first, because a refused commit stores no status, and `wait` must know which commit stalled."""
+    syncing = condition_unknown("Ready", "Syncing", f"is fetching commit {commit[:SHORT_HASH_LENGTH]}")
+    return ctx.requeue(sync.status.model_copy(update={"latest_commit": commit}), conditions=[syncing])
+
+
+def deploy(ctx: Context, sync: Sync, changes: Changes) -> Result:
     subject = changes.directory.subject
     label = f"{changes.commit[:SHORT_HASH_LENGTH]} {subject}".strip()
     ctx.cause(label)
@@ -156,24 +183,14 @@ def reconcile(ctx: Context, sync: Sync) -> Result:
     if changes.commit != sync.status.commit:
         ctx.event("Synced", label)
     names = {name_of(each) for each in (*changes.directory.manifests, *changes.omitted)}
-    status = GitSyncStatus(commit=changes.commit, subject=subject, resources=tuple(sorted(names)))
+    status = GitSyncStatus(
+        commit=changes.commit, latest_commit=changes.commit, subject=subject, resources=tuple(sorted(names))
+    )
     if changes.prune_problem:
         return ctx.settled(status, conditions=[condition_false("Ready", "PruneWaiting", changes.prune_problem)])
     for kind in sorted({"bundle", *(child.kind for child in changes.omitted)}):
         ctx.prune(kind, keep=[child.name for child in changes.moved if child.kind == kind])
     return ctx.settled(status)
-
-
-def observe(ctx: Context, sync: Sync) -> Changes:
-    """Raises SyncFailed."""
-    spec = sync.spec
-    try:
-        with open_remote(spec.url, read_credential(ctx, sync)) as remote:
-            revision = remote.resolve(spec.ref or f"refs/heads/{spec.branch or 'main'}")
-            return compare(ctx, sync, Commit(remote, spec.url, revision))
-    except GitFailed as error:
-        advice = f"; {advise_on_access(sync)}" if error.reason == "NotAuthorised" else ""
-        raise SyncFailed(error.reason, f"{error}{advice}") from None
 
 
 def read_credential(ctx: Context, sync: Sync) -> str | SshKey | None:
@@ -188,15 +205,6 @@ def read_credential(ctx: Context, sync: Sync) -> str | SshKey | None:
         raise SyncFailed("NoSecret", f'secret "{name}" has no {key}; run {remedy}')
 
     return SshKey(read("sshKey"), read("knownHosts")) if is_ssh_url(sync.spec.url) else read("token")
-
-
-def advise_on_access(sync: Sync) -> str:
-    spec = sync.spec
-    if spec.secret is None:
-        return "check url, or set secret to a secret with the key token"
-    if is_ssh_url(spec.url):
-        return f'check url, and sshKey and knownHosts in secret "{spec.secret}"'
-    return f"check url, or run {quoted('secret set', spec.secret, 'token', project=sync.metadata.project)}"
 
 
 def compare(ctx: Context, sync: Sync, commit: Commit) -> Changes:
@@ -277,9 +285,23 @@ def name_of(resource: Manifest | Object) -> str:
     return f"{resource.kind}/{resource.name}"
 
 
-def report(ctx: Context, reason: str, message: str) -> Result:
+def report(ctx: Context, sync: Sync, failure: GitFailed | SyncFailed) -> Result:
     """An outage may pass by itself. Every other failure needs a commit, a secret or a new spec."""
+    reason = failure.reason
+    message = f"{failure}; {advise_on_access(sync)}" if reason == "NotAuthorised" else str(failure)
     ready = condition_false("Ready", reason, message)
     if reason == "FetchFailed":
         return ctx.requeue_after(RETRY_SECONDS, conditions=[ready])
-    return ctx.settled(conditions=[ready, condition_true("Stalled", reason, message)])
+    status = sync.status
+    if reason in ("NoSecret", "RefNotFound", "AmbiguousRef", "NotAuthorised"):  # these stop every commit
+        status = status.model_copy(update={"latest_commit": None})
+    return ctx.settled(status, conditions=[ready, condition_true("Stalled", reason, message)])
+
+
+def advise_on_access(sync: Sync) -> str:
+    spec = sync.spec
+    if spec.secret is None:
+        return "check url, or set secret to a secret with the key token"
+    if is_ssh_url(spec.url):
+        return f'check url, and sshKey and knownHosts in secret "{spec.secret}"'
+    return f"check url, or run {quoted('secret set', spec.secret, 'token', project=sync.metadata.project)}"
