@@ -6,23 +6,20 @@ import posixpath
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import PurePosixPath
-from typing import Annotated, NamedTuple, Self
-
-from pydantic import AfterValidator, Field, model_validator
+from typing import NamedTuple
 
 from rmctl import (
     Context,
     Object,
     Resource,
     Result,
-    Spec,
-    Status,
     condition_false,
     condition_true,
     condition_unknown,
     resource_manager,
 )
-from rmctl.git import Checkout, GitFailed, Remote, Revision, SshKey, check_ref, check_url, is_ssh_url, open_remote
+from rmctl.controllers.definitions.shipped.git_sync_models import GitSyncSpec, GitSyncStatus
+from rmctl.git import Checkout, GitFailed, Remote, Revision, SshKey, is_ssh_url, open_remote
 from rmctl.manifests import InvalidManifest, Manifest, NoManifests, read_manifests
 from rmctl.resources.commands import quoted
 
@@ -31,52 +28,6 @@ POLL_SECONDS = 60
 RETRY_SECONDS = 15
 MAX_CACHED_DIRECTORIES = 32
 SHORT_HASH_LENGTH = 7
-
-
-def check_directory(directory: str) -> str:
-    normal = posixpath.normpath(directory)
-    if not directory.isprintable() or normal.split("/")[0] in ("", ".."):
-        raise ValueError(f"expected a path relative to the repository's root, got {directory!r}")
-    return normal
-
-
-GitRef = Annotated[str, Field(max_length=255), AfterValidator(check_ref)]
-
-
-class GitSyncSpec(Spec):
-    url: Annotated[str, Field(max_length=2048), AfterValidator(check_url)]
-    """The repository, as `https://HOST/PATH`, `ssh://USER@HOST/PATH` or `USER@HOST:PATH`."""
-    ref: GitRef | None = None
-    """A branch, a tag, a full ref such as `refs/pull/12/head`, or a full commit hash. Defaults to the branch `main`."""
-    branch: GitRef | None = None
-    """Short for `ref: refs/heads/BRANCH`."""
-    directory: Annotated[str, Field(max_length=1024), AfterValidator(check_directory)] = "."
-    """The directory whose manifests are deployed, including those in its subdirectories."""
-    secret: Annotated[str, Field(pattern=r"^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$")] | None = None
-    """A secret with the key `token` for HTTPS, or with `sshKey` and `knownHosts` for SSH."""
-    force: bool = False
-    """Whether to adopt existing resources that have no owner, and to revert manual edits."""
-
-    @model_validator(mode="after")
-    def _is_complete(self) -> Self:
-        if self.ref and self.branch:
-            raise ValueError("has both ref and branch; remove branch")
-        if is_ssh_url(self.url) and self.secret is None:
-            raise ValueError("an SSH URL needs a secret with the keys sshKey and knownHosts")
-        return self
-
-
-class GitSyncStatus(Status):
-    commit: str | None = None
-    """The hash of the last commit that was applied. `Ready` says whether all of it is running."""
-    subject: str | None = None
-    """The first line of that commit's message."""
-    latest_commit: str | None = None
-    """The hash of the commit that the conditions refer to. It differs from `commit` until that commit is applied."""
-    resources: tuple[str, ...] = ()
-    """The children as `KIND/NAME`, including those that are waiting to be pruned."""
-
-
 Sync = Resource[GitSyncSpec, GitSyncStatus]
 
 

@@ -1,0 +1,201 @@
+"""The shipped `git-sync`, against a real repository on loopback. The journey of the same name uses Gitea."""
+
+from __future__ import annotations
+
+import pytest
+
+from rmctl.testing import Invalid, Trial
+from tests.support.git_server import a_served_repository
+from tests.support.repository_trial import SHIPPED
+
+DEFINITION = SHIPPED / "resource-managers" / "git-sync.resource_manager.py"
+TOKEN = "the-token-of-the-repository"
+
+
+def manifest(kind, name, **spec):
+    return {"apiVersion": "rmctl/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}
+
+
+def bundle(name, version="1", **entry):
+    return manifest("bundle", name, jobs=[{"jobName": "web", "command": ["serve", version], **entry}])
+
+
+@pytest.fixture
+def repository(tmp_path):
+    with a_served_repository(tmp_path) as repository:
+        repository.commit({"prod/a.json": bundle("a"), "prod/b.json": bundle("b"), "other/c.json": bundle("c")})
+        yield repository
+
+
+@pytest.fixture
+def trial(repository):
+    with Trial(DEFINITION) as trial:
+        trial.apply("prod", {"url": repository.url, "directory": "prod/"})
+        trial.run()
+        yield trial
+
+
+def sync(trial, key="prod"):
+    """Return the children that are not being deleted."""
+    trial.clock.advance(1)
+    trial.wake(key)
+    trial.run()
+    children = trial.children(key).items()
+    return {name: seen for name, seen in children if "deletionTimestamp" not in seen.document["metadata"]}
+
+
+def versions(trial):
+    return {name: seen.spec["jobs"][0]["command"][1] for name, seen in sync(trial).items()}
+
+
+def ready(trial, key="prod"):
+    (condition,) = (each for each in trial.get(key).conditions if each.type == "Ready")
+    return f"{condition.reason}: {condition.message}"
+
+
+def test_a_commit_creates_updates_and_prunes_every_kind(trial, repository):
+    template = manifest("template", "base", command=["true"])
+    template["metadata"]["annotations"] = {"team": "shop"}
+    others = {"prod/t.json": template, "prod/s.json": manifest("git-sync", "s", url=repository.url, directory="other")}
+    commit = repository.commit({"prod/a.json": bundle("a", "2"), "prod/b.json": None, **others}, "Fix the cache")
+    children = sync(trial)
+    assert children.keys() == {"bundle/a", "template/base", "git-sync/s"}
+    assert children["template/base"].document["metadata"]["annotations"] == {"team": "shop"}
+    assert trial.children("s").keys() == {"bundle/c"}
+    assert (trial.get("prod").status["commit"], trial.get("prod").status["subject"]) == (commit, "Fix the cache")
+
+    repository.commit(dict.fromkeys(others))
+    assert versions(trial) == {"bundle/a": "2"}
+    assert trial.find("bundle/a").generation == 2
+
+
+def test_an_unchanged_commit_is_not_fetched_again(trial, repository):
+    repository.requests.clear()
+    sync(trial)
+    assert [path.rpartition("/")[2] for path, _ in repository.requests] == [
+        "refs?service=git-upload-pack",
+        "git-upload-pack",
+    ]
+
+
+def test_an_invalid_commit_changes_nothing(trial, repository):
+    elsewhere = bundle("z")
+    elsewhere["metadata"]["project"] = "lab"
+    applied = repository.git("rev-parse", "HEAD")
+    repository.commit({"prod/a.json": bundle("a", "2"), "prod/b.json": None})
+    for content, message in (
+        (bundle("z", colour="red"), "prod/z.json:15:9: unknown field"),
+        ({**bundle("z"), "kind": "bundel"}, 'prod/z.json:3:3: unknown kind "bundel"'),
+        (manifest("pool", "z"), "prod/z.json:3:3: a pool belongs to no project"),
+        (manifest("secret", "z", key="value"), "prod/z.json:3:3: a secret has no manifest"),
+        (elsewhere, 'is for project "lab"'),
+        (manifest("git-sync", "prod", url=repository.url), "cannot deploy itself"),
+    ):
+        commit = repository.commit({"prod/z.json": content})
+        assert versions(trial) == {"bundle/a": "1", "bundle/b": "1"}
+        assert ready(trial).startswith(f"InvalidManifest: commit {commit[:7]}: ")
+        assert message in ready(trial)
+        assert trial.get("prod").condition("Stalled").startswith("Stalled/True")
+        assert (trial.get("prod").status["commit"], trial.get("prod").status["latestCommit"]) == (applied, commit)
+
+
+def test_a_child_that_ctx_own_rejects_discards_the_whole_commit(trial, repository):
+    temporary = bundle("z")
+    temporary["spec"]["deleteAfterSeconds"] = 60
+    repository.commit({"prod/a.json": bundle("a", "2"), "prod/z.json": temporary})
+    assert versions(trial) == {"bundle/a": "1", "bundle/b": "1"}
+    trial.run_for(3)
+    assert "prod/z.json:3:3" in ready(trial)
+
+
+def test_nothing_is_pruned_without_evidence(trial, repository):
+    repository.commit({"prod/a.json": None, "prod/b.json": None})
+    repository.intercept = lambda _path: (503, {}, b"")
+    assert sync(trial).keys() == {"bundle/a", "bundle/b"}
+    assert ready(trial).startswith(f"FetchFailed: cannot fetch {repository.url}")
+    repository.intercept = lambda _path: None
+    assert sync(trial).keys() == {"bundle/a", "bundle/b"}
+    assert ready(trial).startswith("NoManifests")
+
+    repository.git("update-index", "--add", "--cacheinfo", f"160000,{'1' * 40},prod/apps")
+    (repository.directory / "prod" / "apps").mkdir()
+    repository.commit({"prod/a.json": bundle("a")})
+    assert sync(trial).keys() == {"bundle/a", "bundle/b"}
+    assert "prod/apps: is a submodule" in ready(trial)
+
+    repository.git("rm", "--cached", "prod/apps")
+    repository.commit({"prod/a.json": {"kind": "List", "items": []}})
+    assert sync(trial) == {}
+
+
+@pytest.mark.parametrize("order", [("prod", "other"), ("other", "prod")])
+def test_a_moved_manifest_changes_owners_without_a_new_generation(trial, repository, order):
+    trial.apply("other", {"url": repository.url, "ref": "refs/heads/main", "directory": "other"})
+    trial.run()
+    uid = trial.find("bundle/b").document["metadata"]["uid"]
+    repository.commit({"prod/b.json": None, "other/b.json": bundle("b")})
+    for key in order:
+        sync(trial, key)
+    moved = trial.children("other")["bundle/b"]
+    assert (moved.document["metadata"]["uid"], moved.generation) == (uid, 1)
+
+    repository.commit({"other/b.json": None})
+    assert sync(trial, "other").keys() == {"bundle/c"}
+
+
+def test_a_sync_can_be_emptied_into_one_that_the_same_commit_adds(trial, repository):
+    inner = manifest("git-sync", "inner", url=repository.url, directory="inner")
+    repository.commit({"prod/b.json": None, "inner/b.json": bundle("b"), "prod/inner.json": inner})
+    sync(trial)
+    assert sync(trial, "inner").keys() == {"bundle/b"}
+
+    repository.commit({"inner/b.json": None, "prod/b.json": bundle("b")})
+    sync(trial, "inner")
+    assert sync(trial)["bundle/b"].generation == 1
+
+
+def test_a_prune_waits_while_a_siblings_directory_is_invalid(trial, repository):
+    trial.apply("other", {"url": repository.url, "directory": "other"})
+    repository.commit({"prod/a.json": bundle("a", "2"), "prod/b.json": None, "other/b.json": "{"})
+    assert versions(trial) == {"bundle/a": "2", "bundle/b": "1"}
+    assert ready(trial).startswith("PruneWaiting: bundle/b is not pruned, because it may have moved to git-sync/other")
+    repository.commit({"other/b.json": None})
+    assert versions(trial) == {"bundle/a": "2"}
+
+
+def test_a_removed_database_delays_nothing_else(trial, repository):
+    repository.commit({"prod/db.json": bundle("db", image="db:1", container={"volumes": {"/data": "data"}})})
+    sync(trial)
+    repository.commit({"prod/db.json": None, "prod/a.json": bundle("a", "2")})
+    assert versions(trial) == {"bundle/a": "2", "bundle/b": "1", "bundle/db": "1"}
+    assert "bundle/db" in ready(trial)
+
+
+def test_a_sync_stalls_until_its_secret_has_the_right_token(trial, repository):
+    repository.token = TOKEN
+    repository.commit({"prod/a.json": bundle("a", "2")})
+    trial.apply("prod", {"url": repository.url, "branch": "main", "directory": "prod", "secret": "git"})
+    trial.run()
+    assert ready(trial) == 'NoSecret: secret "git" has no token; run `rmctl secret set git token`'
+    trial.set_secret("git", "token", "revoked")
+    trial.run()
+    assert ready(trial).startswith("NotAuthorised")
+    assert "latestCommit" not in trial.get("prod").status
+    trial.set_secret("git", "token", TOKEN)
+    trial.run()
+    assert trial.find("bundle/a").generation == 2
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"url": "/var/lib/rmctl"}, "url: expected https"),
+        ({"url": "git@git.example:fleet"}, "secret: is required for an SSH URL"),
+        ({"directory": "prod/../.."}, "directory: expected a path relative"),
+        ({"directory": "/etc"}, "directory: expected a path relative"),
+        ({"ref": "v1", "branch": "main"}, "branch: cannot be combined with ref"),
+    ],
+)
+def test_an_invalid_spec_is_rejected(fields, message):
+    with Trial(DEFINITION) as trial, pytest.raises(Invalid, match=message):
+        trial.apply("prod", {"url": "https://git.example/fleet", **fields})
