@@ -16,7 +16,7 @@ DEFINITION = '''\
 
 from pathlib import Path
 
-from rmctl import Context, Rejected, Resource, Result, Spec, Status, condition_true, resource_manager
+from rmctl import Context, Resource, Result, Spec, Status, condition_true, resource_manager
 
 FINALIZER = "{kind}/file"
 
@@ -33,42 +33,36 @@ class {name}Status(Status):
 
     path: str = ""
     length: int = 0
-    writes: int = 0
 
 
-@resource_manager("{kind}", spec={name}Spec, status={name}Status, watch=lambda resource: [resource.spec.path])
+@resource_manager(
+    "{kind}",
+    spec={name}Spec,
+    status={name}Status,
+    watch=lambda resource: [resource.spec.path],
+    independent_children=True,  # a child that must wait does not hold up the others
+    plan=True,  # `rmctl plan` calls this function, with ctx.dry_run set
+    logs="operators",  # who may read its output with `rmctl logs`
+)
 def reconcile(ctx: Context, resource: Resource[{name}Spec, {name}Status]) -> Result:
-    """Called whenever something may have changed: compares, takes at most one step, and returns the status."""
+    """Called whenever something may have changed: compares, fixes what differs, and returns the status."""
+    if ctx.dry_run:  # call ctx.own above this line, and change things outside rmctl only below it
+        return ctx.settled()
+
     file, text = Path(resource.spec.path), resource.spec.text
-    path, writes = resource.status.path, resource.status.writes
+    written = Path(resource.status.path)
+    if (resource.deleting or written != file) and written.is_file():
+        written.unlink()
+    if resource.deleting:
+        return ctx.settled(finalizers=[])
+    if written != file:  # store the path first, so that the file is deleted even after a crash
+        return ctx.requeue({name}Status(path=str(file)), finalizers=[FINALIZER])
 
-    def observe_file() -> str | None:
-        return str(file) if file.is_file() and file.read_bytes() == text.encode() else None
-
-    def write() -> str | Rejected:
-        if resource.deleting:
-            return Rejected("the resource is being deleted")
+    if not file.is_file() or file.read_bytes() != text.encode():
+        print(f"writing {{file}}")
         file.write_bytes(text.encode())
-        return str(file)
-
-    if not ctx.effects.open:  # otherwise the outcome of a write is still unknown
-        if path and (resource.deleting or path != str(file)):
-            Path(path).unlink(missing_ok=True)
-        if resource.deleting:
-            return ctx.settled(finalizers=[])
-        if path != str(file):  # store the path first, so that the file can always be deleted
-            return ctx.requeue({name}Status(path=str(file), writes=writes), finalizers=[FINALIZER])
-        if observe_file():
-            status = {name}Status(path=path, length=len(text), writes=writes)
-            return ctx.settled(status, conditions=[condition_true("Ready", "Written", f"{{file}} is up to date")])
-    ctx.effects.ensure(
-        key=f"write:{{writes + 1}}",  # each write needs a new key: a key is applied only once
-        kind="write-file",
-        request={{}},  # the text is read from the spec when the effect is applied
-        observe=observe_file,
-        apply=write,
-    )
-    return ctx.requeue({name}Status(path=path, writes=writes + 1))
+    status = {name}Status(path=str(file), length=len(text))
+    return ctx.settled(status, conditions=[condition_true("Ready", "Written", f"{{file}} is up to date")])
 '''
 TEST = '''\
 """Tests for the {kind} kind."""
@@ -90,18 +84,6 @@ def test_the_file_is_written(tmp_path: Path) -> None:
         assert trial.get("one").status["length"] == 2
 
 
-def test_a_crash_after_a_write_does_not_repeat_it(tmp_path: Path) -> None:
-    file = tmp_path / "out.txt"
-    with Trial(DEFINITION) as trial:
-        trial.apply("one", {{"path": str(file)}})
-        with trial.crash_after("write:1"):
-            trial.run()
-        assert [effect.state for effect in trial.effects("one")] == ["pending"]
-        trial.run_for(60)
-        assert [effect.state for effect in trial.effects("one")] == ["applied"]
-        assert trial.events("one")[0].startswith("EffectRecovered")
-
-
 def test_a_deleted_file_is_written_again(tmp_path: Path) -> None:
     file = tmp_path / "out.txt"
     with Trial(DEFINITION) as trial:
@@ -121,12 +103,11 @@ def test_a_new_path_removes_the_old_file(tmp_path: Path) -> None:
         assert [file.name for file in tmp_path.iterdir()] == ["new.txt"]
 
 
-def test_deleting_the_resource_removes_the_file_after_a_crash(tmp_path: Path) -> None:
+def test_deleting_the_resource_removes_the_file(tmp_path: Path) -> None:
     file = tmp_path / "out.txt"
     with Trial(DEFINITION) as trial:
         trial.apply("one", {{"path": str(file)}})
-        with trial.crash_after("write:1"):
-            trial.run()
+        trial.run()
         assert file.exists()
         trial.delete("one")
         trial.run_for(60)
@@ -138,7 +119,7 @@ def test_a_resource_with_an_invalid_path_can_be_deleted(tmp_path: Path) -> None:
     with Trial(DEFINITION) as trial:
         trial.apply("one", {{"path": str(tmp_path / "nowhere" / "out.txt")}})
         trial.run_for(60)
-        assert trial.get("one").condition("Ready") == "False/EffectUnknown"
+        assert not trial.get("one").ready
         trial.delete("one")
         trial.run_for(60)
         assert trial.get("one") is None

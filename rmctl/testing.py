@@ -8,7 +8,7 @@ import os
 import queue as queues
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass, replace
@@ -60,6 +60,7 @@ from rmctl.resources import registry
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.conditions import Condition, custom_condition, find
 from rmctl.resources.defaults import DEFAULT_POOL, DEFAULT_POOL_SPEC
+from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.custom import status_of
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.effect import EffectRecord
@@ -71,6 +72,7 @@ from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
 from rmctl.store.store import Store
+from rmctl.trial_jobs import replace_jobs
 
 START = 1_800_000_000.0
 MAX_RECONCILES = 1000
@@ -139,7 +141,7 @@ class Seen:
 class Trial:
     """Runs one definition against an in-memory store. Use it as a context manager, or call `close`.
 
-    No other controller runs, so a child becomes ready only through `set_ready`.
+    No other controller runs, so a child becomes ready only through `set_ready` or `run_jobs`.
     """
 
     def __init__(
@@ -289,11 +291,29 @@ class Trial:
         target = self._parse_ref(ref)
 
         def write(tx: Tx) -> None:
-            live = resources.get(tx, target)
+            live = resources.find(tx, target)
+            if live is None:
+                hint = "; call run_jobs for its bundle first" if target.kind == "job" else ""
+                raise ValueError(f"{ref} does not exist{hint}")
             fields = {**status_document(live.status), **(status or {}), "conditions": reported}
             resources.replace_status(tx, live, live.status.model_validate(fields))
 
         self._store.write(write)
+
+    def run_jobs(self, bundle: str, addresses: Sequence[str] = ("192.0.2.1",)) -> None:
+        """Make `bundle/NAME` ready, with ready jobs for its current spec, which get these addresses in turn."""
+        ref = self._parse_ref(bundle)
+        if isinstance(addresses, str) or not addresses:
+            raise ValueError(f'addresses: expected a list such as ["127.0.0.1"], got {addresses!r}')
+
+        def write(tx: Tx) -> None:
+            live = resources.find(tx, ref)
+            if not isinstance(live, Bundle):
+                raise ValueError(f'expected an existing bundle, such as "bundle/web", got "{bundle}"')
+            replace_jobs(tx, live, addresses)
+
+        self._store.write(write)
+        self.set_ready(bundle)
 
     def set_secret(self, name: str, key: str, value: str) -> None:
         """Like `rmctl secret set`. Raises Invalid."""

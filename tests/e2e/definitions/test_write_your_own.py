@@ -92,9 +92,9 @@ def test_the_generated_test_passes_and_catches_a_bug(fleet: Fleet) -> None:
     passing = run_python(code, cwd=fleet.directory, env=environment)
     assert passing.returncode == 0, passing.stdout
     path = definition(fleet)
-    path.write_text(path.read_text().replace("observe=observe_file", "observe=lambda: None"))
+    path.write_text(path.read_text().replace("written.unlink()", "pass"))
     failing = run_python(code, cwd=fleet.directory, env=environment)
-    assert "test_a_crash_after_a_write_does_not_repeat_it" in failing.stdout
+    assert "test_a_new_path_removes_the_old_file" in failing.stdout
     assert failing.returncode == 1
 
 
