@@ -6,6 +6,7 @@ import itertools
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from statistics import median
 from typing import Any
 
@@ -116,7 +117,8 @@ def test_hot_keys_do_not_starve_idle_keys() -> None:
             bench.scheduler.sleep(0.1)
 
     def story() -> None:
-        bench.write(lambda tx: [resources.create(tx, Ref("pool", name), a_pool()) for name in (*idle, *busy)])
+        for name in (*idle, *busy):  # one by one, since a large apply yields to all other keys
+            bench.write(partial(resources.create, ref=Ref("pool", name), document=a_pool()))
         bench.serve()
         bench.scheduler.spawn("owners", keep_busy, bench.environment)
         for _ in range(80):
