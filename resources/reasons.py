@@ -334,6 +334,8 @@ DetailReason = Literal[
     "Recovered", "MassLoss", "NodesBack", "Reclaims", "NoReclaims",
     SurvivalReason,
     "NoElasticTier", "NoAccess", "InvalidShape", "ReplacedTooOften", "Quiet",
+    # custom kinds
+    "OtherController",
     # migrations and reservations
     "BeforePointOfNoReturn", "PastPointOfNoReturn", "Finished", "Guaranteed", "StrongerReservation",
 ]
@@ -369,6 +371,7 @@ _JOB = _index(JobReason) | _COMMON
 _MEANINGS = {kind: _COMMON | _index(declaration) for kind, declaration in DECLARATIONS.items()}
 _MEANINGS |= {owner: _JOB | _MEANINGS[owner] for owner in ("bundle", "node-service")}
 _CUSTOM = _COMMON | _index(CustomReason) | _index(OwnerReason)
+OWNER_REASONS = frozenset(_index(OwnerReason))
 _WITH_SHIPPED = _MEANINGS | {"pull-request": _CUSTOM | _index(PullRequestReason)}
 _POSITIONS = {name: position for position, name in enumerate(_JOB)}
 _MOST_SEVERE_FIRST: tuple[Nature, ...] = ("needsOperator", "blocked", "waiting", "changing", "ended", "healthy")
@@ -377,6 +380,11 @@ _MOST_SEVERE_FIRST: tuple[Nature, ...] = ("needsOperator", "blocked", "waiting",
 def meaning_of(kind: str, reason: str) -> Meaning:
     """Return the meaning of a Ready reason. An unknown one, from a custom kind or a newer server, counts as blocked."""
     return _WITH_SHIPPED.get(kind, _CUSTOM).get(reason, BLOCKED)
+
+
+def is_borrowed(reason: str, cause: object) -> bool:
+    """Return True if a definition has reported one of the reasons for owners. rmctl always gives these a cause."""
+    return reason in ("WaitingForChild", "WaitingForBundle", "ChildNotReady") and cause is None
 
 
 def is_user_defined(kind: str, reason: str) -> bool:

@@ -73,7 +73,8 @@ def _annotations_of(tx: Tx, key: Ref | str) -> tuple[Ref, Mapping[str, Any], str
     if row is None:
         return None
     annotations = json.loads(row.annotations) if PAUSED in row.annotations else {}
-    return Ref(row.kind, row.name, row.project), annotations, None if f'"{INDEPENDENT_LABEL}":' in row.labels else row.owner
+    is_independent = f'"{INDEPENDENT_LABEL}":' in row.labels
+    return Ref(row.kind, row.name, row.project), annotations, None if is_independent else row.owner
 
 
 def paused_with(tx: Tx, resource: ManagedResource[Any, Any]) -> tuple[Ref, ...]:

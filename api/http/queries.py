@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import binascii
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Literal, cast
 
@@ -14,7 +14,9 @@ from rmctl.api.http.memo import Memo
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.services import Caller, CrowdedFinder
 from rmctl.resources.instants import instant
+from rmctl.resources.names import Ref
 from rmctl.resources.selectors import Selector, SelectorError, parse, parse_fields
+from rmctl.store.db.transaction import Tx
 
 Validation = Literal["Strict", "Warn", "Ignore"]
 MAX_LIMIT = 10_000
@@ -40,6 +42,8 @@ class WriteOptions:
     undo_timeout_seconds: float | None = None
     """If set, the server rolls the batch back unless it becomes ready within this timeout."""
     find_crowded: CrowdedFinder = lambda _tx, _change: frozenset()
+    list_leaving: Callable[[Tx], Collection[Ref]] = lambda _tx: ()
+    """Returns what the same request goes on to prune."""
     memo: Memo = field(default_factory=Memo, compare=False)
     pending_blobs: tuple[str, ...] = ()
     """The digest prefixes of the blobs that the client would upload if this were not a dry run."""

@@ -22,7 +22,13 @@ ORPHAN = {"propagationPolicy": "Orphan"}
 
 
 def request_deletions(
-    session: Session, targets: Sequence[Target], uid: str, *, dry_run: bool, volumes: Sequence[Target] = (), orphan: bool = False
+    session: Session,
+    targets: Sequence[Target],
+    uid: str,
+    *,
+    dry_run: bool,
+    volumes: Sequence[Target] = (),
+    orphan: bool = False,
 ) -> list[Target | ApiStatusError]:
     """Return each target with its UID if its deletion was accepted, or else its not-found or conflict error.
 
@@ -59,7 +65,9 @@ def list_owned_bundles(session: Session, targets: Sequence[Target]) -> list[Targ
     ]
 
 
-def preview_children(session: Session, targets: Sequence[Target], *, orphan: bool) -> dict[Target, list[dict[str, str]]]:
+def preview_children(
+    session: Session, targets: Sequence[Target], *, orphan: bool
+) -> dict[Target, list[dict[str, str]]]:
     """Return the kind, name and outcome of each custom resource's descendants in a dry run."""
     children = {}
     for owner, item in _preview_owners(session, targets, orphan=orphan):

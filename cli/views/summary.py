@@ -33,10 +33,12 @@ class Summary(NamedTuple):
     stalled: bool = False
     measured: tuple[tuple[str, str], ...] = ()
     """The names and cells of the kind's extra columns."""
+    is_borrowed: bool = False
 
     @property
     def health(self) -> ResourceHealth:
-        return ResourceHealth(str(self.document.get("kind")), self.ready, self.reason, self.detail, self.stalled)
+        kind = str(self.document.get("kind"))
+        return ResourceHealth(kind, self.ready, self.reason, self.detail, self.stalled, self.is_borrowed)
 
     def scoped(self, scope: ScopeMessage) -> Summary:
         """Make the suggested commands refer to the resource's project."""
@@ -57,14 +59,17 @@ def read_table(response: Document, kind: str) -> list[Summary]:
         line = (cells["Ready"], cells["Reason"], cells["Where"], cells["Detail"])
         details = (str(row.get("sentence", "")), row.get("facts", ()))
         measured = tuple((name.upper(), cell) for name, cell in cells.items() if name.upper() not in HEADER)
-        summaries.append(Summary(document, *line, *details, stalled=bool(row.get("stalled")), measured=measured))
+        stalled, is_borrowed = bool(row.get("stalled")), bool(row.get("ownReason"))
+        summaries.append(Summary(document, *line, *details, stalled, measured, is_borrowed))
     return summaries
 
 
 def summary_from_condition(document: Document) -> Summary:
     """Build a summary from a full document."""
     state = ready(document)
-    return Summary(document, state.status, state.reason, detail=state.message, stalled=state.stalled)
+    return Summary(
+        document, state.status, state.reason, detail=state.message, stalled=state.stalled, is_borrowed=state.is_borrowed
+    )
 
 
 def first_line(summary: Summary) -> str:

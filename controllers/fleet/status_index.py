@@ -23,7 +23,7 @@ from rmctl.resources.defaults import pool_of
 from rmctl.resources.instants import instant
 from rmctl.resources.kinds.drain import DrainStatus
 from rmctl.resources.names import Ref, display_ref
-from rmctl.resources.reasons import UNRECONCILED, meaning_of
+from rmctl.resources.reasons import UNRECONCILED, is_borrowed, meaning_of
 from rmctl.resources.records.messages import on_one_line
 from rmctl.resources.records.problem import POSITIVE_CONDITIONS, ProblemCondition, Root
 from rmctl.resources.status import health
@@ -98,7 +98,8 @@ class StatusEntry(NamedTuple):
 
     @property
     def health(self) -> ResourceHealth:
-        return ResourceHealth(self.kind, self.ready, self.reason, self.message, self.stalled)
+        borrowed = is_borrowed(self.reason, self.caused_by)
+        return ResourceHealth(self.kind, self.ready, self.reason, self.message, self.stalled, borrowed)
 
     @property
     def is_finished(self) -> bool:

@@ -8,7 +8,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rmctl.resources.reasons import QUEUED, UNRECONCILED, Meaning, Nature, is_user_defined, meaning_of
+from rmctl.resources.reasons import (
+    BLOCKED,
+    QUEUED,
+    UNRECONCILED,
+    Meaning,
+    Nature,
+    is_borrowed,
+    is_user_defined,
+    meaning_of,
+)
 from rmctl.resources.records.messages import on_one_line
 
 if TYPE_CHECKING:  # the CLI does not load the models
@@ -37,6 +46,7 @@ class WireCondition(NamedTuple):
     status: str
     reason: str
     message: str
+    cause: object = None
 
 
 class ResourceHealth(NamedTuple):
@@ -47,10 +57,12 @@ class ResourceHealth(NamedTuple):
     reason: str = UNRECONCILED
     message: str = ""
     stalled: bool = False
+    is_borrowed: bool = False
+    """The reason is a definition's own word, although rmctl reports the same one for owners."""
 
     @property
     def meaning(self) -> Meaning:
-        return meaning_of(self.kind, self.reason)
+        return BLOCKED if self.is_borrowed else meaning_of(self.kind, self.reason)
 
     @property
     def nature(self) -> Nature:
@@ -116,7 +128,8 @@ def assess(
         cause = ready.message if ready is not None and meaning_of(kind, ready.reason).explains_deletion else ""
         if not cause and stalled and stall is not None:  # a custom kind has reasons of its own
             cause = stall.message
-        if not cause and ready is not None and ready.status == "False" and is_user_defined(kind, ready.reason):
+        is_own = ready is not None and (is_user_defined(kind, ready.reason) or is_borrowed(ready.reason, ready.cause))
+        if not cause and ready is not None and ready.status == "False" and is_own:
             cause = ready.message
         return ResourceHealth(kind, "False", "Deleting", on_one_line(cause), stalled)
     if ready is None or outdated:
@@ -139,7 +152,7 @@ def assess(
     if kind == "pool" and AUDIT_REFUSED in by_type and ready.reason == "HasCapacity":
         refusal = on_one_line(by_type[AUDIT_REFUSED].message)
         return ResourceHealth(kind, "False", AUDIT_REFUSED, f"{message}, but {refusal}", stalled)
-    return ResourceHealth(kind, ready.status, ready.reason, message, stalled)
+    return ResourceHealth(kind, ready.status, ready.reason, message, stalled, is_borrowed(ready.reason, ready.cause))
 
 
 def health_of(resource: ManagedResource[Any, Any]) -> ResourceHealth:
@@ -171,6 +184,7 @@ def from_wire(conditions: Iterable[Mapping[str, Any]]) -> list[WireCondition]:
             str(entry.get("status", "Unknown")),
             str(entry.get("reason") or UNRECONCILED),
             str(entry.get("message") or ""),
+            entry.get("cause"),
         )
         for entry in conditions
     ]

@@ -35,14 +35,14 @@ def follow_spec(ctx: Context, app: Any) -> None:
         ctx.scale(entry, count)
 
 
-def an_app(body: Callable[[Context, Any], object] = follow_spec) -> Definition:
+def an_app(body: Callable[[Context, Any], object] = follow_spec, **options: Any) -> Definition:
     """The reconcile settles unless `body` returns a result."""
 
     def reconcile(ctx: Context, app: Any) -> Result:
         result = body(ctx, app)
         return result if isinstance(result, Result) else ctx.settled()
 
-    return resource_manager("app", spec=AppSpec)(reconcile)
+    return resource_manager("app", **{"spec": AppSpec, **options})(reconcile)
 
 
 def web(version: str = "1", **entry: Any) -> Document:
@@ -55,9 +55,13 @@ class AppUser(ApiUser):
     def __init__(self, fleet: ElasticFleet, secret_files: SecretFiles) -> None:
         super().__init__(fleet)
         self.body: Callable[[Context, Any], object] = follow_spec
-        runners = ThreadRunners(an_app(lambda *arguments: self.body(*arguments)), fleet.clock)
+        runners = self._runners = ThreadRunners(an_app(lambda *arguments: self.body(*arguments)), fleet.clock)
         write_path = ApiWritePath(fleet.store, secret_files)
         self.reconciler = DefinitionReconciler(fleet.store, fleet.clock, runners, runners, write_path=write_path)
+
+    def redefine(self, **options: Any) -> None:
+        """Change the arguments of `resource_manager`, as if the file had been edited."""
+        self._runners._definition = an_app(lambda *arguments: self.body(*arguments), **options)
 
     def advance(self, seconds: int) -> None:
         for _ in range(seconds):

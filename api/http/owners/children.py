@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any
 
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.operations.batch import prefix_warning
-from rmctl.api.http.owners import safeguards
+from rmctl.api.http.owners import rivals, safeguards
 from rmctl.api.http.owners.authority import Authority
+from rmctl.api.http.owners.safeguards import MustWait
 from rmctl.api.http.problems import conflict
 from rmctl.resources import merge
-from rmctl.resources.canonical_json import Document, fingerprint
+from rmctl.resources.canonical_json import Document, fingerprint, without
+from rmctl.resources.commands import quoted
+from rmctl.resources.labels import INDEPENDENT_LABEL, KEEP_ANNOTATION, RELEASED_LABEL
+from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
+from rmctl.resources.registry import stored_kind
 from rmctl.store import events, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
@@ -68,8 +72,11 @@ class Outdated:
 
 @dataclass(frozen=True)
 class Edited:
+    """`contested` lists the changed fields if other controllers, which would only fight back, changed them all."""
+
     live: AnyResource
     by: str
+    contested: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -94,13 +101,19 @@ def observe(tx: Tx, authority: Authority, child: Child) -> State:
     declared = declarations.find(tx, live.uid) if live.owner == authority.owner.uid else None
     if declared is None:
         return Foreign(live)
+    return _compare(tx, authority, child, live, declared, authority.caller.name)
+
+
+def _compare(
+    tx: Tx, authority: Authority, child: Child, live: AnyResource, declared: Declaration, writer: str
+) -> State:
     if declared.digest != child.digest:
         return Outdated(live, declared)
-    override = _find_override(tx, authority, child, live, declared)
+    override = _find_override(tx, writer, child, live, declared)
     match override:
         case None:
             return Current(live)
-        case Edited() if child.force:
+        case Edited(contested=()) if child.force:
             return Outdated(live, declared)
         case Undone() if declared.undone_under not in (None, authority.owner.generation):
             return Outdated(live, declared)  # a new spec for the owner is a new attempt
@@ -109,79 +122,164 @@ def observe(tx: Tx, authority: Authority, child: Child) -> State:
 
 
 def _find_override(
-    tx: Tx, authority: Authority, child: Child, live: AnyResource, declared: Declaration
+    tx: Tx, writer: str, child: Child, live: AnyResource, declared: Declaration
 ) -> Edited | Undone | None:
     if live.generation != declared.generation:
-        applied = managed_fields.parse_last_applied(managed_fields.texts(tx, live.uid), authority.caller.name)
+        applied = managed_fields.parse_last_applied(managed_fields.texts(tx, live.uid), writer)
         is_restored = not merge.same(applied.get("spec", {}), child.fields["spec"])  # only an undo changes it
-        if is_restored or not _contains(live.document, child.fields["spec"]):
+        if is_restored or any(rivals.list_edits(live.document, child.fields["spec"])):
             history = generations.of(tx, live.uid)
             written = next((each for each in history if each.number == declared.generation), None)
             if is_restored or (written is not None and written.undone_at is not None):
                 is_in_progress = declared.generation in generations.list_being_undone(history, live)
                 return Undone(live, declared, written.reason if written else "", is_in_progress)
-            return Edited(live, history[0].written_by if history else "")
-    return None if child.manifest.labels.items() <= live.labels.items() else Edited(live, "")
+            return _attribute(tx, live, rivals.find_editors(history, live, child.fields["spec"]))
+    manifest = child.manifest
+    is_intact = (
+        manifest.labels.items() <= live.labels.items() and manifest.annotations.items() <= live.annotations.items()
+    )
+    return None if is_intact else Edited(live, "")
 
 
-def _contains(live: Any, wanted: Any) -> bool:
-    """Return True if `live` only adds fields to `wanted`, as `rmctl scale` does to an entry without a count."""
-    if isinstance(wanted, dict) and isinstance(live, dict):
-        return all(_contains(live.get(key, {}), value) for key, value in wanted.items())
-    if isinstance(wanted, list) and isinstance(live, list):
-        return len(live) == len(wanted) and all(map(_contains, live, wanted))
-    return bool(live == wanted)
+def _attribute(tx: Tx, live: AnyResource, editors: Mapping[str, str]) -> Edited:
+    names = []
+    for writer in editors.values():
+        controller = rivals.find_controller(tx, live.project, writer)
+        if controller is None or controller.uid == live.owner:
+            return Edited(live, writer)
+        names.append(rivals.name_of(controller))
+    return Edited(live, " and ".join(dict.fromkeys(names)), tuple(editors))
 
 
-def write(tx: Tx, authority: Authority, children: Iterable[Child], with_data: Collection[str]) -> list[State]:
+@dataclass(frozen=True)
+class Written:
+    """The transaction must not be committed unless `waits` is empty, because those children were written too."""
+
+    states: dict[Ref, State]
+    refs: list[Ref]
+    created: list[Child]
+    waits: list[MustWait]
+
+
+def write(
+    tx: Tx, authority: Authority, children: Iterable[Child], with_data: Collection[str], leaving: Collection[Ref]
+) -> Written:
     """Apply the manifests that are due as one batch, and return each child's new state. Raises Problem.
 
     `with_data` lists the kinds whose children may lose volumes. A child stays Outdated if it is not essential, and
-    has changed too often.
+    has changed too often. A child that must wait is written all the same, to find out whether it is valid.
     """
     owner = authority.owner
-    observed = [(child, observe(tx, authority, child)) for child in children]
-    states = {child.manifest.ref: state for child, state in observed}
+    written = Written({}, [], [], [])
     due: list[tuple[Child, AnyResource | None, list[float]]] = []
-    for child, state in observed:
-        match state:
-            case Missing():
-                _check_levels(tx, owner, child, None)
-                due.append((child, None, []))
-            case Foreign(live):
-                _adopt(tx, owner, child, live)
-                due.append((child, live, []))
-            case Outdated(live, declared):
-                earlier = declared.written_at if declared.owner_generation == owner.generation else []
-                if child.essential or not safeguards.is_at_rate_limit(tx, earlier):
-                    due.append((child, live, safeguards.check_rate(tx, live.ref, earlier)))
-            case Undone(live, declared) if declared.undone_under is None:
-                declarations.put(tx, live.uid, declared._replace(undone_under=owner.generation))
-    results = authority.apply(tx, [child.manifest for child, _, _ in due]) if due else []
+    for declared_child in children:
+        child, state = declared_child, observe(tx, authority, declared_child)
+        try:
+            if isinstance(state, Foreign):
+                child, state = _adopt(tx, authority, child, state.live)
+            match state:
+                case Missing():
+                    _check_levels(tx, owner, child, None)
+                    due.append((child, None, []))
+                    written.created.append(child)
+                case Foreign(live):
+                    due.append((child, live, []))
+                case Outdated(live, declared):
+                    earlier = declared.written_at if declared.owner_generation == owner.generation else []
+                    if child.essential or not safeguards.is_at_rate_limit(tx, earlier):
+                        due.append((child, live, safeguards.check_rate(tx, live.ref, earlier)))
+                case Undone(live, declared) if declared.undone_under is None:
+                    declarations.put(tx, live.uid, declared._replace(undone_under=owner.generation))
+        except MustWait as wait:
+            written.waits.append(wait)
+            due.append((child, None, []))
+        written.states[child.manifest.ref] = state
+    results = authority.apply(tx, [child.manifest for child, _, _ in due], leaving) if due else []
     for (child, before, recent), result in zip(due, results, strict=True):
         stored = result.resource
-        if before is not None:
-            safeguards.check_update(tx, before, result, with_data=stored.ref.kind in with_data)
+        try:
+            if before is not None:
+                safeguards.check_update(tx, before, result, with_data=stored.ref.kind in with_data)
+        except MustWait as wait:
+            written.waits.append(wait)
         declarations.put(
             tx, stored.uid, Declaration(child.digest, stored.generation, owner.generation, [*recent, tx.now])
         )
-        states[stored.ref] = Current(stored)
+        written.states[stored.ref] = Current(stored)
+        written.refs.append(stored.ref)
         for warning in result.warnings:
             events.add(tx, owner.ref, owner.uid, Event("ChildWarning", prefix_warning(stored.ref, warning), "Warning"))
-    return list(states.values())
+    return written
 
 
-def _adopt(tx: Tx, owner: AnyResource, child: Child, live: AnyResource) -> None:
+def mark_independent(tx: Tx, owner: AnyResource, *, is_independent: bool) -> None:
+    """Bring the label of every declared child in line with the definition, which may have changed."""
+    for child in resources.children(tx, owner.uid):
+        is_outdated = child.owner == owner.uid and (INDEPENDENT_LABEL in child.labels) != is_independent
+        if is_outdated and declarations.find(tx, child.uid) is not None:
+            labels = without(dict(child.labels), INDEPENDENT_LABEL)
+            resources.replace(tx, child, labels=labels | {INDEPENDENT_LABEL: "true"} if is_independent else labels)
+
+
+def _adopt(tx: Tx, authority: Authority, child: Child, live: AnyResource) -> tuple[Child, State]:
+    """Become the owner. The state remains Foreign if there is no earlier declaration to continue from."""
+    owner = authority.owner
     if others := resources.ancestors(tx, live):
-        raise conflict(live.ref, f"belongs to {others[0].ref.kind}/{others[0].key}", hint="choose another name")
-    if not child.force:
-        raise conflict(live.ref, "already exists", hint="choose another name, or adopt it with force=True")
+        other = rivals.name_of(others[0])
+        keep = quoted("annotate", live.ref, f"{KEEP_ANNOTATION}=true")
+        first = "" if KEEP_ANNOTATION in live.annotations else f"run {keep} and "
+        raise MustWait(live.ref, f"belongs to {other}", hint=f"choose another name, or {first}remove it from {other}")
+    declared = declarations.find(tx, live.uid)
+    rows = managed_fields.texts(tx, live.uid)
+    is_offered = declared is not None and _is_offered(live, declared, rows, authority.caller.name)
+    if not is_offered and not child.force:
+        former = f", and was kept by {declared.former_owner}" if declared and declared.former_owner else ""
+        raise conflict(live.ref, f"already exists{former}", hint="choose another name, or adopt it with force=True")
     _check_levels(tx, owner, child, live)
-    resources.set_owner(tx, live, owner)
+    live = resources.set_owner(tx, live, owner)
+    authority.journal.notes.append(f"would adopt {rivals.name_of(live)}")
+    events.add(tx, live.ref, live.uid, Event("Adopted", f"was adopted by {owner.ref}"))
+    if declared is not None and is_offered:
+        return _take_over(tx, authority, child, live, declared, rows)
     # A field that its previous manager still owned would survive its removal from the manifest.
     paths = merge.leaves(child.fields["spec"], ("spec",))
-    for manager, fields in managed_fields.managers(tx, live.uid).items():
+    for manager, fields in managed_fields.parse_managers(rows).items():
         managed_fields.put(tx, live.uid, manager, merge.without_paths(fields, paths))
+    return child, Foreign(live)
+
+
+def _is_offered(live: AnyResource, declared: Declaration, rows: Mapping[str, str], writer: str) -> bool:
+    """Data that was merely kept goes back only to an owner of the same kind and name."""
+    if RELEASED_LABEL in live.labels:
+        return True
+    return stored_kind(live.ref.kind).outlives_owner and _find_former_owner(rows, declared) == writer
+
+
+def _take_over(
+    tx: Tx, authority: Authority, child: Child, live: AnyResource, declared: Declaration, rows: Mapping[str, str]
+) -> tuple[Child, State]:
+    """Continue the former owner's declaration, so that an edit or an undo holds, and an omitted field is removed."""
+    writer = authority.caller.name
+    former = _find_former_owner(rows, declared) or writer
+    if (keep := child.manifest.annotations.get(KEEP_ANNOTATION)) is not None:  # the release has removed it
+        live = resources.replace(tx, live, annotations={**live.annotations, KEEP_ANNOTATION: keep})
+    continued = Declaration(declared.digest, declared.generation, authority.owner.generation, [])
+    state = _compare(tx, authority, child, live, continued, former)
+    applied = rows.get(managed_fields.LAST_APPLIED_PREFIX + former, "{}")
+    inherited = {former: "{}", writer: applied, managed_fields.LAST_APPLIED_PREFIX + writer: applied}
+    managed_fields.put_texts(tx, live.uid, inherited)
+    declarations.put(tx, live.uid, continued)
+    return replace(child, manifest=replace(child.manifest, inherited_rows=inherited)), state
+
+
+def _find_former_owner(rows: Mapping[str, str], declared: Declaration) -> str | None:
+    if declared.former_owner:
+        return declared.former_owner
+    # It was released by version 0.6.0, or in this draft.
+    for manager in managed_fields.parse_managers(rows):
+        if fingerprint(managed_fields.parse_last_applied(rows, manager)) == declared.digest:
+            return manager
+    return None
 
 
 def _check_levels(tx: Tx, owner: AnyResource, child: Child, live: AnyResource | None) -> None:

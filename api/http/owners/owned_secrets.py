@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rmctl.api.http.access import audit
 from rmctl.api.http.owners import safeguards
 from rmctl.api.http.owners.authority import Authority
 from rmctl.api.http.problems import conflict
+from rmctl.api.http.secret_holders import list_held_keys
 from rmctl.controllers.fleet.traffic import secret_changed
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
+from rmctl.resources.records.messages import abridged
+from rmctl.resources.registry import all_kinds
 from rmctl.store import resources
 from rmctl.store.auth import secrets
 from rmctl.store.auth.secrets import Ownership, ValueDigest
 from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
+
+BACKUP_PASSWORDS = ("password", "oldPassword")
+MAX_NAMED = 3
 
 
 @dataclass(frozen=True)
@@ -36,12 +44,20 @@ class IndexedKeys(NamedTuple):
     edited: list[str]
 
 
+class PrunedKeys(NamedTuple):
+    """The keys that have left the index, and the resources that name each of the other omitted ones."""
+
+    removed: dict[Ref, list[str]]
+    users: dict[str, list[Ref]]
+
+
 def write_index(tx: Tx, authority: Authority, secret: OwnedSecret) -> IndexedKeys:
     """Index the keys that are missing, or whose declared value has changed. Raises Problem."""
     _, name, project = secret.ref
     owner = authority.owner
     indexed = secrets.list_digests(tx, project, name)
-    ownership = _claim(tx, owner.ref, secret, exists=bool(indexed))
+    stored = secrets.find_ownership(tx, project, name)
+    ownership = _claim(tx, owner, secret, stored, exists=bool(indexed))
     wanted = {key: digest.replacing(indexed.get(key)) for key, digest in secret.digests.items()}
     differing = [key for key, digest in wanted.items() if indexed.get(key) != digest]
     edited = [
@@ -54,24 +70,99 @@ def write_index(tx: Tx, authority: Authority, secret: OwnedSecret) -> IndexedKey
         ownership = ownership._replace(owner_generation=owner.generation, written_at=[*recent, tx.now])
         for key in changed:
             secrets.put(tx, project, name, key, wanted[key])
-            audit.record_server_action(tx, f"set secret {project}/{name} {key}", by=authority.caller.name)
+            _audit(tx, authority, f"set secret {project}/{name} {key}")
         secret_changed(tx, project, name)
-    if changed or not wanted.items() <= ownership.digests.items():
+    if ownership != stored or not wanted.items() <= ownership.digests.items():
         secrets.put_ownership(tx, project, name, ownership._replace(digests=ownership.digests | wanted))
         for key in wanted:
             secrets.unmark_managed(tx, project, name, key)
     return IndexedKeys(sorted(secret.unstored.difference(edited)), edited)
 
 
-def _claim(tx: Tx, owner: Ref, secret: OwnedSecret, *, exists: bool) -> Ownership:
+def _claim(tx: Tx, owner: AnyResource, secret: OwnedSecret, stored: Ownership | None, *, exists: bool) -> Ownership:
     """Ownership goes by name, so an owner that is deleted and applied again gets its secret back."""
-    ownership = secrets.find_ownership(tx, secret.ref.project, secret.ref.name)
-    if ownership is not None:
-        holder = Ref(ownership.kind, ownership.name, owner.project)
-        if holder == owner:
-            return ownership
-        if resources.contains(tx, holder):
+    kept_by = ""
+    if stored is not None:
+        holder = Ref(stored.kind, stored.name, owner.project)
+        if holder == owner.ref:
+            return stored._replace(is_omitted=False, is_released=stored.is_released and owner.deleting)
+        if not stored.is_omitted and resources.contains(tx, holder):
             raise conflict(secret.ref, f"belongs to {holder}", hint="choose another name")
+        if stored.is_released:
+            return stored._replace(kind=owner.ref.kind, name=owner.name, is_omitted=False, is_released=False)
+        kept_by = f", and was kept by {holder}"
     if exists and not secret.force:
-        raise conflict(secret.ref, "already exists", hint="choose another name, or adopt it with force=True")
-    return Ownership(owner.kind, owner.name, digests={}, owner_generation=0, written_at=[])
+        raise conflict(secret.ref, f"already exists{kept_by}", hint="choose another name, or adopt it with force=True")
+    volumes = resources.list_all(tx, "volume", owner.project)
+    is_backup_secret = any(each.spec.backup and each.spec.backup.secret == secret.ref.name for each in volumes)
+    return Ownership(owner.ref.kind, owner.name, {}, 0, [], may_unlock_backups=exists or is_backup_secret)
+
+
+def prune(tx: Tx, authority: Authority, declared: Mapping[Ref, OwnedSecret]) -> PrunedKeys:
+    """Let go of the omitted secrets, which keep all of their keys. Unindex the others' omitted keys."""
+    pruned = PrunedKeys({}, {})
+    for name, ownership in secrets.list_owned(tx, authority.owner.ref).items():
+        ref = Ref("secret", name, authority.owner.project)
+        if ref not in declared:
+            if not ownership.is_omitted:
+                secrets.put_ownership(tx, ref.project, name, ownership._replace(is_omitted=True))
+            continue
+        keys = _list_omitted_keys(tx, declared[ref], ownership)
+        users = _find_users(tx, authority.owner, name, keys)
+        pruned.users.update({f"the key {key} of {ref}": each for key, each in sorted(users.items())})
+        if unused := sorted(keys.difference(users)):
+            _remove(tx, authority, ref, unused, ownership)
+            pruned.removed[ref] = unused
+    return pruned
+
+
+def _list_omitted_keys(tx: Tx, secret: OwnedSecret, ownership: Ownership) -> set[str]:
+    """Return the omitted keys that still have the owner's value, unless a backup may need them."""
+    _, name, project = secret.ref
+    keys = {key for key in ownership.digests if key not in secret.values}
+    keys = {key for key in keys if secrets.find_digest(tx, project, name, key) == ownership.digests[key]}
+    if ownership.may_unlock_backups:
+        keys.difference_update(BACKUP_PASSWORDS)
+    return keys
+
+
+def _find_users(tx: Tx, owner: AnyResource, secret: str, keys: set[str]) -> dict[str, list[Ref]]:
+    """The owner's own spec often names the secret that it writes, which is no use of the keys."""
+    users: dict[str, list[Ref]] = {}
+    for kind in all_kinds() if keys else ():
+        for resource in resources.list_all(tx, kind.name, owner.project if kind.namespaced else None):
+            named = set(_list_named_keys(resource.document, secret))
+            for key in keys:
+                if key in named or (None in named and resource.uid != owner.uid):
+                    users.setdefault(key, []).append(resource.ref)
+    return users
+
+
+def _list_named_keys(value: Any, secret: str) -> Iterator[str | None]:
+    """Yield the keys that a spec names. None stands for a user that picks its own keys, as a backup policy does.
+
+    `secretEnvFrom` and `basicAuth` name no key: they follow whichever keys the secret has.
+    """
+    if isinstance(value, dict):
+        if value.get("secret") == secret:
+            yield value["key"] if isinstance(value.get("key"), str) else None
+        value = [item for field_name, item in value.items() if field_name != "basicAuth"]
+    if isinstance(value, list):
+        for item in value:
+            yield from _list_named_keys(item, secret)
+
+
+def _remove(tx: Tx, authority: Authority, ref: Ref, keys: list[str], ownership: Ownership) -> None:
+    _, name, project = ref
+    held = list_held_keys(tx, (job for job in resources.list_all(tx, "job", project) if isinstance(job, Job)), name)
+    for key in keys:
+        secrets.remove(tx, project, name, key, held=held)
+        _audit(tx, authority, f"deleted secret {project}/{name} {key}")
+    digests = {key: digest for key, digest in ownership.digests.items() if key not in keys}
+    secrets.put_ownership(tx, project, name, ownership._replace(digests=digests))
+    secret_changed(tx, project, name)
+    authority.journal.notes.append(f"would remove {abridged(keys, MAX_NAMED)} from {ref}")
+
+
+def _audit(tx: Tx, authority: Authority, verb: str) -> None:
+    audit.record_server_action(tx, verb, by=authority.caller.name, reason=authority.cause)

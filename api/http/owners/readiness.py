@@ -17,11 +17,10 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.custom import DefinedStatus
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, display_ref
-from rmctl.resources.reasons import OwnerReason, rows_of
+from rmctl.resources.reasons import OWNER_REASONS, OwnerReason, is_borrowed
+from rmctl.resources.records.event import Event
 from rmctl.resources.status.health import health_of
 from rmctl.store.resource_rows import AnyResource
-
-DERIVED_REASONS = frozenset(name for names, _ in rows_of(OwnerReason) for name in names)
 
 
 class Obstacle(NamedTuple):
@@ -46,6 +45,9 @@ def find_obstacle(state: State) -> Obstacle | None:
             return overridden(
                 f"{_name(live)} {change}; to try again, change its manifest or its owner's spec", live.ref
             )
+        case Edited(live, by, contested) if contested:
+            message = f"{by} also sets {', '.join(contested)} of {_name(live)}, and is not reverted"
+            return overridden(f"{message}; remove the field from the manifest, or delete {by}", live.ref)
         case Edited(live, by):
             change = f"was changed by {by}" if by else "was changed"
             message = f"{_name(live)} {change}, which holds until it is reverted or its manifest changes"
@@ -58,6 +60,10 @@ def find_obstacle(state: State) -> Obstacle | None:
 
 def overridden(message: str, child: Ref | None = None) -> Obstacle:
     return Obstacle("ChildOverridden", message, child, stalled=True)
+
+
+def refused(message: str) -> Obstacle:
+    return Obstacle("ChildRefused", message, stalled=True)
 
 
 def _find_unready(child: AnyResource) -> Obstacle | None:
@@ -89,15 +95,17 @@ def with_obstacles(decision: Decision, obstacles: Sequence[Obstacle]) -> Decisio
     return with_conditions(decision, [each for each in worst.conditions() if (each.type, each.status) not in reported])
 
 
-def without_obstacles(decision: Decision, child_count: int | None) -> Decision:
+def without_obstacles(decision: Decision, child_count: int | None, inessential: int) -> Decision:
     """Fill in Ready unless the definition has reported it. `child_count` is None without any `own` or `prune`."""
     ready = conditions.find(_status(decision).conditions, "Ready")
     if ready is None or _is_reported(ready):
         return decision
     if child_count is not None:
-        message = f"{child_count} of {child_count} children ready" if child_count else "has no children"
+        message = "has no essential children" if inessential else "has no children"
+        if child_count:
+            message = f"{child_count} of {child_count} children ready"
         return with_conditions(decision, [condition("Ready", True, "ChildrenReady", message)])
-    if ready.reason in DERIVED_REASONS:  # nothing would keep it current
+    if ready.reason in OWNER_REASONS and not is_borrowed(ready.reason, ready.cause):  # nothing would keep it current
         return with_conditions(decision, [NOT_REPORTED])
     return decision
 
@@ -106,6 +114,22 @@ def with_conditions(decision: Decision, new: Sequence[Condition]) -> Decision:
     status = _status(decision)
     by_type = {each.type: each for each in (*status.conditions, *new)}
     return replace(decision, status=updated(status, conditions=tuple(by_type.values())))
+
+
+def with_contests(decision: Decision, contests: Sequence[str]) -> Decision:
+    """Report the other controllers that set the same counts, for as long as they do."""
+    status = _status(decision)
+    current = conditions.find(status.conditions, "Contested")
+    if current is not None and _is_reported(current):
+        return decision
+    if not contests:
+        if current is None or current.reason != "OtherController":
+            return decision
+        others = tuple(each for each in status.conditions if each is not current)
+        return replace(decision, status=updated(status, conditions=others))
+    if current is None or current.status != "True":
+        decision = replace(decision, events=(*decision.events, Event("Contested", contests[0], "Warning")))
+    return with_conditions(decision, [condition("Contested", True, "OtherController", contests[0])])
 
 
 def _is_reported(merged: Condition) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 
-from rmctl.api.http.problems import conflict
+from rmctl.api.http.problems import Problem, conflict
 from rmctl.api.http.resources.writes import WriteResult
 from rmctl.api.http.write_rules.references import References
 from rmctl.api.http.write_rules.volumes import MAX_NAMED, list_jobs
@@ -15,6 +15,7 @@ from rmctl.resources.commands import quoted
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.labels import KEEP_ANNOTATION
 from rmctl.resources.names import Ref, job_ref, to_display_name
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.validation import Invalid
@@ -26,12 +27,20 @@ MAX_CHANGES_PER_MINUTE = 5
 UNSTABLE_HINT = "check that reconcile does not write a time or a random value"
 
 
+class MustWait(Problem):
+    """A valid write to one resource, which has to wait for time to pass or for someone to act."""
+
+    def __init__(self, ref: Ref, message: str, *, hint: str) -> None:
+        problem = conflict(ref, message)
+        super().__init__(problem.code, problem.reason, problem.message, ref=ref, hint=hint)
+
+
 def check_rate(tx: Tx, ref: Ref, written_at: Iterable[float], *, hint: str = UNSTABLE_HINT) -> list[float]:
-    """Return the times of the last minute's writes. Raises a conflict if there may not be another one yet."""
+    """Return the times of the last minute's writes. Raises MustWait if there may not be another one yet."""
     recent = _in_last_minute(tx, written_at)
     if is_at_rate_limit(tx, recent):
         message = f"keeps changing: the limit is {MAX_CHANGES_PER_MINUTE} changes per minute"
-        raise conflict(ref, message, hint=hint)
+        raise MustWait(ref, message, hint=hint)
     return recent
 
 
@@ -44,7 +53,7 @@ def _in_last_minute(tx: Tx, times: Iterable[float]) -> list[float]:
 
 
 def check_update(tx: Tx, before: AnyResource, result: WriteResult, *, with_data: bool) -> None:
-    """Raise a conflict if a write has removed a protected job or a volume."""
+    """Raise MustWait if a write has removed a protected job or a volume."""
     check_ended_jobs(tx, result)
     if with_data:
         return
@@ -52,7 +61,7 @@ def check_update(tx: Tx, before: AnyResource, result: WriteResult, *, with_data:
     dropped |= {lost.ref(before.project).name for lost in result.interrupted.volumes}
     if dropped:
         hint = f'keep them in the spec, or call ctx.prune("{before.ref.kind}", with_data=True)'
-        raise conflict(before.ref, f"would lose volumes: {_describe(dropped)}", hint=hint)
+        raise MustWait(before.ref, f"would lose volumes: {_describe(dropped)}", hint=hint)
 
 
 def check_ended_jobs(tx: Tx, result: WriteResult) -> None:
@@ -64,16 +73,17 @@ def check_ended_jobs(tx: Tx, result: WriteResult) -> None:
 
 
 def check_deletion(tx: Tx, child: AnyResource, *, with_data: bool) -> None:
-    """Raise a conflict if the child or any of its descendants has a protected job or a volume."""
+    """Raise MustWait if the child, or anything that is deleted with it, has a protected job or a volume."""
     volumes: set[str] = set()
-    for resource in (child, *resources.descendants(tx, child)):
+    for resource in (child, *resources.list_cascade(tx, child)):
         volumes |= _declared_volumes(tx, resource)
         for job in list_jobs(tx, resource.uid):
             _check_unprotected(tx, child.ref, job)
             volumes |= {*_volumes_of(job.spec), *job.status.image_volumes}
     if volumes and not with_data:
-        hint = f"run {quoted('delete', child.ref)}, or prune with with_data=True"
-        raise conflict(child.ref, f"is not pruned, because it has volumes: {_describe(volumes)}", hint=hint)
+        keep = quoted("annotate", child.ref, f"{KEEP_ANNOTATION}=true")
+        hint = f"run {quoted('delete', child.ref)}, or {keep} to keep it running without its owner"
+        raise MustWait(child.ref, f"is not pruned, because it has volumes: {_describe(volumes)}", hint=hint)
 
 
 def _check_unprotected(tx: Tx, written: Ref, job: Job) -> None:
@@ -81,7 +91,7 @@ def _check_unprotected(tx: Tx, written: Ref, job: Job) -> None:
     if protection is not None:
         message = f"the change would stop {job.ref}, which is protected until {rfc3339(protection.until)}"
         clear = quoted("protect", protection.by, "--clear", project=job.project)
-        raise conflict(written, message, hint=f"wait, or run {clear}")
+        raise MustWait(written, message, hint=f"wait, or run {clear}")
 
 
 def _declared_volumes(tx: Tx, resource: AnyResource) -> set[str]:

@@ -181,7 +181,7 @@ class Presenter(Generic[R]):
         return self.ready.stalled
 
     def summary(self, tiers: Tiers = NO_TIERS) -> Summary:
-        _, status, reason, message, _ = self.ready
+        _, status, reason, message, *_ = self.ready
         where, deleted_at = self.where(tiers) or "-", self.resource.deletion_timestamp
         if deleted_at is None:
             return Summary(status, reason, where, self.detail())
@@ -191,7 +191,7 @@ class Presenter(Generic[R]):
 
     def headline(self) -> str:
         """Return the summary sentence that opens `describe`, `why` and the web page."""
-        _, status, reason, message, _ = self.ready
+        _, status, reason, message, *_ = self.ready
         if self.resource.deletion_timestamp is not None:
             since = rfc3339(int(self.resource.deletion_timestamp))
             return f"{self.title} {deletion.clause(since, message, self.resource.finalizers)}"

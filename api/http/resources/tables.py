@@ -105,7 +105,9 @@ def _row(document: Document, presenter: Presenter[Any], include: Include, tiers:
     age = format_age(presenter.now - instant(created)) if created else "<unknown>"
     name = to_display_name(document["kind"], metadata["name"])
     cells: list[Any] = [name, summary.ready, summary.reason, age, summary.where, cell(summary.detail)]
-    row = {"cells": [*cells, *measured.cells(presenter.resource)], "object": object_of(document, include)}
+    row: Document = {"cells": [*cells, *measured.cells(presenter.resource)], "object": object_of(document, include)}
+    if presenter.ready.is_borrowed:
+        row["ownReason"] = True
     return {**row, "stalled": True} if presenter.is_stalled else row
 
 

@@ -61,7 +61,6 @@ from rmctl.resources.durations import format_age
 from rmctl.resources.kind import Undefined, Unresolved
 from rmctl.resources.kinds.custom import Defined, status_of
 from rmctl.resources.kinds.manifest_rules import new_value_errors
-from rmctl.resources.kinds.volume import VolumeSpec
 from rmctl.resources.labels import CHILD_LABELS, ID_LABEL, PERSONAL_LABEL, RELEASED_LABEL, SYSTEM
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.messages import shortened
@@ -69,7 +68,6 @@ from rmctl.resources.registry import BUILT_IN, BY_NAME
 from rmctl.resources.resource import USER_ANNOTATION, Spec, Status
 from rmctl.resources.validation import FieldError, Invalid
 from rmctl.store import queue, resources
-from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
 from rmctl.store.specs import declarations, generations, managed_fields
@@ -338,7 +336,14 @@ def delete(
     return Deletion(live, after, warnings, cascade, survivors)
 
 
-def check_cascade(tx: Tx, owner: AnyResource, caller: Caller, with_volumes: frozenset[str] = frozenset(), *, names_survivors: bool = True) -> list[str]:
+def check_cascade(
+    tx: Tx,
+    owner: AnyResource,
+    caller: Caller,
+    with_volumes: frozenset[str] = frozenset(),
+    *,
+    names_survivors: bool = True,
+) -> list[str]:
     """Raise the problem, or return the warnings, that deleting each of an owner's descendants by name would."""
     warnings = []
     for resource in resources.list_cascade(tx, owner):
@@ -428,8 +433,7 @@ def _store(
         raise invalid([*errors, *checked.errors], ref)
     checked = _without_spent_priority(tx, live, checked, options, lookups)
     spec, warnings = checked.document, list(checked.warnings)
-    if isinstance(checked.parsed, VolumeSpec) and checked.parsed.backup is not None:
-        secrets.mark_backup_secret(tx, ref.project, checked.parsed.backup.secret)
+    ownership.record_backup_secret(tx, ref, checked.parsed)
     warnings += reservations.check_write(tx, options.caller, ref, checked.parsed, live, lookups)
     if live is None:
         system = hooks_of(ref.kind).on_create(tx, ref, spec)

@@ -1,10 +1,11 @@
-"""What a person's writes mean for an owner's children: `rmctl/keep`, orphaning, and pausing."""
+"""What a person's writes mean for an owner's children: `rmctl/keep`, orphaning, pausing and backups."""
 
 from __future__ import annotations
 
 from rmctl.api.http.problems import conflict
+from rmctl.resources.kinds.volume import VolumeSpec
 from rmctl.resources.labels import INDEPENDENT_LABEL, KEEP_ANNOTATION, OWNER_KIND_LABEL
-from rmctl.resources.names import display_ref
+from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.quoting import quoted
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.registry import BUILT_IN
@@ -32,6 +33,12 @@ def keep_children(tx: Tx, owner: AnyResource) -> None:
             resources.replace(tx, child, annotations={**child.annotations, KEEP_ANNOTATION: "true"})
     for name, ownership in secrets.list_owned(tx, owner.ref).items():
         secrets.put_ownership(tx, owner.project, name, ownership._replace(is_released=True))
+
+
+def record_backup_secret(tx: Tx, ref: Ref, spec: object) -> None:
+    """Keep `ctx.prune` from ever removing the password of a volume's backups."""
+    if isinstance(spec, VolumeSpec) and spec.backup is not None:
+        secrets.mark_backup_secret(tx, ref.project, spec.backup.secret)
 
 
 def warn_of_annotations(tx: Tx, before: AnyResource | None, after: AnyResource) -> list[str]:

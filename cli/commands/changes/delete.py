@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Annotated, Any, NamedTuple
 
@@ -10,7 +10,14 @@ import typer
 
 from rmctl.cli.client import paths, volumes
 from rmctl.cli.client.compose_bundles import load_manifests, refuse_data_loss
-from rmctl.cli.client.deleting import CONFLICT, NOT_FOUND, list_owned_bundles, preview_children, preview_deletions, request_deletions
+from rmctl.cli.client.deleting import (
+    CONFLICT,
+    NOT_FOUND,
+    list_owned_bundles,
+    preview_children,
+    preview_deletions,
+    request_deletions,
+)
 from rmctl.cli.client.fetching import has_bundle, select_targets
 from rmctl.cli.client.kinds import NODE, VOLUME
 from rmctl.cli.client.members import named_servers
@@ -142,15 +149,21 @@ def delete(
         if not missing or ignore_not_found:
             emit({"items": items}, output_format)
     else:
-        for target in accepted:
-            out(str(target) if output_format == "name" else f"{target} {outcome}")
-            for child in () if output_format else children.get(target, ()):
-                out(f"  {display_ref(child['kind'], child['name'])} {child['outcome']}")
+        out_lines(map(str, accepted) if output_format == "name" else _describe(accepted, outcome, children))
     if in_use:
         raise in_use[0][1]
     if missing and not ignore_not_found:
         raise missing[0] if len(missing) == 1 else SeveralErrors(missing)
     return 0
+
+
+def _describe(
+    targets: Sequence[Target], outcome: str, children: Mapping[Target, list[dict[str, str]]]
+) -> Iterator[str]:
+    for target in targets:
+        yield f"{target} {outcome}"
+        for child in children.get(target, ()):
+            yield f"  {display_ref(child['kind'], child['name'])} {child['outcome']}"
 
 
 def _check_flags(dry_run: str, reason: str, *, force: bool) -> None:
@@ -248,7 +261,9 @@ def _select_by_label(session: Session, what: list[str], selector: str) -> list[T
     return [target for kind_target in kinds for target in select_targets(session, kind_target.kind, selector)]
 
 
-def _request_deletion(session: Session, targets: list[Target], uid: str, *, dry_run: bool, retire: bool, orphan: bool) -> Responses:
+def _request_deletion(
+    session: Session, targets: list[Target], uid: str, *, dry_run: bool, retire: bool, orphan: bool
+) -> Responses:
     """Send the delete requests. Any error other than a missing resource or one in use is raised."""
     others = [target for target in targets if target.kind != VOLUME]
     doomed = [target for target in targets if target.kind == VOLUME]

@@ -81,7 +81,8 @@ class RelatedResources:
         """Create or update a child, and return it. For the kind `secret`, `spec` maps keys to values.
 
         A released resource is adopted. `force` adopts any other resource that has no owner, and reverts people's edits,
-        but never an undo or another controller's write. A child that is not `essential` need not be ready for its owner to be.
+        but never an undo or another controller's write. A child that is not `essential` need not be ready for its owner
+        to be.
         """
         options = {"labels": labels or {}, "annotations": annotations or {}, "force": force, "essential": essential}
         return Object(**self._call("own", kind=kind, name=name, spec=spec, **options))

@@ -9,7 +9,7 @@ from itertools import count
 import pytest
 
 from rmctl import Deferred, Object, condition_false, condition_true, resource_manager
-from rmctl.api.http.owners import reads, write_path
+from rmctl.api.http.owners import changes, reads, write_path
 from rmctl.client import Client, Error
 from rmctl.controllers.definitions.ipc.masking import SecretMask
 from rmctl.controllers.definitions.server import fairness, reconciler
@@ -154,7 +154,10 @@ def test_a_taken_name_is_refused_and_only_an_ownerless_one_can_be_adopted(start)
     apply(trial, own={"template/t": {"env": {"A": "1"}}})
     assert trial.find("template/t").spec == {"env": {"A": "1"}}
     apply(trial, "b", own={"template/t": {}}, force=True)
-    assert ready(trial, "b") == 'ChildRefused: template "t": belongs to app/a; choose another name'
+    assert ready(trial, "b") == (
+        'ChildRefused: template "t": belongs to app/a; choose another name, '
+        "or run `rmctl annotate template/t rmctl/keep=true` and remove it from app/a"
+    )
     trial.delete("a")
     trial.run()
     assert list(trial.children("b")) == ["template/t"]
@@ -384,8 +387,11 @@ BAD_CALLS = {
     "ctx.own: template/c exceeds the limit of 2": lambda ctx: [ctx.own("template", name, {}) for name in "abc"],
     "ctx.get: a reconcile can make at most 2": lambda ctx: [ctx.get("template", name) for name in "abc"],
     "ctx.list: found 1 items": lambda ctx: ctx.list("app"),
-    'ctx.prune: the kind "volume" is never pruned': lambda ctx: ctx.prune("volume", with_data=True),
-    "ctx.scale: count: should be greater than or equal to 1, got 0": lambda ctx: ctx.scale("b/web", 0),
+    "ctx.prune: jobs belong to their bundle": lambda ctx: ctx.prune("job"),
+    "ctx.cause: text: should be a valid string, got 7": lambda ctx: ctx.cause(7),
+    "ctx.own: metadata.annotations.a b": lambda ctx: ctx.own("template", "t", {}, annotations={"a b": ""}),
+    "ctx.own: a secret has no labels": lambda ctx: ctx.own("secret", "t", {"k": "1"}, annotations={"a": ""}),
+    "ctx.scale: count: should be greater than or equal to 0, got -1": lambda ctx: ctx.scale("b/web", -1),
     "ctx.scale: count: should be a valid integer, got 1.5": lambda ctx: ctx.scale("b/web", 1.5),
     'ChildRefused: bundle "b" not found': lambda ctx: ctx.restart("b"),
 }
@@ -407,7 +413,7 @@ def test_a_bad_call_gets_one_error_and_stores_nothing(start, monkeypatch):
 
 
 def test_omitted_children_count_towards_the_limit(start, monkeypatch):
-    monkeypatch.setattr(write_path, "MAX_CHILDREN", 1)
+    monkeypatch.setattr(changes, "MAX_CHILDREN", 1)
     trial = start(own={"template/t": {}})
     apply(trial, own={"template/u": {}})
     assert "would have more than 1 children" in ready(trial)
@@ -470,3 +476,88 @@ def test_a_child_that_is_not_essential_stalls_its_owner_neither_by_failing_nor_b
     assert (ready(trial), trial.find("bundle/b").spec) == ("Saw: all is well", web("4"))
     trial.run_for(60)
     assert trial.find("bundle/b").spec == web("5")
+
+
+def declare_keys(trial, *keys, **spec):
+    apply(trial, **{"own": {"secret/s": dict.fromkeys(keys, "1")}, "prune": ["secret"], **spec})
+
+
+def stored_keys(trial):
+    return list(trial._secrets.keys("default", "s"))
+
+
+def test_only_a_prune_removes_the_keys_that_the_owner_wrote_and_omits(start):
+    trial = start()
+    declare_keys(trial, "user", "password", "edited")
+    trial.set_secret("s", "edited", "mine")
+    trial.set_secret("s", "added", "mine")
+    put(trial, "bundle/b", web(secretEnvFrom="s"))
+    declare_keys(trial, "user", prune=[])
+    assert stored_keys(trial) == ["added", "edited", "password", "user"]
+    declare_keys(trial, "user")
+    assert stored_keys(trial) == ["added", "edited", "user"]
+    apply(trial, prune=["secret"])
+    assert stored_keys(trial) == ["added", "edited", "user"]
+
+
+OLD_KEY = {"secretEnv": {"OLD": {"secret": "s", "key": "old"}}}
+
+
+@pytest.mark.parametrize(
+    ("ref", "spec", "unrelated"),
+    [
+        ("bundle/b", web(**OLD_KEY), web()),
+        ("template/t", OLD_KEY, {}),
+        ("app/other", {"own": {"template/u": {"env": {"secret": "s"}}}}, {}),
+    ],
+)
+def test_a_key_is_pruned_only_once_no_resource_names_it(start, ref, spec, unrelated):
+    trial = start(lambda ctx, app: app.metadata.key == "a" and follow_spec(ctx, app))
+    declare_keys(trial, "new", "old")
+    put(trial, ref, spec)
+    declare_keys(trial, "new")
+    assert stored_keys(trial) == ["new", "old"]
+    assert f"ChildKept: the key old of secret/s is not pruned while it is used by {ref}" in trial.events("a")
+    put(trial, ref, unrelated)
+    trial.run_for(31)
+    assert stored_keys(trial) == ["new"]
+
+
+@pytest.mark.parametrize("history", ["volume first", "secret first", "unknown"])
+def test_a_key_that_has_been_a_backups_password_is_never_pruned(start, history):
+    backup = {"backup": {"repository": "s3:https://s3.test/bucket", "secret": "s"}}
+    trial = start()
+    if history == "volume first":
+        put(trial, "volume/v", backup)
+    if history == "unknown":
+        trial.set_secret("s", "user", "1")
+    declare_keys(trial, "user", "password", "oldPassword", "accessKey", force=True)
+    if history == "secret first":
+        put(trial, "volume/v", backup)
+    put(trial, "volume/v", {})
+    declare_keys(trial, "user")
+    assert stored_keys(trial) == ["oldPassword", "password", "user"]
+
+
+def test_a_cause_is_masked_and_shortened(start):
+    def body(ctx, _):
+        ctx.cause(f"abc {ctx.secret('s', 'k')} \x1b" + "x" * 999)
+        ctx.restart("missing")
+
+    trial = start(body)
+    trial.set_secret("s", "k", TOKEN)
+    trial.run()
+    assert ready(trial).startswith(f"ChildRefused: abc *** \\x1b{'x' * 91}…: bundle")
+
+
+def test_an_owner_of_only_inessential_children_does_not_deny_them(start):
+    trial = start(lambda ctx, _: ctx.own("template", "t", {}, essential=False))
+    assert ready(trial) == "ChildrenReady: has no essential children"
+
+
+def test_a_definitions_own_reason_stays_although_rmctl_has_the_same_word(start):
+    waiting = [condition_false("Ready", "WaitingForBundle", "mine")]
+    trial = start(lambda ctx, app: None if ctx.get("template", "t") else ctx.settled(conditions=waiting))
+    put(trial, "template/t", {})
+    trial.run()
+    assert ready(trial) == "WaitingForBundle: mine"

@@ -11,6 +11,7 @@ import pytest
 
 from rmctl.cli.main import main
 from rmctl.resources.kinds.job import JobStatus
+from rmctl.resources.labels import uses_label
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -174,3 +175,23 @@ def test_a_refused_input_changes_nothing(served: ApiServer, run: Run) -> None:
 def test_the_api_rejects_an_invalid_field(served: ApiServer, fields: dict[str, Any], message: str) -> None:
     response = served.apply(bundle("web"), **fields)
     assert (response.status_code, response.json()["message"].startswith(message)) == (400, True)
+
+
+def routed(name: str, host: str = "shop.test") -> dict[str, Any]:
+    return bundle(name, a_job_entry(requirements={"requiredHostPorts": ["8101/tcp"]}, routes=[{"host": host}]))
+
+
+def test_a_bundle_is_renamed_together_with_its_route(served: ApiServer, run: Run) -> None:
+    assert served.apply(routed("old")).is_success
+    assert "is already used by bundle/old" in run([routed("new")], "apply").err
+    assert "bundle/old would be pruned" in run([routed("new")], "plan", *PRUNE[1:]).out
+    assert run([routed("new")], *PRUNE).code == 0
+    assert live(served) == ["new"]
+
+
+def test_a_bundle_that_is_kept_keeps_its_route(served: ApiServer, run: Run) -> None:
+    assert served.apply(routed("old")).is_success
+    add_job(served, "web", "running", {uses_label("old"): "true"})
+    result = run([bundle("web"), routed("new")], *PRUNE)
+    assert '"shop.test" is already used by bundle/old, which is not pruned yet' in result.err
+    assert live(served) == ["old", "web"]
