@@ -50,6 +50,7 @@ class Own(_Arguments):
 class Prune(_Arguments):
     kind: Name
     with_data: bool
+    keep: list[Name] = []
 
 
 class Scale(_Arguments):

@@ -44,6 +44,7 @@ class Changes:
     children: dict[Ref, Child] = field(default_factory=dict)
     secrets: dict[Ref, OwnedSecret] = field(default_factory=dict)
     pruned: dict[str, bool] = field(default_factory=dict)
+    kept: set[Ref] = field(default_factory=set)
     counts: dict[tuple[Ref, str], int] = field(default_factory=dict)
     restarts: set[Ref] = field(default_factory=set)
     traits: Traits = field(default_factory=Traits)
@@ -116,7 +117,7 @@ class _Attempt:
             self._report_wait(wait)
         dropped = self._track_dropped_fields()
         due_keys = self._write_secrets()
-        left_out = omitted.find(tx, owner, changes.pruned if may_prune else {}, changes.children)
+        left_out = omitted.find(tx, owner, changes.pruned if may_prune else {}, changes.children, changes.kept)
         written = self._write_children(left_out, may_lose_data=not dropped)
         waits = self._scale_and_restart()
         removed_keys: Mapping[Ref, Sequence[str]] = {}
@@ -223,7 +224,7 @@ class _Attempt:
             in_use = pruning.find_kept(tx, left_out.doomed, self.authority.owner.project, changes.children)
             self.premature += [wait for ref, wait in left_out.waits.items() if ref not in in_use]
             left_out = replace(left_out, waits={})
-        kept = omitted.prune(tx, self.authority, left_out, changes.children)
+        kept = omitted.prune(tx, self.authority, left_out, changes.children, changes.kept)
         self._report_kept({str(ref): users for ref, users in kept.items()})
         for wait in left_out.waits.values():
             self._report_wait(wait)

@@ -18,7 +18,7 @@ from rmctl.api.http.write_rules.references import References
 from rmctl.api.http.write_rules.scaled_counts import entries_of
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec
-from rmctl.resources.labels import after_label, uses_label
+from rmctl.resources.labels import KEEP_ANNOTATION, after_label, uses_label
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BUILT_IN
 from rmctl.resources.validation import Invalid
@@ -40,14 +40,16 @@ class Omitted:
         return [self.doomed[ref] for ref in self.waits]
 
 
-def find(tx: Tx, owner: AnyResource, kinds: Mapping[str, bool], owned: Collection[Ref]) -> Omitted:
-    """`kinds` maps each kind to its `with_data`."""
+def find(
+    tx: Tx, owner: AnyResource, kinds: Mapping[str, bool], owned: Collection[Ref], keep: Collection[Ref]
+) -> Omitted:
+    """`kinds` maps each kind to its `with_data`. Those in `keep` are released, as if they had the annotation."""
     omitted = Omitted({}, [], {})
     for child in resources.children(tx, owner.uid) if kinds else ():
         is_omitted = child.ref.kind in kinds and child.ref not in owned and not child.deleting
         if not is_omitted or declarations.find(tx, child.uid) is None:
             continue
-        if resources.outlives_owner(tx, child):
+        if child.ref in keep or resources.outlives_owner(tx, child):
             omitted.released.append(child)
             continue
         omitted.doomed[child.ref] = child
@@ -58,14 +60,19 @@ def find(tx: Tx, owner: AnyResource, kinds: Mapping[str, bool], owned: Collectio
     return omitted
 
 
-def prune(tx: Tx, authority: Authority, omitted: Omitted, owned: Collection[Ref]) -> dict[Ref, list[Ref]]:
+def prune(
+    tx: Tx, authority: Authority, omitted: Omitted, owned: Collection[Ref], keep: Collection[Ref]
+) -> dict[Ref, list[Ref]]:
     """Release or delete the children that need not wait. Those that are in use are kept, and returned with their users.
 
     Raises Problem.
     """
     owner = authority.owner
     for child in omitted.released:
-        resources.release(tx, resources.get(tx, child.ref), owner)
+        live = resources.get(tx, child.ref)
+        if child.ref in keep:
+            live = resources.replace(tx, live, annotations={**live.annotations, KEEP_ANNOTATION: "true"})
+        resources.release(tx, live, owner)
         authority.journal.notes.append(f"would release {name_of(child)}, which stays as it is")
     free = {ref: child for ref, child in omitted.doomed.items() if ref not in omitted.waits}
     kept = pruning.find_kept(tx, free, owner.project, owned)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import builtins
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -87,14 +87,16 @@ class RelatedResources:
         options = {"labels": labels or {}, "annotations": annotations or {}, "force": force, "essential": essential}
         return Object(**self._call("own", kind=kind, name=name, spec=spec, **options))
 
-    def prune(self, kind: str, *, with_data: bool = False) -> None:
+    def prune(self, kind: str, *, with_data: bool = False, keep: Sequence[str] = ()) -> None:
         """Delete the children of this kind that this reconcile does not `own`.
 
         Without `with_data`, a reconcile that would remove a volume from such a child is refused. Volumes, secrets and
         children with the annotation `rmctl/keep` are released instead. The secrets that this reconcile does `own` lose
         the keys that it no longer sets.
+
+        The children named in `keep` are released too, without a write that could restart them or cancel an undo.
         """
-        self._call("prune", kind=kind, with_data=with_data)
+        self._call("prune", kind=kind, with_data=with_data, keep=keep)
 
     def cause(self, text: str) -> None:
         """Label this reconcile's writes in `rmctl history` and in the audit log, for example with a commit."""
