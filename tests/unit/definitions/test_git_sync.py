@@ -95,7 +95,7 @@ def test_an_invalid_commit_changes_nothing(trial, repository):
         assert versions(trial) == {"bundle/a": "1", "bundle/b": "1"}
         assert ready(trial).startswith(f"InvalidManifest: commit {commit[:7]}: ")
         assert message in ready(trial)
-        assert trial.get("prod").condition("Stalled").startswith("Stalled/True")
+        assert trial.get("prod").condition("Stalled") == "True/InvalidManifest"
         assert (trial.get("prod").status["commit"], trial.get("prod").status["latestCommit"]) == (applied, commit)
 
 
