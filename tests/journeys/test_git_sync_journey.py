@@ -170,7 +170,7 @@ def an_outage_or_an_empty_directory_prunes_nothing(team: Team) -> None:
 
 
 def a_fix_follows_a_commit_that_never_gets_ready(team: Team) -> None:
-    team.push({"prod/shop.json": bundle("shop", 4, readiness={"command": ["false"]})})
+    team.push({"prod/shop.json": bundle("shop", 4, readiness={"exec": ["false"]})})
     team.run("rmctl reconcile git-sync/prod")
     until(lambda: team.versions("shop"), lambda versions: 4 in versions, timeout=TIMEOUT_SECONDS)
     team.deploy({"prod/shop.json": bundle("shop", 5)})

@@ -86,7 +86,7 @@ def test_an_invalid_commit_changes_nothing(trial, repository):
     for content, message in (
         (bundle("z", colour="red"), "prod/z.json:15:9: unknown field"),
         ({**bundle("z"), "kind": "bundel"}, 'prod/z.json:3:3: unknown kind "bundel"'),
-        (manifest("pool", "z"), "prod/z.json:3:3: a pool belongs to no project"),
+        (manifest("node", "z", pool="default"), "prod/z.json:3:3: a node belongs to no project"),
         (manifest("secret", "z", key="value"), "prod/z.json:3:3: a secret has no manifest"),
         (elsewhere, 'is for project "lab"'),
         (manifest("git-sync", "prod", url=repository.url), "cannot deploy itself"),
