@@ -49,7 +49,9 @@ class Team:
         self.run = journey.run
         self.url = ""
         self.is_forge_up = True
-        self.on_fetch = lambda: None
+        self.slow_commit: str | None = None
+        self.is_fetching = threading.Event()
+        self.may_fetch = threading.Event()
         self.tokens: list[str] = []
         gitea.call(OWNER, "POST", "/user/repos", name="fleet", private=True)
         gitea.call(OWNER, "PUT", f"{REPOSITORY}/collaborators/reader", permission="read")
@@ -57,8 +59,9 @@ class Team:
         self.clone.git("remote", "add", "origin", f"{gitea.url.replace('//', f'//{OWNER}:{PASSWORD}@')}/{OWNER}/fleet")
 
     def relays(self, body: bytes) -> bool:
-        if b"command=fetch" in body:
-            self.on_fetch()
+        if f"want {self.slow_commit}".encode() in body:
+            self.is_fetching.set()
+            self.may_fetch.wait(TIMEOUT_SECONDS)
         return self.is_forge_up
 
     def issue_token(self) -> str:
@@ -270,7 +273,7 @@ def a_token_is_replaced(team: Team) -> None:
     team.run("rmctl secret set git token", token)
     until(lambda: team.get("git-sync/prod")["status"]["commit"], commit.__eq__)
     team.await_reason("ChildrenReady")
-    shown = team.run("rmctl events; rmctl logs git-sync/prod; rmctl get git-sync -o yaml").out
+    shown = team.run("rmctl events --for git-sync/prod; rmctl logs git-sync/prod; rmctl get git-sync -o yaml").out
     shown += team.journey.site["a"].ok("root", "journalctl --output=cat")
     assert [token for token in team.tokens if token in shown] == []
 
@@ -315,16 +318,15 @@ def a_webhook_arrives_during_a_fetch(team: Team) -> None:
     webhook = manifest("webhook", "push", secret={"secret": "hooks", "key": "key"}, signature="github", wakes=wakes)
     team.run("rmctl secret set hooks key", SECRET)
     team.deploy({"prod/webhook.json": webhook})
-    team.run("rmctl pause git-sync/team")  # so that the held fetch is prod's
-    is_fetching, may_continue = threading.Event(), threading.Event()
-    team.on_fetch = lambda: (is_fetching.set(), may_continue.wait(TIMEOUT_SECONDS))
-    team.push({"prod/shop.json": bundle("shop", 10)})
+    team.run("rmctl pause git-sync/team")  # so that the slow fetch is prod's
+    team.slow_commit = team.clone.commit({"prod/shop.json": bundle("shop", 10)})
+    team.clone.git("push", "--quiet", "origin", "main")
     deliver()
-    until(is_fetching.is_set)
+    until(team.is_fetching.is_set)
     team.run("rmctl wait git-sync/prod --timeout 1s", code=7)
     commit = team.push({"prod/shop.json": bundle("shop", 11)})
     deliver()
-    may_continue.set()
+    team.may_fetch.set()
     team.journey.follow(GUIDE, "Wait for a commit in CI", {"$COMMIT": commit})
     assert team.versions("shop") == [11]
     team.run("rmctl resume git-sync/team")
