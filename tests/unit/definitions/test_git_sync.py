@@ -86,7 +86,7 @@ def test_an_invalid_commit_changes_nothing(trial, repository):
     for content, message in (
         (bundle("z", colour="red"), "prod/z.json:15:9: unknown field"),
         ({**bundle("z"), "kind": "bundel"}, 'prod/z.json:3:3: unknown kind "bundel"'),
-        (manifest("pool", "z"), "prod/z.json:3:3: a pool belongs to no project"),
+        (manifest("node", "z", pool="default"), "prod/z.json:3:3: a node belongs to no project"),
         (manifest("secret", "z", key="value"), "prod/z.json:3:3: a secret has no manifest"),
         (elsewhere, 'is for project "lab"'),
         (manifest("git-sync", "prod", url=repository.url), "cannot deploy itself"),
@@ -95,7 +95,7 @@ def test_an_invalid_commit_changes_nothing(trial, repository):
         assert versions(trial) == {"bundle/a": "1", "bundle/b": "1"}
         assert ready(trial).startswith(f"InvalidManifest: commit {commit[:7]}: ")
         assert message in ready(trial)
-        assert trial.get("prod").condition("Stalled").startswith("Stalled/True")
+        assert trial.get("prod").condition("Stalled") == "True/InvalidManifest"
         assert (trial.get("prod").status["commit"], trial.get("prod").status["latestCommit"]) == (applied, commit)
 
 
