@@ -142,6 +142,18 @@ def test_a_job_that_changes_during_the_boot_keeps_its_instance(fleet: ElasticFle
     assert tiers_used(fleet) == ["on-demand"]
 
 
+def test_a_second_edit_keeps_the_instance_that_the_first_one_launched(fleet: ElasticFleet) -> None:
+    set_tiers(fleet, "on-demand")
+    start_channels(fleet, "a")
+    for version in "12":
+        entry = a_job_entry(requirements={"requiredCapacity": 2}, migrationStrategy="overlap", env={"V": version})
+        fleet.apply("bundle/a", a_bundle(entry))
+        fleet.advance(STEP_SECONDS, step=5)
+    source = instance_of(fleet, "a")
+    assert seconds_until(fleet, lambda: instance_of(fleet, "a") is not source) <= BOOT_SECONDS - STEP_SECONDS
+    assert tiers_used(fleet) == ["on-demand", "on-demand"]
+
+
 # Zones
 
 

@@ -67,6 +67,8 @@ def begin_replacement(builder: DecisionBuilder, strategy: Strategy) -> DecisionB
         return builder.deferring("update", "Replacing", "another job took the capacity").requeue_at(builder.now)
     if (older := _find_older_instance(builder)) is not None:
         return builder.deferring("update", "Replacing", f"an older instance is stopping on {older.node}")
+    if (node := _find_booting_target(builder)) is not None:
+        return builder.deferring("update", "Replacing", f"an earlier start on {node} is being cancelled")
     move = Move(
         migration="",
         number=_next_number(status),
@@ -86,6 +88,15 @@ def _find_older_instance(builder: DecisionBuilder) -> LiveInstance | None:
     if builder.job.spec.on_disconnect == "replace":
         return None
     return next((live for live in blocking_instances(builder) if live.instance not in builder.states), None)
+
+
+def _find_booting_target(builder: DecisionBuilder) -> str | None:
+    """Return the booting node on which an aborted move still holds capacity, which the next move could use."""
+    nodes = (allocation.node for allocation in builder.view.allocations if allocation.instance != builder.wanted)
+    awaited = builder.status.awaited_node
+    if awaited is None or awaited not in nodes or _launch_problem(builder, awaited):
+        return None
+    return awaited if launches.needs_boot(awaited, builder.view.fleet) else None
 
 
 def _next_number(status: JobStatus) -> int:
@@ -120,6 +131,8 @@ def find_target(builder: DecisionBuilder) -> DecisionBuilder:
     if isinstance(verdict, Wait) and may_wait_indefinitely(verdict):
         return _wait_without_target(builder, verdict)
     if move.phase == "pending":
+        if (node := _find_booting_target(builder)) is not None:
+            return move_record.with_fields(builder, reason=f"is waiting for an earlier start on {node} to be cancelled")
         builder = move_record.enter(move_record.with_fields(builder, reason=""), "placing")
     target = _allocate_target(builder)
     if not isinstance(target, NoTarget):
