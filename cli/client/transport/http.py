@@ -515,7 +515,7 @@ class ApiClient:
                 printed.endswith(prefixed) for printed in tuple(self.printed_warnings)
             ):
                 self.printed_warnings.add(text)
-                message = text.partition('"')[2].rstrip('"').replace('\\"', '"') or text
+                message = text.partition('"')[2].removesuffix('"').replace('\\"', '"') or text
                 warn(for_reader(message, is_member=self.server.knows_member))
         self.outcome = response.headers.get("Rmctl-Outcome", "")
         self.out_of_date = response.headers.get("Rmctl-Out-Of-Date", "")

@@ -279,6 +279,14 @@ def test_a_manifest_may_ask_for_its_release(user, fleet):
     assert starts(fleet) == 1
 
 
+def test_a_child_that_a_paused_owner_releases_is_no_longer_paused(user, fleet):
+    sync(user, b=web())
+    annotate(user, "bundle/b", KEEP)
+    annotate(user, "app/a", {PAUSED: ""})
+    user.delete("app/a")
+    assert fleet.condition("job/b/primary/web")[0] == "Running"
+
+
 def test_a_person_who_applies_a_released_bundle_takes_it_over(user, fleet):
     sync(user, b=web())
     orphan(user, "app/a")

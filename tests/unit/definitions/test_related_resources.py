@@ -525,7 +525,7 @@ def test_a_key_is_pruned_only_once_no_resource_names_it(start, ref, spec, unrela
 
 @pytest.mark.parametrize("history", ["volume first", "secret first", "unknown"])
 def test_a_key_that_has_been_a_backups_password_is_never_pruned(start, history):
-    backup = {"backup": {"repository": "s3:https://s3.test/bucket", "secret": "s"}}
+    backup = {"backup": {"to": "s3:https://s3.test/bucket", "secret": "s"}}
     trial = start()
     if history == "volume first":
         put(trial, "volume/v", backup)
