@@ -207,8 +207,6 @@ class _Attempt:
                 commands.restart(tx, self.authority, ref)
         if self.is_complete or any(contests):
             self.decision = readiness.with_contests(self.decision, list(filter(None, contests)))
-        if any(contests):
-            self.retries.append(RETRY_SECONDS)
         return list(filter(None, waits))
 
     def _report_withheld(self, left_out: Omitted, dropped: Sequence[str]) -> None:

@@ -441,7 +441,7 @@ def test_an_owner_and_a_scaler_name_each_other_and_do_not_fight(user, fleet, for
         "app/a sets the count of b/web to 1, not 3; remove the count from its manifest"
     )
     sync(user, b=web(), force=force)
-    user.advance(31)
+    wake(user, "app/scaler")
     assert bundles(fleet) == {"b": web(count=3)}
     assert (stall(fleet), fleet.condition("app/scaler", "Contested")) == ("", None)
 
@@ -470,3 +470,5 @@ def test_two_scalers_name_each_other(user, fleet):
     wake(user, "app/x")
     assert fleet.condition("app/x", "Contested")[1].startswith("app/y also sets the count of b/web, to 3")
     assert fleet.condition("app/y", "Contested")[1].startswith("app/x also sets the count of b/web, to 2")
+    user.advance(31)
+    assert fleet.get("bundle/b").generation == 4
