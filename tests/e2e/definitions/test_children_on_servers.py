@@ -107,6 +107,19 @@ def test_a_plan_leaves_out_what_the_apply_delays(site):
     assert "rmctl protect bundle/db --clear" in run(site, "why", "stack/prod").out
 
 
+def test_a_plan_follows_a_child_to_its_next_owner(site):
+    assert send(site, "apply", "--wait", left={"bundle/mover": {**bundle(), "priority": 1}}).code == 0
+    assert run(site, "annotate", "bundle/mover", "rmctl/keep=true").err.count("warning") == 0
+    moved = {"left": {}, "right": {"bundle/mover": bundle()}}
+
+    planned = send(site, "plan", **moved)
+    send(site, "apply", **moved)
+
+    assert "stack/left would release bundle/mover" in planned.err
+    assert "bundle/mover would change (child of stack/right)" in planned.out
+    until(lambda: get(site, "bundles/mover")["spec"] == bundle())
+
+
 def test_pause_says_what_it_covers(site):
     for kind, expected in (("stack", "does not pause"), ("unit", "also pauses")):
         site.apply(kind, "paused", "--wait", own={f"template/{kind}": {}})
