@@ -72,8 +72,8 @@ def _repair_roles(host: str, spec: PostgresSpec, passwords: dict[str, str]) -> N
     """Compare and fix, without effects: after a restore, the same statements have to run again."""
 
     def connect(role: str) -> psycopg.Connection:
-        login = {"user": role, "password": passwords[role], "dbname": "postgres"}
-        return psycopg.connect(host=host, port=spec.port, connect_timeout=10, autocommit=True, **login)
+        base = "dbname=postgres connect_timeout=10"
+        return psycopg.connect(base, host=host, port=spec.port, user=role, password=passwords[role], autocommit=True)
 
     with connect("postgres") as admin:
         for role in spec.roles:

@@ -70,16 +70,14 @@ def protect(
     if not isinstance(status, ReservationStatus):
         return decision
     is_edited = resource.status.booked_generation != resource.generation
-    kept = [] if is_edited else _keep_later_ends(resource, dependents.running, decision.ledger_changes)
+    kept = [] if is_edited else _keep_later_ends(resource, dependents.running, decision)
     decision = _protect_outsiders(resource, members, dependents, context, decision)
     return replace(decision, ledger_changes=(*decision.ledger_changes, *kept))
 
 
-def _keep_later_ends(
-    resource: Reservation, running: Sequence[Resident], changes: Sequence[LedgerChange]
-) -> list[Prolong]:
+def _keep_later_ends(resource: Reservation, running: Sequence[Resident], decision: Decision) -> list[Prolong]:
     """A returning booking gives its end to the jobs inside it, which may hold their capacity for longer by now."""
-    booked = (each.allocation for each in changes if isinstance(each, Reserve))
+    booked = (each.allocation for each in decision.ledger_changes if isinstance(each, Reserve))
     ends = {member.node: member.ends_at for member in booked if member.uid == resource.uid}
     kept = []
     for job, _, _ in running:

@@ -62,7 +62,7 @@ def test_passwords_and_data_return_to_a_database_that_is_applied_again(trial):
     assert trial.get("shop") is None
     apply(trial, "postgres:17.1")
     assert (trial.secret("shop", "postgres"), trial.secret("shop-backups", "password")) == passwords
-    assert trial.children("shop")["volume/shop/data"].document["metadata"]["uid"] == volume
+    assert trial.children("shop")["volume/shop/primary/data"].document["metadata"]["uid"] == volume
 
 
 def test_a_role_that_cannot_name_a_key_is_refused(trial):
