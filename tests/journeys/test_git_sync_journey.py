@@ -327,9 +327,9 @@ def a_webhook_arrives_during_a_fetch(team: Team) -> None:
     commit = team.push({"prod/shop.json": bundle("shop", 11)})
     deliver()
     team.may_fetch.set()
+    team.run("rmctl resume git-sync/team")
     team.journey.follow(GUIDE, "Wait for a commit in CI", {"$COMMIT": commit})
     assert team.versions("shop") == [11]
-    team.run("rmctl resume git-sync/team")
 
     assert "prod/shop.json:1:" in team.deploy({"prod/shop.json": "{"}, code=8)
     commit = team.push({"prod/shop.json": bundle("shop", 11)})
