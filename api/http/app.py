@@ -24,6 +24,7 @@ from rmctl.api.http.middleware import AuthMiddleware, ShadowedKindsMiddleware
 from rmctl.api.http.operations.backups import BackupRoutes
 from rmctl.api.http.operations.batch import BatchRoutes
 from rmctl.api.http.operations.blobs import BlobRoutes
+from rmctl.api.http.operations.definition_logs import DefinitionLogRoutes
 from rmctl.api.http.operations.definitions import DefinitionRoutes
 from rmctl.api.http.operations.diagnosis import DiagnosisRoutes, ReplayRoutes
 from rmctl.api.http.operations.drains import DrainRoutes
@@ -116,6 +117,7 @@ def build(services: Services) -> Starlette:
         *PlanRoutes(services, threads).routes(),
         *Why(services, threads).routes(),
         *LogRoutes(services, threads, hub).routes(),
+        *DefinitionLogRoutes(services, threads).routes(),
         *RouteLogRoutes(services, threads, hub).routes(),
         *TaskRoutes(services, threads).routes(),
         *UsageRoutes(services, threads).routes(),

@@ -1,9 +1,10 @@
-"""`rmctl logs`: prints a job's output, or a route's requests."""
+"""`rmctl logs`: prints the output of a job or a custom resource, or a route's requests."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import closing
+from http import HTTPStatus
 from queue import Queue
 from threading import Thread
 from typing import Annotated
@@ -18,6 +19,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, parse_job_reference
 from rmctl.cli.client.tasks import task_pages
 from rmctl.cli.client.timed_output import Period
+from rmctl.cli.commands.definition_logs import OutputRequest, find_custom_resource, print_output
 from rmctl.cli.commands.route_logs import find_route, print_requests
 from rmctl.cli.commands.timed_logs import TimedRequest, print_timed
 from rmctl.cli.errors import ApiStatusError, UsageError
@@ -32,6 +34,7 @@ from rmctl.cli.views.logs import (
     write_log,
 )
 from rmctl.cli.views.wire import Document, metadata, spec
+from rmctl.resources.canonical_json import without
 from rmctl.resources.instants import timestamp
 from rmctl.resources.names import ROLES, JobKey, entry_name
 from rmctl.resources.quantities import format_bytes
@@ -46,7 +49,8 @@ def logs(
     job: Annotated[
         str | None,
         typer.Argument(
-            metavar="[JOB]", help="BUNDLE/ROLE/JOB, BUNDLE/JOB, BUNDLE for one replica's jobs, or route/NAME"
+            metavar="[JOB]",
+            help="BUNDLE/ROLE/JOB, BUNDLE/JOB, BUNDLE for one replica's jobs, route/NAME, or a custom KIND/NAME",
         ),
     ] = None,
     selector: Annotated[
@@ -87,7 +91,10 @@ def logs(
         bool, typer.Option("--failed", help="print the output of an array's failed tasks, prefixed with their index")
     ] = False,
 ) -> int:
-    """Print a job's output or a route's requests, with control characters escaped. By default, prints only the end."""
+    """Print the output of a job or a custom resource, or a route's requests, with control characters escaped.
+
+    By default, prints only the end.
+    """
     session: Session = context.obj
     session.output()
     if role is not None and role not in ROLES:
@@ -114,22 +121,34 @@ def logs(
         **({"all": "true"} if everything else {}),
         **({} if since is None else _since(since)),
     }
+    for_jobs = {"--attempt": attempt is not None, "--previous": previous, "--role": role is not None, **conflicts}
     if job is not None and (route := find_route(session, job)) is not None:
-        for_jobs = {"--attempt": attempt is not None, "--previous": previous, "--role": role is not None, **conflicts}
         _reject_with(str(route), True, {**for_jobs, "--all-members": all_members, "--until": until is not None})
         return print_requests(session, route, query, tail, follow=follow)
     period = _period(session, since, until)
-    key = None
-    if job is not None and not all_members:
-        key = _find_only_job(session, job, role) if task is None and not failed else find_job(session, job, role)
-    if any(timed.values()) or (job is not None and key is None):
-        request = TimedRequest(query, tail, period, follow, timestamps, shows_job=key is None)
-        return print_timed(session, _job_lister(session, key or job, selector or "", role), request)
-    if key is None:
-        return _print_selected(session, selector or "", role, query, tail, follow=follow)
-    if failed:
-        return _print_failed_tasks(session, key, query, tail)
-    return _print_job(session, key, query, tail, write_log, follow=follow)
+
+    def print_jobs() -> int:
+        key = None
+        if job is not None and not all_members:
+            key = _find_only_job(session, job, role) if task is None and not failed else find_job(session, job, role)
+        if any(timed.values()) or (job is not None and key is None):
+            request = TimedRequest(query, tail, period, follow, timestamps, shows_job=key is None)
+            return print_timed(session, _job_lister(session, key or job, selector or "", role), request)
+        if key is None:
+            return _print_selected(session, selector or "", role, query, tail, follow=follow)
+        if failed:
+            return _print_failed_tasks(session, key, query, tail)
+        return _print_job(session, key, query, tail, write_log, follow=follow)
+
+    try:
+        return print_jobs()
+    except (ApiStatusError, UsageError) as error:  # looking the kind up first would slow down every job's logs
+        is_no_job = isinstance(error, UsageError) or error.code == HTTPStatus.NOT_FOUND
+        if not is_no_job or (owner := find_custom_resource(session, job or "")) is None:
+            raise
+    _reject_with(str(owner), True, {**for_jobs, "--all-members": all_members})
+    end = None if until is None else _parse_time(session.now(), until, "--until")
+    return print_output(session, owner, OutputRequest(without(query, "all"), tail, end, follow, timestamps))
 
 
 def _reject_with(flag: str, is_set: bool, others: Mapping[str, bool]) -> None:
@@ -268,15 +287,15 @@ def _find_timestamp(text: str, flag: str) -> float | None:
 def _period(session: Session, since: str | None, until: str | None) -> Period:
     """Return the bounds that the client applies. A duration for `--since` is left to the server, and its clock."""
     now = session.now()
-
-    def parse(text: str, flag: str) -> float:
-        at = _find_timestamp(text, flag)
-        return max(0.0, now - parse_duration(text, flag)) if at is None else at
-
-    end = None if until is None else parse(until, "--until")
-    if since is not None and end is not None and end < parse(since, "--since"):
+    end = None if until is None else _parse_time(now, until, "--until")
+    if since is not None and end is not None and end < _parse_time(now, since, "--since"):
         raise UsageError(f"--until {until} is earlier than --since {since}")
     return Period.of(None if since is None else _find_timestamp(since, "--since"), end)
+
+
+def _parse_time(now: float, text: str, flag: str) -> float:
+    at = _find_timestamp(text, flag)
+    return max(0.0, now - parse_duration(text, flag)) if at is None else at
 
 
 def _omitted_output_hint(text: str, headers: Mapping[str, str]) -> str:

@@ -25,12 +25,12 @@ def find_route(session: Session, word: str) -> Target | None:
     kind = find_kind(head)
     if kind is None or kind.name != "route" or not name:
         return None
-    if "." not in name and ("/" in name or _exists(session, Target(BUNDLE, head))):
+    if "." not in name and ("/" in name or exists(session, Target(BUNDLE, head))):
         return None
     return target_named(kind, name)
 
 
-def _exists(session: Session, target: Target) -> bool:
+def exists(session: Session, target: Target) -> bool:
     try:
         fetch(session, target)
     except ApiStatusError as error:
@@ -50,7 +50,7 @@ def print_requests(session: Session, route: Target, query: Mapping[str, str], ta
         if isinstance(block, bytes):
             lines += block.count(b"\n")
             write_log(block.decode("utf-8", "backslashreplace"))
-    if follow and _exists(session, route):
+    if follow and exists(session, route):
         raise Unreachable(messages.LOST.format(address=session.address, why="it has ended the stream"))
     if follow:
         print_info(f"{route} was deleted")

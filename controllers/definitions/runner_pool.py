@@ -57,7 +57,9 @@ class RunnerPool:
                 self._checked_out.add(match)
         for runner in stale:
             runner.stop()
-        return match or self._start_unless_broken(path, digest)
+        process = match or self._start_unless_broken(path, digest)
+        process.output.clear()  # it may be about another project's resource
+        return process
 
     def release(self, process: RunnerProcess | DevRunner, response: Document) -> None:
         """Return a runner to the pool, unless it was interrupted or its last response marks it as not reusable.

@@ -77,6 +77,17 @@ declarations = Table(
     Column("uid", Text, ForeignKey("resources.uid", ondelete="CASCADE"), primary_key=True),
     Column("document", Text, nullable=False),
 )
+definition_logs = Table(
+    "definition_logs",
+    metadata,
+    Column("uid", Text, ForeignKey("resources.uid", ondelete="CASCADE"), primary_key=True),
+    Column("number", BigInteger, primary_key=True),
+    Column("at", Double, nullable=False),
+    Column("workflow", Text, nullable=False),
+    Column("role", Text, nullable=False),
+    Column("output", Text, nullable=False),
+    Column("repeats", BigInteger, nullable=False),
+)
 applied = Table(
     "applied",
     metadata,

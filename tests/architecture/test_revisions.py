@@ -37,6 +37,7 @@ CHECKSUMS = {
     "0022_owners.py": "879cbdde306af292",
     "0023_steps.py": "79558d1f74ff487d",
     "0024_release_verdicts.py": "c115f2be16ad4491",
+    "0025_definition_logs.py": "9e56d48af41b3813",
 }
 
 

@@ -154,6 +154,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
         ),
         dict.fromkeys(("GET", "POST", "PUT", "PATCH", "DELETE"), UNSUPPORTED),
     ),
+    **{path: {"GET": Permission("operator", "read the output of", Reach.PATH)} for path in action_paths("output")},
     **_action("reconcile", "operator", "reconcile", oversees=True),
     **_action("renew", "operator", "renew the certificates of"),
     **_action("control", "operator", "control", oversees=True),

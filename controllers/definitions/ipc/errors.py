@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import subprocess
 import traceback
 from types import FrameType
 
@@ -9,6 +11,23 @@ from pydantic import ValidationError
 
 MAX_MESSAGE_LENGTH = 8192
 SUFFIXES = (".resource_manager.py", ".workflow.py")
+failures = logging.Logger(__name__)  # noqa: LOG001  outside the hierarchy, which the author's code may configure
+"""Only a runner process gives it a handler that prints."""
+failures.addHandler(logging.NullHandler())
+
+
+def log_failure(error: BaseException) -> None:
+    """Log the traceback, and the captured stderr of each failed subprocess among its causes."""
+    lines = traceback.format_exception(error)
+    causes: list[BaseException] = []
+    cause: BaseException | None = error
+    while cause is not None and all(cause is not each for each in causes):
+        causes.append(cause)
+        if isinstance(cause, subprocess.CalledProcessError | subprocess.TimeoutExpired) and cause.stderr:
+            stderr = cause.stderr.decode(errors="replace") if isinstance(cause.stderr, bytes) else cause.stderr
+            lines.append(f"The subprocess's stderr:\n{stderr}")
+        cause = cause.__cause__ or cause.__context__
+    failures.error("".join(lines).removesuffix("\n"))
 
 
 def describe(error: BaseException) -> str:

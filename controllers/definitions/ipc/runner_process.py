@@ -10,13 +10,13 @@ import threading
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO
 
 from rmctl import resources
 from rmctl.controllers.definitions.ipc import guard
 from rmctl.controllers.definitions.ipc.channel import LOCATION_PREFIX, ConnectionClosed, MessageChannel
 from rmctl.controllers.definitions.ipc.child import ChildProcess
 from rmctl.controllers.definitions.ipc.leftovers import RunnerMark, find_lease_file, kill_marked
+from rmctl.controllers.definitions.ipc.output import RunnerOutput
 from rmctl.resources.canonical_json import Document
 
 MODULE = "rmctl.controllers.definitions.runner.main"
@@ -24,7 +24,6 @@ INHERITED_VARIABLES = ("PATH", "HOME", "USER", "LOGNAME", "LANG", "TZ", "TMPDIR"
 GRACE_SECONDS = 2.0
 SEND_TIMEOUT_SECONDS = 30.0
 """A process that does not read its messages within this timeout is stopped."""
-TAIL_BYTES = 16 * 1024
 SQL_ERROR_TRAILERS = ("(Background on this error", "[SQL: ", "[parameters: ")
 """Prefixes of the lines that SQLAlchemy appends to an error. They do not describe its cause."""
 
@@ -65,12 +64,13 @@ class DefinitionOptions:
     """`plan` has the fields that are open to a viewer's plan, and is None if plans must not run the definition."""
 
     plan: frozenset[str] | None = None
-    opens_logs: bool = False
+    log_role: str = "admin"
 
     @classmethod
     def parse(cls, loaded: Document) -> DefinitionOptions:
         fields = loaded.get("plan")
-        return cls(frozenset(map(str, fields)) if isinstance(fields, list) else None, loaded.get("logs") == "operators")
+        log_role = "operator" if loaded.get("logs") == "operators" else "admin"
+        return cls(frozenset(map(str, fields)) if isinstance(fields, list) else None, log_role)
 
 
 class RunnerProcess(ChildProcess):
@@ -88,7 +88,7 @@ class RunnerProcess(ChildProcess):
         self.options = DefinitionOptions()
         self.interrupted = False
         self._limits = limits
-        self._tail = bytearray()
+        self.output = RunnerOutput()
         self._stop_lock = threading.Lock()
         self._guard_report: Document = {}
         self._mark = RunnerMark(pid_directory)
@@ -102,7 +102,7 @@ class RunnerProcess(ChildProcess):
                     list(map(str, arguments)),
                     memory_bytes=0,
                     environment={**limits.environment, "PYTHONHASHSEED": "0"},  # a replay must order sets the same way
-                    read_output=self._read_tail,
+                    read_output=self.output.read,
                     directory=path.parent,
                     pass_fds=(guard_end.fileno(),),
                 )
@@ -120,7 +120,10 @@ class RunnerProcess(ChildProcess):
     @property
     def tail(self) -> str:
         """The most recent output, with secrets masked."""
-        return self.channel.mask.text(bytes(self._tail).decode(errors="replace"))
+        return self.output.peek(self.channel.mask)
+
+    def take_output(self) -> str:
+        return self.output.take(self.channel.mask)
 
     def load(self) -> Document:
         """Wait for the file to load. Return a `loaded` message with its deadline, or `unusable` with the reason."""
@@ -209,9 +212,3 @@ class RunnerProcess(ChildProcess):
             line for line in self.tail.strip().splitlines() if line.strip() and not line.startswith(SQL_ERROR_TRAILERS)
         ]
         return f": {lines[-1][:200]}" if lines else ""
-
-    def _read_tail(self, output: IO[bytes]) -> None:
-        with output:
-            while chunk := os.read(output.fileno(), 65536):
-                self._tail += chunk
-                del self._tail[:-TAIL_BYTES]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import queue
 import signal
@@ -16,7 +17,7 @@ from types import FrameType
 from rmctl.controllers.definitions.files.loading import WORKFLOW_SUFFIX, InvalidDefinition, load, load_workflow
 from rmctl.controllers.definitions.ipc.channel import LOCATION_PREFIX, MAX_SERVER_LINE_BYTES, MessageChannel
 from rmctl.controllers.definitions.ipc.child import connect_to_parent
-from rmctl.controllers.definitions.ipc.errors import locate
+from rmctl.controllers.definitions.ipc.errors import failures, locate
 from rmctl.controllers.definitions.ipc.guard import is_alive
 from rmctl.controllers.definitions.runner.execution import describe_options, reconcile, resolve, schema
 from rmctl.controllers.definitions.sdk.context import Cancellation, Cancelled
@@ -52,6 +53,7 @@ class DefinitionRunner:
         except InvalidDefinition as error:
             self._send({"unusable": str(error)})
             return
+        _configure_logging(path.parent)
         options = describe_options(loaded) if isinstance(loaded, Definition) else {}
         self._send({"loaded": loaded.name, "deadline": loaded.deadline, **options})
         while True:
@@ -111,6 +113,16 @@ class DefinitionRunner:
             self._cancel_task()
         else:
             raise Cancelled("the reconcile was cancelled")
+
+
+def _configure_logging(directory: Path) -> None:
+    """Print tracebacks, the author's messages from INFO on, and those of libraries from WARNING on."""
+    failures.addHandler(logging.StreamHandler())
+    if logging.root.handlers:  # the file has configured it
+        return
+    handler = logging.StreamHandler()
+    handler.addFilter(lambda record: record.levelno >= logging.WARNING or Path(record.pathname).parent == directory)
+    logging.basicConfig(level=logging.INFO, format="%(levelname)s: %(message)s", handlers=[handler])
 
 
 def _is_still_running(thread: threading.Thread) -> bool:

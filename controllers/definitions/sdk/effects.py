@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine, Generator, Iterable
 from dataclasses import dataclass
 from typing import Any, Generic, Literal, TypeVar
 
-from rmctl.controllers.definitions.ipc.errors import describe, describe_with_location, locate
+from rmctl.controllers.definitions.ipc.errors import describe, describe_with_location, locate, log_failure
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.effect import Absent, Applied, Deferred, Rejected, Unknown
 
@@ -120,6 +120,7 @@ def _steps(
                 try:
                     applied = _parse_applied((yield apply))
                 except Exception as error:  # the change may or may not have been made
+                    log_failure(error)
                     applied = Unknown(describe(error))
                 response = yield {"effect": "answered", "key": key, **_to_json(applied)}
             case "over":

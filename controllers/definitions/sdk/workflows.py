@@ -16,7 +16,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from rmctl.controllers.definitions.ipc.errors import bounded, describe, describe_with_location
+from rmctl.controllers.definitions.ipc.errors import bounded, describe, describe_with_location, log_failure
 from rmctl.controllers.definitions.sdk import outcomes
 from rmctl.controllers.definitions.sdk.context import Cancellation, Cancelled, TimeSource
 from rmctl.controllers.definitions.sdk.effects import (
@@ -242,6 +242,7 @@ class StepExecutor:
                 yield attempt
             except Exception as error:
                 self.cancellation.check()  # an interrupted step must not be recorded as failed
+                log_failure(error)
                 attempt.outcome, end["error"] = outcomes.of_error(error), describe(error)
             if attempt.storage_error:  # recording a failure would let a retry or a fork repeat the step
                 why = (
@@ -352,6 +353,8 @@ def _execute(
     except MemoryError as error:
         return {"failed": describe_with_location(error), "spent": True}
     except BaseException as error:  # retrying in a new process would only raise it again
+        if ctx.executor.suspension is None:
+            log_failure(error)
         return {"failed": describe_with_location(error)}
     return {"result": result}
 

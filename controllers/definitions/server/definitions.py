@@ -15,6 +15,7 @@ from rmctl.controllers.definitions.files.discovery import SearchPath
 from rmctl.controllers.definitions.files.loading import InvalidDefinition, source
 from rmctl.controllers.definitions.files.misnamed import describe_misnamed_kinds
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed
+from rmctl.controllers.definitions.ipc.runner_process import DefinitionOptions, RunnerProcess
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.resources import registry
 from rmctl.resources.canonical_json import Document, fingerprint
@@ -101,6 +102,16 @@ class Definitions:
             return DefinitionFile(path, source(path).digest)
         except InvalidDefinition as error:
             raise Undefined(ref, str(error)) from error
+
+    def find_log_role(self, ref: Ref) -> str:
+        """Return the lowest role that may read a resource's output."""
+        try:
+            runner = self._pool.acquire(*self.find(ref))
+        except (Undefined, InvalidDefinition):
+            return DefinitionOptions().log_role
+        assert isinstance(runner, RunnerProcess)
+        self._pool.release(runner, {})
+        return runner.options.log_role
 
     def propose(self, ref: Ref, spec: Document) -> Document:
         """Return the initial status for a spec. Raises Unresolved, Undefined or Invalid."""

@@ -17,7 +17,7 @@ from rmctl.controllers.definitions.files.loading import InvalidDefinition
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed, MalformedMessage, SendTimeout
 from rmctl.controllers.definitions.ipc.leftovers import reap
 from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits, RunnerProcess
-from rmctl.controllers.definitions.workflows.store_engine import RunProcessDied, handle_step_request
+from rmctl.controllers.definitions.workflows.store_engine import LogOutput, RunProcessDied, handle_step_request
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.extras import install_hint
@@ -147,8 +147,15 @@ class DbosEngine:
     name = "dbos"
 
     def __init__(
-        self, store: Store, environment: Environment, file: Path, limits: RunnerLimits, pid_directory: Path
+        self,
+        store: Store,
+        environment: Environment,
+        file: Path,
+        limits: RunnerLimits,
+        pid_directory: Path,
+        log_output: LogOutput,
     ) -> None:
+        self._log_output = log_output
         self._store = store
         self._writer = RetryingWriter(store, environment)
         self._file = file
@@ -182,6 +189,9 @@ class DbosEngine:
         worker.post(self._message(run, path))
         superseded, failure = False, None
         while (frame := messages.get()) is not None and "over" not in frame:
+            if "output" in frame:
+                self._log_output(run, frame["output"])
+                continue
             try:
                 reply = self._writer.write(partial(_record, run=run, frame=frame))
             except Superseded:

@@ -296,7 +296,11 @@ class Execution:
         try:
             self._attach(runner)
             outcome = run_workflow(
-                runner, self.workflow_input["input"], lambda ask: self._handle_request(ask, record), self._clock
+                runner,
+                self.workflow_input["input"],
+                lambda ask: self._handle_request(ask, record),
+                self._clock,
+                self._log,
             )
         except MalformedMessage as error:
             pool.retire(runner, now=True)
@@ -314,6 +318,10 @@ class Execution:
                 self._runner = None
         pool.release(runner, outcome)
         return without(outcome, "spent", "busy")
+
+    def _log(self, output: str) -> None:
+        if output:
+            self._send({"run": self.id, "output": output})
 
     def _attach(self, runner: RunnerProcess) -> None:
         with self._lock:

@@ -20,6 +20,8 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
 from rmctl.store.store import Store
 
+LogOutput = Callable[[RunRecord, str], None]
+
 
 class RunProcessDied(Exception):
     """A run's process died. Its recorded steps are preserved."""
@@ -53,7 +55,10 @@ class StoreEngine:
 
     name = "store"
 
-    def __init__(self, store: Store, environment: Environment, pool: RunnerPool, jobs: JobSubmitter) -> None:
+    def __init__(
+        self, store: Store, environment: Environment, pool: RunnerPool, jobs: JobSubmitter, log: LogOutput
+    ) -> None:
+        self._log = log
         self._jobs = jobs
         self._writer = RetryingWriter(store, environment)
         self._clock = environment.monotonic
@@ -67,10 +72,9 @@ class StoreEngine:
         runner = self._pool.acquire(path, source(path).digest)
         assert isinstance(runner, RunnerProcess)
         self._running[run.run_id] = runner
+        handle = partial(serve_request, self._writer, self._jobs, run)
         try:
-            outcome = run_workflow(
-                runner, run.input, partial(serve_request, self._writer, self._jobs, run), self._clock
-            )
+            outcome = run_workflow(runner, run.input, handle, self._clock, partial(self._log, run))
         except MalformedMessage as error:
             self._pool.retire(runner, now=True)
             return {"failed": f"the workflow sent {error}"}
@@ -152,19 +156,32 @@ class WorkflowRunner(Protocol):
     def deadline(self) -> float: ...
     @property
     def channel(self) -> MessageChannel: ...
+    @property
+    def tail(self) -> str: ...
+    def take_output(self) -> str: ...
 
 
 def run_workflow(
-    runner: WorkflowRunner, run_input: Document, handle: Callable[[Document], Document], clock: Callable[[], float]
+    runner: WorkflowRunner,
+    run_input: Document,
+    handle: Callable[[Document], Document],
+    clock: Callable[[], float],
+    log: Callable[[str], None],
 ) -> Document:
     """Run a workflow, serving its requests until it sends `result`, `failed` or `waits`.
 
-    If the outcome includes `spent`, the runner cannot be reused. Raises ConnectionClosed.
+    If the outcome includes `spent`, the runner cannot be reused. `log` gets the output at each step.
+    Raises ConnectionClosed.
     """
     deadline = clock() + runner.deadline
     runner.channel.send({"do": "workflow", "input": run_input, "history": handle({"step": "history"})})
     while True:
-        frame = runner.channel.receive(max(deadline - clock(), 0.0))
+        try:
+            frame = runner.channel.receive(max(deadline - clock(), 0.0))
+        except ConnectionClosed:
+            log(runner.tail)  # the caller still needs its last line
+            raise
+        log(runner.take_output())
         if frame is None:
             return {"failed": f"timed out after {runner.deadline:g} s", "spent": True}
         if "cancelled" in frame:
