@@ -68,6 +68,9 @@ def setup(
         typer.Option(metavar="HOST", help="drain, delete and uninstall this node of the current context"),
     ] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="only check the hosts and print the plan")] = False,
+    plan: Annotated[
+        bool, typer.Option("--plan", help="like --dry-run, but also run --definitions to plan their children")
+    ] = False,
     yes: Annotated[bool, typer.Option("--yes", help="do not ask for confirmation")] = False,
 ) -> int:
     """Install this version on hosts over SSH, or upgrade them to it. Repeat it to add a node or to resume.
@@ -85,6 +88,8 @@ def setup(
         return 0
     if server is None:
         raise UsageError("missing argument SERVER", hint="rmctl setup --help")
+    if plan and definitions is None:
+        raise UsageError("--plan requires --definitions DIR", hint="to see the other changes, use --dry-run")
     if password_file and restore is None:
         raise UsageError("--password-file applies only to --restore")
     if pool and (problem := label_problem(pool)):
@@ -117,13 +122,15 @@ def setup(
         members=members,
         wheel=rebuild_wheel(distribution(DISTRIBUTION)),
     )
-    _install(request, targets, wheels, dry_run=dry_run, yes=yes)
-    return 0
+    return _install(request, targets, wheels, dry_run=dry_run, plans_definitions=plan, yes=yes)
 
 
-def _install(request: SetupRequest, targets: list[str], wheels: Path | None, *, dry_run: bool, yes: bool) -> None:
+def _install(
+    request: SetupRequest, targets: list[str], wheels: Path | None, *, dry_run: bool, plans_definitions: bool, yes: bool
+) -> int:
     from rmctl.cli.setup.connection import resolve_host_name
     from rmctl.cli.setup.context import ensure_context
+    from rmctl.cli.setup.definitions_plan import print_definitions_plan
     from rmctl.cli.setup.fitness import list_warnings
     from rmctl.cli.setup.restoring import print_audit
     from rmctl.cli.setup.steps import carry_out
@@ -139,8 +146,10 @@ def _install(request: SetupRequest, targets: list[str], wheels: Path | None, *, 
         for host in plan.hosts:
             for warning in list_warnings(request, host):
                 warn(safe(warning))
+        if plans_definitions:
+            return print_definitions_plan(plan, connections[targets[0]])
         if dry_run:
-            return
+            return 0
         out()
         if not yes and plan.has_changes:
             _confirm()
@@ -150,6 +159,7 @@ def _install(request: SetupRequest, targets: list[str], wheels: Path | None, *, 
             print_audit(plan, connections[targets[0]])
         if name:
             _print_next_steps(plan, name)
+    return 0
 
 
 def _check_removal(context: typer.Context, hosts: list[str]) -> None:

@@ -9,9 +9,21 @@ import shutil
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
 
 from rmctl.cli.setup.host.env_files import parse_env
-from rmctl.cli.setup.host.system import ensure_file, ensure_link, env_file, read, run, run_step, unit_properties
+from rmctl.cli.setup.host.server_api import open_response
+from rmctl.cli.setup.host.system import (
+    StepFailed,
+    ensure_file,
+    ensure_link,
+    env_file,
+    read,
+    run,
+    run_step,
+    unit_properties,
+)
 from rmctl.resources.installation import (
     ADD_SERVER_USER,
     CONFIGURATION,
@@ -69,6 +81,18 @@ def _run_preflight(
         program = (f"{release}/bin/python", "-I", "-m", "rmctl.cli.setup.preflight")
         problems: list[str] = json.loads(run(*sandbox, *program, stdin=json.dumps(arguments)).splitlines()[-1])
         return problems
+
+
+def plan_definitions(data: str, definitions: dict[str, str]) -> dict[str, Any]:
+    """Return the running server's plan for definitions that are not installed, with its `warnings`."""
+    with tempfile.TemporaryDirectory(dir="/run") as scratch:  # the server has a /tmp of its own
+        staged = Path(scratch, "definitions")
+        _store_definitions(staged, definitions)
+        with open_response(data, f"plan?{urlencode({'definitions': staged})}", post=True) as response:
+            document: dict[str, Any] = json.loads(response.read().decode().replace(f"{staged}/", ""))
+            if response.status >= 400:
+                raise StepFailed(f"with the new definitions, {document.get('message')}")
+            return document
 
 
 def replace_files(files: Mapping[str, str | None], root: str = "") -> dict[str, str | None]:

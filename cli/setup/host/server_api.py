@@ -170,12 +170,14 @@ def request(data: str, path: str, body: dict[str, Any] | None = None) -> dict[st
 
 
 @contextmanager
-def open_response(data: str, path: str, body: dict[str, Any] | None = None) -> Iterator[HTTPResponse]:
-    """Send a GET, or a POST with `body`, to the server whose data directory is `data`."""
+def open_response(
+    data: str, path: str, body: dict[str, Any] | None = None, *, post: bool = False
+) -> Iterator[HTTPResponse]:
+    """Send a GET, or a POST with `body` or `post`, to the server whose data directory is `data`."""
     with closing(HTTPConnection("localhost")) as connection:
         connection.sock = socket.socket(socket.AF_UNIX)
         connection.sock.settimeout(REQUEST_TIMEOUT_SECONDS)
         connection.sock.connect(f"{data}/rmctl.sock")
-        method, text = ("GET", None) if body is None else ("POST", json.dumps(body))
+        method, text = ("POST" if post else "GET", None) if body is None else ("POST", json.dumps(body))
         connection.request(method, f"/apis/rmctl/v1/{path}", text, {"Content-Type": "application/json"})
         yield connection.getresponse()

@@ -35,6 +35,16 @@ AWS = (
 KEYS = "[rmctl]\naws_access_key_id = id\naws_secret_access_key = swordfish\n"
 JOB = "pgrep -f '^sleep infinity'"
 NOTE = "rmctl init resource-manager note && sed -i 's|path: .*|path: /var/lib/rmctl/one.txt|' note.yaml"
+TEAM = """
+from rmctl import Spec, resource_manager
+
+@resource_manager("team", spec=Spec, plan=True)
+def reconcile(ctx, team):
+    for name in ("kept", "old"):
+        ctx.own("bundle", name, {"jobs": [{"jobName": "web", "command": ["sleep", "infinity"], "env": {"V": "1"}}]})
+    ctx.prune("bundle")
+    return ctx.settled()
+"""
 
 
 @pytest.fixture
@@ -67,6 +77,33 @@ def test_bad_settings_and_definitions_change_nothing(site: Site) -> None:
     laptop.ok("ops", "rm -r .rm/*/*")
     assert "lacks the kind note" in set_up(site, "a --definitions .rm --yes", code=3).err
     assert snapshot(site) == before
+
+
+@pytest.mark.night
+def test_new_definitions_can_be_planned_and_a_dry_run_loads_none(site: Site) -> None:
+    laptop, file = site["laptop"], ".rm/resource-managers/team.resource_manager.py"
+    laptop.ok("ops", "mkdir -p .rm/resource-managers")
+    laptop.write("ops", file, TEAM)
+    assert "needs a running server" in set_up(site, "a --definitions .rm --plan", code=1).err
+    set_up(site, "a --definitions .rm --yes")
+    laptop.write("ops", "team.yaml", "{apiVersion: rmctl/v1, kind: team, metadata: {name: t}, spec: {}}")
+    laptop.ok("ops", "rmctl apply -f team.yaml --wait")
+    before, jobs = snapshot(site), job_processes(site)
+    assert "The definitions are unchanged." in set_up(site, "a --definitions .rm --plan").out
+
+    laptop.write("ops", file, TEAM.replace('"old"', '"new"').replace('"1"', '"2"'))
+    planned = set_up(site, "a --definitions .rm --plan").out
+    assert "bundle/kept would change (child of team/t)\nrestarts: kept/primary/web\n" in planned
+    assert "bundle/new would be created (child of team/t)\n" in planned
+    assert "bundle/old would be pruned\nstops: old/primary/web\n" in planned
+    laptop.write("ops", file, TEAM.replace(", plan=True", ""))
+    assert "does not preview any children of team/t" in set_up(site, "a --definitions .rm --plan").err
+    laptop.write("ops", file, "import absent")
+    failed = set_up(site, "a --definitions .rm --plan", code=1).err
+    assert "team/t would fail: resource-managers/team.resource_manager.py: line 1" in failed
+    assert "absent" not in set_up(site, "a --definitions .rm --dry-run").err
+    assert "--plan requires --definitions" in set_up(site, "a --plan", code=2).err
+    assert (snapshot(site), job_processes(site)) == (before, jobs)
 
 
 @pytest.mark.night
