@@ -77,6 +77,7 @@ print("no newline \\0\\x1b[2J", end="")
         ("crashes", "print('last words'); os._exit(1)", ["last words"]),
     ],
 )  # fmt: skip
+@pytest.mark.night
 def test_a_failure_keeps_its_output_and_a_repeat_is_counted(site, name, code, expected):
     site.apply("talker", name, code=code)
     text = until(lambda: site.rmctl("logs", f"talker/{name}"), lambda text: "times" in text)
@@ -94,6 +95,7 @@ print("  " + ctx.secret("pem", "key").replace("\\n", "\\n  ").strip())
     assert talk(site, "secretive", code) == "*** ***\n  ***\n  ***\n"
 
 
+@pytest.mark.night
 def test_output_is_bounded_and_a_plan_adds_none(site):
     for number in range(6):
         site.apply("talker", "flood", "--wait", code=f"for line in range(50_000): print({number}, line)")
@@ -121,6 +123,7 @@ def test_a_workflow_run_logs_to_its_resource(site):
     assert lines[-1] == "[chatty] ValueError: the end"
 
 
+@pytest.mark.night
 def test_following_prints_new_output_until_the_resource_is_deleted(site):
     talk(site, "followed", "print('one')")
     follower = site.fleets[0].background("logs", "talker/followed", "-f")
@@ -152,6 +155,7 @@ def test_only_admins_read_the_output_unless_the_kind_opens_it(site):
     assert read("operator") == (3, "")
 
 
+@pytest.mark.night
 def test_mistakes_are_explained_and_a_bundle_with_the_name_of_the_kind_wins(site):
     talk(site, "shadowed", "print('hidden')")
     fleet = site.fleets[0]

@@ -31,6 +31,7 @@ def reconcile(ctx, mirror):
     for ref, spec in json.loads(Path(mirror.spec.url, mirror.spec.ref).read_text()).items():
         ctx.own(*ref.split("/"), spec)
     ctx.prune("bundle")
+    ctx.prune("mirror")
     return ctx.settled()
 """
 PROBE = """
@@ -60,6 +61,7 @@ def site(request):
         (site.shared / "resource-managers" / "mirror.resource_manager.py").write_text(MIRROR)
         site.define("probe", PROBE.replace("DEADLINE", "60"))
         site.define("hasty", PROBE.replace("DEADLINE", "1").replace('"probe", spec', '"hasty", spec'))
+        site.define("loose", MIRROR.replace('"mirror", spec', '"loose", independent_children=True, spec'))
         site.write("noop", "    return 7")
         site.fleets[0].agent("one", "--engine=none", "--no-gpus")
         yield site
@@ -236,6 +238,7 @@ def test_the_plan_of_a_pull_request_does_not_retry_an_undone_child(site, tmp_pat
     assert outcomes(full) == ["mirror/undone configured", "bundle/undone configured"]
 
 
+@pytest.mark.night
 def test_the_plan_of_a_paused_owner_shows_what_resuming_would_do(site, viewer, tmp_path):
     site.apply("mirror", "paused", "--wait", url=repository(tmp_path, main={"bundle/paused": bundle()}))
     site.rmctl("pause", "mirror/paused")
@@ -248,6 +251,45 @@ def test_the_plan_of_a_paused_owner_shows_what_resuming_would_do(site, viewer, t
     assert "job/paused/primary/web  → one  restarts" in result.out
     assert "what resuming mirror/paused would do, but not the downtime" in result.err
     assert "rmctl/paused" in call(site, "namespaces/default/mirrors/paused").text
+
+
+@pytest.mark.night
+def test_a_pause_that_covers_only_the_owner_hides_no_downtime_and_resumes_no_parent(site, tmp_path):
+    inner = repository(tmp_path / "inner", main={"bundle/loose": bundle()}, pull={})
+    site.apply("loose", "parent", "--wait", url=repository(tmp_path, main={"loose/child": {"url": inner}}))
+    site.rmctl("pause", "loose/parent")
+    assert "resuming" not in site.fleets[0].rmctl("plan", "loose/child", "--set", "ref=pull").err
+    site.rmctl("pause", "loose/child")
+    repository(tmp_path / "inner", main={"bundle/loose": bundle("2")})
+
+    result = site.fleets[0].rmctl("plan", "loose/child")
+
+    assert "downtime: loose/web" in result.out
+    assert "the plan shows what resuming loose/child would do\n" in result.err
+
+
+@pytest.mark.night
+def test_a_pull_request_that_removes_another_owner_in_the_same_plan_prunes_it(site, viewer, tmp_path):
+    inner = repository(tmp_path / "inner", main={}, pull={"template/never": {}})
+    outer = repository(tmp_path, main={"mirror/removed": {"url": inner}}, pull={})
+    create(site, manifest("mirror", "remover", url=outer), "mirrors/removed")
+    documents = [manifest("mirror", name, ref="pull") for name in ("removed", "remover")]
+    response = plan(site, *documents, token=viewer, fieldManager="ci", force=True)
+    assert outcomes(response)[2:] == ["mirror/removed pruned"]
+
+
+@pytest.mark.parametrize(
+    ("words", "text"),
+    [
+        ("mirror/absent --set ref=a", 'mirror "absent" not found'),
+        ("mirror/m --set ref", '--set: expected FIELD=TEXT, such as ref=main, got "ref"'),
+        ("--set ref=a", "--set requires KIND/NAME"),
+        ("mirror/m --lose node/one", "mirror/m cannot be combined with --lose"),
+    ],
+)
+@pytest.mark.night
+def test_mistakes_in_the_short_form_are_explained(site, words, text):
+    assert text in site.fleets[0].rmctl("plan", *words.split()).err
 
 
 def test_a_plan_ends_before_a_new_effect_or_run_and_passes_recorded_ones(site, tmp_path):
@@ -300,6 +342,7 @@ ctx.own("probe", "inner", {{"code": {inner!r}}})
     assert "ValueError: ***" in failed.json()["message"]
 
 
+@pytest.mark.night
 def test_a_bundle_that_is_written_twice_is_listed_once(site):
     response = plan(
         site,
@@ -325,6 +368,7 @@ def test_a_bundle_that_is_written_twice_is_listed_once(site):
         ("hasty", "time.sleep(600)", 7, "the reconcile of hasty/bad ran out of time"),
     ],
 )
+@pytest.mark.night
 def test_a_reconcile_that_does_not_succeed_fails_the_plan(site, kind, code, exit_code, text):
     result = run(site, "plan", manifest(kind, "bad", code=code))
     assert result.code == exit_code, result
@@ -336,6 +380,7 @@ def test_a_kind_that_has_not_opted_in_is_not_run(site, tmp_path):
     assert "does not preview any children of task/noop: its definition does not set plan" in warnings(response)
 
 
+@pytest.mark.night
 def test_new_definitions_are_planned_for_the_stored_resources(site, viewer, tmp_path):
     url = repository(tmp_path / "repository", main={"template/redefined": {}})
     create(site, manifest("mirror", "redefined", url=url), "templates/redefined")

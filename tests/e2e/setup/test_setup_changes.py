@@ -88,7 +88,7 @@ def test_new_definitions_can_be_planned_and_a_dry_run_loads_none(site: Site) -> 
     set_up(site, "a --definitions .rm --yes")
     laptop.write("ops", "team.yaml", "{apiVersion: rmctl/v1, kind: team, metadata: {name: t}, spec: {}}")
     laptop.ok("ops", "rmctl apply -f team.yaml --wait")
-    before, jobs = snapshot(site), job_processes(site)
+    before, jobs = snapshot(site), site["a"].ok("root", JOB)
     assert "The definitions are unchanged." in set_up(site, "a --definitions .rm --plan").out
 
     laptop.write("ops", file, TEAM.replace('"old"', '"new"').replace('"1"', '"2"'))
@@ -103,7 +103,7 @@ def test_new_definitions_can_be_planned_and_a_dry_run_loads_none(site: Site) -> 
     assert "team/t would fail: resource-managers/team.resource_manager.py: line 1" in failed
     assert "absent" not in set_up(site, "a --definitions .rm --dry-run").err
     assert "--plan requires --definitions" in set_up(site, "a --plan", code=2).err
-    assert (snapshot(site), job_processes(site)) == (before, jobs)
+    assert (snapshot(site), site["a"].ok("root", JOB)) == (before, jobs)
 
 
 @pytest.mark.night
