@@ -169,7 +169,9 @@ def record(tx: Tx, owner: ManagedResource[Any, Any], effect: Effect) -> EffectRe
 def find_matching(tx: Tx, uid: str, effect: Effect) -> EffectRecord | None:
     """Return the record with the effect's key. Raises EffectMismatch if it has a different request."""
     existing = find(tx, uid, effect.key)
-    if existing is not None and (existing.kind != effect.kind or existing.fingerprint != effect.fingerprint):
+    if existing is None:
+        return None
+    if existing.kind != effect.kind or existing.fingerprint != effect.fingerprint:
         stored, requested = (
             {"kind": source.kind, "target": source.target, "request": source.request} for source in (existing, effect)
         )

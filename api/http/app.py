@@ -36,7 +36,6 @@ from rmctl.api.http.operations.job_control import JobControlRoutes
 from rmctl.api.http.operations.job_logs import LogRoutes
 from rmctl.api.http.operations.join_tokens import JoinTokenRoutes
 from rmctl.api.http.operations.members import MemberRoutes
-from rmctl.api.http.operations.plan import PlanRoutes
 from rmctl.api.http.operations.promotion import PromotionRoutes
 from rmctl.api.http.operations.pulls import PullRoutes
 from rmctl.api.http.operations.reconcile import ReconcileRoutes
@@ -57,6 +56,7 @@ from rmctl.api.http.operations.workflow_runs import WorkflowRunRoutes
 from rmctl.api.http.operations.workload import WorkloadRoutes
 from rmctl.api.http.pages.routes import Pages, error_page
 from rmctl.api.http.pages.session import is_page
+from rmctl.api.http.plan import PlanRoutes
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.resources.batch_delete import BatchDeleteRoutes
 from rmctl.api.http.resources.endpoints import ResourceRoutes

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch
 from rmctl.cli.client.kinds import BUNDLE, KINDS
+from rmctl.cli.client.outages import retry
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, target_named
 from rmctl.cli.commands.route_logs import exists
@@ -44,7 +45,7 @@ def find_custom_resource(session: Session, word: str) -> Target | None:
 def print_output(session: Session, target: Target, request: OutputRequest) -> int:
     path = f"{paths.item(target, session.project)}/output"
     try:
-        response = session.client.get(path, dict(request.query))
+        response = session.client.get(path, request.query)
     except ApiStatusError as error:
         if error.code != HTTPStatus.NOT_FOUND:
             raise
@@ -68,7 +69,7 @@ def _follow(session: Session, path: str, response: Document, request: OutputRequ
         last = max([last, *(each["number"] for each in response["items"])])
         time.sleep(POLL_SECONDS)
         try:
-            response = session.client.get(path, dict(request.query))
+            response = retry(session, lambda: session.client.get(path, request.query))
         except ApiStatusError as error:
             if error.code != HTTPStatus.NOT_FOUND:
                 raise

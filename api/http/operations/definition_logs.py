@@ -38,7 +38,9 @@ class DefinitionLogRoutes(RouteGroup):
         uid, entries = await self._threads.read(read)
         if caller.role != "admin" or caller.is_limited:  # a shared definition may print things about other projects
             if await asyncio.to_thread(self._services.find_log_role, ref) == "admin":
-                rule = 'this requires an admin of the fleet, unless its definition has logs="operators" and can be loaded'
+                rule = (
+                    'this requires an admin of the fleet, unless its definition has logs="operators" and can be loaded'
+                )
                 raise Denied(f'{caller.role} "{caller.name}" may not read the output of {ref}: {rule}')
             entries = [entry for entry in entries if entry.role != "admin"]
         items = [{**each._asdict(), "at": rfc3339_milliseconds(each.at)} for each in entries if each.at >= since]

@@ -127,6 +127,7 @@ def test_a_workflow_run_logs_to_its_resource(site):
 def test_following_prints_new_output_until_the_resource_is_deleted(site):
     talk(site, "followed", "print('one')")
     follower = site.fleets[0].background("logs", "talker/followed", "-f")
+    site.restart()
     talk(site, "followed", "print('two')")
     assert follower.stdout.readline() == "two\n"
     site.rmctl("delete", "talker/followed")

@@ -39,7 +39,7 @@ def test_only_a_caller_who_may_apply_the_pool_causes_a_lookup() -> None:
 
 
 def test_a_plan_does_not_wait_for_a_provider_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rmctl.api.http.operations.plan.CATALOG_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr("rmctl.api.http.plan.CATALOG_TIMEOUT_SECONDS", 0.01)
     released = threading.Event()
     try:
         with serving(preview_catalogs=lambda _pool: released.wait() and {}, tokens=TOKENS) as served:
