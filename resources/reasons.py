@@ -250,12 +250,13 @@ CustomReason = (
     Annotated[Literal["Starting", "Stopping", "Scheduled", "RollingOut", "Booting"], CHANGING]
     | Annotated[Literal["Busy", "Active", "Reloading", "Replacing"], CHANGING]
 )
-# The reasons of the shipped `pull-request` kind that are no problem.
+# The reasons of the shipped kinds that are no problem.
 PullRequestReason = (
     Annotated[Literal["Rerunning", "Repairing", "Updating", "Merging"], CHANGING]
     | Annotated[Literal["AwaitingChecks", "AwaitingApproval", "ChangesRequested", "Queued", "Held"], WAITING]
     | Annotated[Literal["Cancelled"], ENDED]
 )
+GitSyncReason = Annotated[Literal["Syncing"], CHANGING]
 # What the server reports for a custom resource that owns others.
 OwnerReason = (
     Annotated[Literal["ChildrenReady"], HEALTHY]
@@ -372,7 +373,10 @@ _MEANINGS = {kind: _COMMON | _index(declaration) for kind, declaration in DECLAR
 _MEANINGS |= {owner: _JOB | _MEANINGS[owner] for owner in ("bundle", "node-service")}
 _CUSTOM = _COMMON | _index(CustomReason) | _index(OwnerReason)
 OWNER_REASONS = frozenset(_index(OwnerReason))
-_WITH_SHIPPED = _MEANINGS | {"pull-request": _CUSTOM | _index(PullRequestReason)}
+_WITH_SHIPPED = _MEANINGS | {
+    "pull-request": _CUSTOM | _index(PullRequestReason),
+    "git-sync": _CUSTOM | _index(GitSyncReason),
+}
 _POSITIONS = {name: position for position, name in enumerate(_JOB)}
 _MOST_SEVERE_FIRST: tuple[Nature, ...] = ("needsOperator", "blocked", "waiting", "changing", "ended", "healthy")
 

@@ -27,6 +27,7 @@ from rmctl.resources.records.messages import abridged
 from rmctl.resources.version import is_older
 
 REFERENCE = "docs/reference/installation.md"
+GIT_SYNC = "git-sync"
 MIN_SYSTEMD_VERSION = 246
 """The first with the units' `%l`."""
 OLDEST_ADOPTED_VERSION = "0.3.0"
@@ -230,13 +231,21 @@ def _dropped_listeners(plan: SetupPlan, fleet: FleetFacts) -> Iterator[str]:
 
 
 def list_kinds_in_use(plan: SetupPlan, stored_kinds: Sequence[str]) -> Iterator[str]:
-    """Report each kind that has resources, and whose definition would be removed."""
-    if plan.new_definitions is None:
-        return
-    for kind in sorted(_defined_kinds(plan.stored.definitions) - _defined_kinds(plan.new_definitions)):
-        if kind in stored_kinds:
+    """Report each kind that has resources, and whose definition would be removed.
+
+    A running server can plan what the shipped `git-sync` would do instead, which is checked just before the switch.
+    """
+    for kind in list_removed_kinds(plan, stored_kinds):
+        if kind != GIT_SYNC or plan.fleet is None:
             remedy = f"add its file, or first delete what {quoted('get', kind, '-A')} lists"
             yield f"--definitions lacks the kind {kind}, which still has resources; {remedy}"
+
+
+def list_removed_kinds(plan: SetupPlan, stored_kinds: Sequence[str]) -> list[str]:
+    if plan.new_definitions is None:
+        return []
+    removed = _defined_kinds(plan.stored.definitions) - _defined_kinds(plan.new_definitions)
+    return sorted(removed.intersection(stored_kinds))
 
 
 def _defined_kinds(files: Iterable[str]) -> set[str]:

@@ -15,11 +15,13 @@ from pathlib import Path
 from rmctl.cli.errors import CliError
 from rmctl.cli.output.terminal import out, out_lines, safe, warn
 from rmctl.cli.setup.checks import (
+    GIT_SYNC,
     NOT_RESTORED,
     SetupRefused,
     describe_busy_node,
     find_outage_problem,
     list_kinds_in_use,
+    list_removed_kinds,
 )
 from rmctl.cli.setup.connection import Connection, HostError
 from rmctl.cli.setup.fitness import list_warnings
@@ -36,6 +38,7 @@ from rmctl.cli.setup.host import (
 from rmctl.cli.setup.lost_roles import describe_losses
 from rmctl.cli.setup.plan import EDGE_LABEL, RESTART_TIMEOUT_SECONDS, HostPlan, SetupPlan
 from rmctl.cli.setup.restoring import unpack_backup
+from rmctl.cli.setup.shipped_sync import check_shipped_sync
 from rmctl.cli.setup.summary import describe_configuration
 from rmctl.cli.setup.survey import survey, wait_for_agents
 from rmctl.cli.setup.wheels import is_compatible
@@ -170,7 +173,10 @@ class Installer:
         with self._step(host, "switching the definitions") as connection:
             if self.plan.fleet:  # a resource may have been created since the plan
                 stored = connection.call(offline_facts.read_database, self.plan.server_data)
-                if problems := list(list_kinds_in_use(self.plan, stored.kinds)):
+                problems = list(list_kinds_in_use(self.plan, stored.kinds))
+                if not problems and GIT_SYNC in list_removed_kinds(self.plan, stored.kinds):
+                    problems = check_shipped_sync(self.plan, connection)
+                if problems:
                     raise SetupRefused(problems, hint="the definitions are unchanged")
             connection.call(configuration.switch_definitions, self.plan.new_definitions)
         self._report(host, "definitions in use")

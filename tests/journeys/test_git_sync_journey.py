@@ -345,8 +345,7 @@ def a_viewer_plans_pull_requests(team: Team) -> None:
         listed = (each for kind in ("bundles", "git-sync") for each in team.get(kind)["items"])
         return [(each["metadata"]["name"], each["metadata"]["generation"]) for each in listed]
 
-    token = team.run("rmctl config token ci --role viewer").out.strip()
-    team.run("cat >viewer.txt", token)
+    team.run("rmctl config token ci --role viewer >viewer.txt")
     viewer = "RMCTL_TOKEN=$(cat viewer.txt) rmctl"
     team.run(f"{viewer} restart bundle/shop", code=3)
     before = stored()
@@ -368,6 +367,28 @@ def a_viewer_plans_pull_requests(team: Team) -> None:
     assert stored() == before
 
 
+def a_copy_of_the_released_example_gives_way(team: Team) -> None:
+    """The example has no secret, and unlike `apply`, also reads hidden directories."""
+    team.run("rmctl delete git-sync/prod git-sync/other --cascade=orphan; rmctl delete git-sync/team")
+    team.gitea.call(OWNER, "PATCH", REPOSITORY, private=False)
+    team.run(f"cat >{DEFINITIONS}/git-sync.resource_manager.py", RELEASED_EXAMPLE.read_text())
+    team.run("rmctl setup root@a --definitions .rm")
+    hidden = {"old/.hidden/archive.json": bundle("archive")}
+    team.push({"old/legacy.json": bundle("legacy"), **hidden})
+    team.apply(manifest("git-sync", "old", url=team.url, branch="main", directory="old"))
+    before = team.pids("legacy") + team.pids("archive")
+
+    team.run(f"rm {DEFINITIONS}/git-sync.resource_manager.py")
+    assert "would prune bundle/archive" in team.run("rmctl setup root@a --definitions .rm", code=3).err
+    team.is_forge_up = False
+    assert "cannot fetch" in team.run("rmctl setup root@a --definitions .rm", code=3).err
+    team.is_forge_up = True
+    commit = team.push({**dict.fromkeys(hidden), "old/archive.json": bundle("archive")})
+    team.run("rmctl setup root@a --definitions .rm")
+    team.await_commit(commit, sync="old")
+    assert team.pids("legacy") + team.pids("archive") == before
+
+
 CASES = (
     an_outage_or_an_empty_directory_prunes_nothing,
     a_fix_follows_a_commit_that_never_gets_ready,
@@ -382,4 +403,5 @@ CASES = (
     a_tag_is_annotated_moved_and_named_like_a_branch,
     a_webhook_arrives_during_a_fetch,
     a_viewer_plans_pull_requests,
+    a_copy_of_the_released_example_gives_way,
 )
