@@ -19,11 +19,12 @@ OVERRIDE_MANAGER = "rmctl-plan"
 """A plan stores nothing, so this field manager never owns a field, and omitting one does not remove it."""
 
 
-def reject_file(word: str | None) -> str | None:
+def reject_files(words: list[str] | None) -> list[str] | None:
     """A file without -f gets the same hint as with the other commands that read manifests."""
-    if word is not None and (not re.fullmatch(r"\w[\w-]*/.+", word) or word.endswith((".yaml", ".yml", ".json"))):
-        raise typer.BadParameter(f"unexpected extra argument ({word})")
-    return word
+    for word in words or ():
+        if not re.fullmatch(r"\w[\w-]*/.+", word) or word.endswith((".yaml", ".yml", ".json")):
+            raise typer.BadParameter(f"unexpected extra argument ({word})")
+    return words
 
 
 def build_override(session: Session, word: str, assignments: Sequence[str]) -> Document:

@@ -81,8 +81,8 @@ class History:
 
     def deployable(self):
         """A new bundle waits while one with the same job names does, because it may be the same one renamed."""
-        held = {app.job for app in self.waiting.values()}
-        return {name: app for name, app in self.apps.items() if app.job not in held}
+        held = {(app.sync, app.job) for app in self.waiting.values()}
+        return {name: app for name, app in self.apps.items() if (app.sync, app.job) not in held}
 
     def files(self, apps):
         return {f"{app.sync}/{name}.json": app.manifest(name) for name, app in apps.items()}
@@ -124,7 +124,7 @@ class History:
     def plan(self, number):
         names = [f"git-sync/{sync}" for sync in SYNCS]
         result = json.loads(self.rmctl("plan", *names, "--set", f"ref=refs/pull/{number}/head", "-o", "json"))
-        print(json.dumps(result)[:3000])
+        print(json.dumps(result["items"]), result.get("pruned"), result.get("warnings"))
         bundles = [item for item in (*result["items"], *result.get("pruned", ())) if item["kind"] == "bundle"]
         return {
             "created": {item["name"] for item in bundles if item["outcome"] == "created"},
