@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import typer
 
 from rmctl.cli.client.fetching import fetch
+from rmctl.cli.client.kinds import KINDS
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import named_targets
 from rmctl.cli.errors import UsageError
@@ -35,5 +36,7 @@ def build_override(session: Session, word: str, assignments: Sequence[str]) -> D
             raise UsageError(f'--set: expected FIELD=TEXT, such as ref=main, got "{assignment}"')
         spec[name.removeprefix("spec.")] = text
     (target,) = named_targets([word], session.kind)
+    if target.kind in KINDS:  # a directory such as deploy/prod reads as a job
+        raise UsageError(f'"{word}" is not a custom resource', hint="files and directories follow -f")
     stored = editable(fetch(session, target))
     return {**stored, "metadata": without(stored["metadata"], "labels", "annotations"), "spec": spec}

@@ -45,7 +45,12 @@ def define(site, kind, options=""):
 
 def talk(site, name, code, kind="talker"):
     site.apply(kind, name, "--wait", code=code)
-    return site.rmctl("logs", f"{kind}/{name}")
+    return without_repeats(site.rmctl("logs", f"{kind}/{name}"))
+
+
+def without_repeats(text):
+    """A new definition file or a restart of the server also causes a reconcile."""
+    return re.sub(r"(?m)^.*\[rmctl: printed \d+ times in a row]\n", "", text)
 
 
 def test_prints_logging_and_subprocesses_are_shown_for_their_own_resource(site):
@@ -64,7 +69,8 @@ print("no newline \\0\\x1b[2J", end="")
     assert "\x1b" not in lines[5]
     assert talk(site, "second", "print('other')") == "other\n"
     assert site.rmctl("logs", "talkers/first", "--tail", "2").splitlines() == lines[-2:]
-    assert re.fullmatch(r"20\S+Z other\n", site.rmctl("logs", "talker/second", "--timestamps", "--since", "1h"))
+    timed = site.rmctl("logs", "talker/second", "--timestamps", "--since", "1h")
+    assert re.fullmatch(r"20\S+Z other\n", without_repeats(timed))
     assert site.rmctl("logs", "talker/second", "--since", "2999-01-01T00:00:00Z") == ""
     assert site.rmctl("logs", "talker/second", "--until", "1h") == ""
 
@@ -81,6 +87,8 @@ print("no newline \\0\\x1b[2J", end="")
 def test_a_failure_keeps_its_output_and_a_repeat_is_counted(site, name, code, expected):
     site.apply("talker", name, code=code)
     text = until(lambda: site.rmctl("logs", f"talker/{name}"), lambda text: "times" in text)
+    why = until(lambda: site.rmctl("why", f"talker/{name}"), lambda why: "failed to reconcile" in why)
+    assert why.endswith(f"Next: rmctl logs talker/{name}\n")
     site.rmctl("delete", f"talker/{name}")
     assert [text.count(each) for each in expected] == [1] * len(expected), text
     assert talk(site, name, "pass") == ""
@@ -129,7 +137,7 @@ def test_following_prints_new_output_until_the_resource_is_deleted(site):
     follower = site.fleets[0].background("logs", "talker/followed", "-f")
     site.restart()
     talk(site, "followed", "print('two')")
-    assert follower.stdout.readline() == "two\n"
+    assert "two\n" in iter(follower.stdout.readline, "")
     site.rmctl("delete", "talker/followed")
     assert follower.wait() == 0
 
@@ -143,7 +151,7 @@ def test_only_admins_read_the_output_unless_the_kind_opens_it(site):
     def read(name):
         with patch.dict(fleet.environment, RMCTL_SERVER=address, RMCTL_TOKEN=tokens[name]):
             result = fleet.rmctl("-n", "default", "logs", "opening/o")
-        return result.code, result.out
+        return result.code, without_repeats(result.out)
 
     define(site, "opening")
     talk(site, "o", "print('private')", "opening")

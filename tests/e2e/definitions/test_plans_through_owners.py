@@ -283,6 +283,7 @@ def test_a_pull_request_that_removes_another_owner_in_the_same_plan_prunes_it(si
     [
         ("mirror/absent --set ref=a", 'mirror "absent" not found'),
         ("mirror/m --set ref", '--set: expected FIELD=TEXT, such as ref=main, got "ref"'),
+        ("deploy/prod", '"deploy/prod" is not a custom resource'),
         ("--set ref=a", "--set requires KIND/NAME"),
         ("mirror/m --lose node/one", "mirror/m cannot be combined with --lose"),
     ],
