@@ -158,6 +158,8 @@ class Presenter(Generic[R]):
             steps += (command("history" if ready.reason == "ChildOverridden" else "why", ready.cause.ref),)
         elif isinstance(self.resource, Defined) and self.is_stalled and not self.resource.deleting:
             steps += (self.command("reconcile"),)  # nothing else tells the definition that an external cause is fixed
+        elif isinstance(self.resource, Defined) and ready is not None and ready.reason == "ReconcileFailed":
+            steps += (self.command("logs"),)
         return Findings([runs], (*steps, self.command("describe")))
 
     @property

@@ -88,7 +88,7 @@ def test_a_failure_keeps_its_output_and_a_repeat_is_counted(site, name, code, ex
     site.apply("talker", name, code=code)
     text = until(lambda: site.rmctl("logs", f"talker/{name}"), lambda text: "times" in text)
     why = until(lambda: site.rmctl("why", f"talker/{name}"), lambda why: "failed to reconcile" in why)
-    assert why.endswith(f"Next: rmctl logs talker/{name}\n")
+    assert f"Next: rmctl logs talker/{name}\n" in why
     site.rmctl("delete", f"talker/{name}")
     assert [text.count(each) for each in expected] == [1] * len(expected), text
     assert talk(site, name, "pass") == ""
