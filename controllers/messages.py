@@ -26,6 +26,15 @@ def dormant(target: Ref) -> str:
     return f"is stopped: run {quoted('start', Name(target))} to start it"
 
 
+def scale_up_command(bundle: Ref, entry: str) -> str:
+    return command("scale", f"{bundle.name}/{entry}", "1", project=bundle.project)
+
+
+def scaled_to_zero(bundle: Ref, entry: str) -> str:
+    """Return the message for a job or bundle that does not run because of `count: 0`."""
+    return f"is scaled to zero: run `{scale_up_command(bundle, entry)}` to start it"
+
+
 def despite_protection(job: Job) -> str:
     """Return the suffix for a suggestion of `rmctl stop --now`, which is empty unless the job is protected."""
     return "" if job.status.protection is None else " (this overrides its protection)"

@@ -142,7 +142,7 @@ JobReason = (
 )
 # Bundles and node services also report the reasons of their jobs.
 BundleReason = (
-    Annotated[Literal["AllRunning", "Dormant", "Scheduled"], HEALTHY]
+    Annotated[Literal["AllRunning", "Dormant", "ScaledToZero", "Scheduled"], HEALTHY]
     | Annotated[Literal["Starting", "Stopping", "RollingOut"], CHANGING]
     | Annotated[Literal["Scheduled"], WAITING]
     | Annotated[Literal["Protected"], QUIET]
@@ -184,7 +184,7 @@ AddressReason = (
     | Annotated[Literal["Moving"], Meaning("blocked", alerts_as="NoHolder")]
 )
 RouteReason = (
-    Annotated[Literal["Serving"], HEALTHY]
+    Annotated[Literal["Serving", "ScaledToZero"], HEALTHY]
     | Annotated[Literal["Reloading"], Meaning("changing", alerts_as="NoEdge")]
     | Annotated[Literal["Holding"], CHANGING]
     | Annotated[Literal["NoEdge", "NoCertificate"], Meaning("blocked", alert_seconds=300)]  # a new route begins so

@@ -68,7 +68,8 @@ def start(context: typer.Context, names: Jobs) -> int:
     patched = selection.patch(session, {"active": True}, selection.start_order())
     targets, jobs = list(patched), list(patched.values())
     ended = {target: end for target, job in zip(targets, jobs, strict=True) if (end := _describe_end(job))}
-    unchanged = {*ended, *filter(selection.was_active, targets)}
+    at_zero = [target for target, job in patched.items() if spec(job).get("scaledToZero")]  # the server has warned
+    unchanged = {*ended, *at_zero, *filter(selection.was_active, targets)}
     started = [target for target in targets if target not in unchanged]
     advice = "" if ended else session.command("get", *started[:1], "-w")
     code = print_changed(output_format, targets, jobs, "started", advice, unchanged=unchanged)
@@ -236,9 +237,8 @@ def restart(
         emit_all(documents, output_format)
         return 0
     for target, document in zip(cron_jobs, cron_documents, strict=True):
-        out(
-            f"{target} {'triggered' if spec(document).get('active') is not False else 'is stopped and was not started'}"
-        )
+        is_stopped = _stays_stopped(document, has_waited=False)
+        out(f"{target} {'is stopped and was not started' if is_stopped else 'triggered'}")
     dormant = {label(document) for document in documents if _stays_stopped(document, has_waited=wait)}
     paused = {owner for document in documents if wait for owner in paused_rollouts(document)}
     for target in awaited:
@@ -274,7 +274,9 @@ def _restart_one(session: Session, target: Target, document: Document, changes: 
 
 
 def _stays_stopped(document: Document, *, has_waited: bool) -> bool:
-    return spec(document).get("active") is False or (has_waited and ready(document).reason == DORMANT)
+    if spec(document).get("active") is False or spec(document).get("scaledToZero"):
+        return True
+    return has_waited and ready(document).reason in (DORMANT, "ScaledToZero")
 
 
 def pause(

@@ -110,7 +110,7 @@ def _awaited_jobs(ref: Ref, jobs: Iterable[ExpectedJob], lookups: Lookups) -> li
 
 def _job_names(bundle: Document | None) -> set[str]:
     entries = () if bundle is None else bundle.get("jobs", ())
-    counts = {entry["jobName"]: 1 if entry.get("tasks") else int(entry.get("count", 1)) for entry in entries}
+    counts = {entry["jobName"]: 1 if entry.get("tasks") else int(entry.get("count") or 1) for entry in entries}
     return {member_name(name, index + 1) for name, count in counts.items() for index in range(count)}
 
 

@@ -191,6 +191,7 @@ def table_entry(route: Route, certificate: StoredCertificate | None, users: User
         "host": None if spec.host == route.name else spec.host,
         "path": spec.prefix,
         "redirect": None if spec.has_ended else spec.redirect,
+        "scaledToZero": spec.scaled_to_zero and spec.forwards_http,
         "plain": spec.tls is False,
         "http2": spec.http2,
         "errorPage": spec.error_page,

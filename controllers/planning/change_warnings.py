@@ -15,6 +15,7 @@ from rmctl.controllers.workloads.disruption.policy import (
     Wait,
     check_rules,
     explain,
+    find_own_wait,
     is_serving,
 )
 from rmctl.controllers.workloads.expansion.bundle_jobs import KeptJob
@@ -60,10 +61,12 @@ def change_warnings(
         *_stopped_rollout(change),
         *_surplus_jobs(change),
         *_stopped_jobs(change),
+        *_scaled_to_zero(change),
         *_relaxed_disconnect(change),
         *(
             JobWarning.of(job, text)
             for job, desired in change.updated
+            if not desired.scaled_to_zero
             for text in _update_warnings(change, job, desired, is_crowded=job.name in crowded)
         ),
         *_outdated_dependents(change, dependents),
@@ -114,10 +117,10 @@ def _stopped_rollout(change: BundleChange) -> Iterator[JobWarning]:
 def _stopped_jobs(change: BundleChange) -> Iterator[JobWarning]:
     """Warn if the change ends processes that have outlasted `rmctl stop`, or adds members to a stopped entry."""
     yield from _warn_of_all(
-        [job.name for job, _ in change.updated if job.outlasts_stop],
+        [job.name for job, _ in change.updated if job.outlasts_stop and not job.spec.scaled_to_zero],
         "will be ended by this change and not replaced, because of `rmctl stop`",
     )
-    stopped = {job.spec.entry for job in change.jobs.values()}
+    stopped = {job.spec.entry for job in change.jobs.values() if _is_stopped(job)}
     stopped -= {job.spec.entry for job in change.jobs.values() if job.spec.active}
     added = [job for job in change.expected if job.key.wire not in change.jobs and job.spec.active]
     for entry in sorted(stopped):
@@ -128,6 +131,25 @@ def _stopped_jobs(change: BundleChange) -> Iterator[JobWarning]:
         else:
             remedy = f"to undo that, run {quoted('stop', *map(Name, refs), '--now')}"
         yield from _warn_of_all(names, f"will start, although the other jobs of {entry} are stopped; {remedy}")
+
+
+def _is_stopped(job: Job) -> bool:
+    return not job.spec.scaled_to_zero or job.document.get("active") is False
+
+
+def _scaled_to_zero(change: BundleChange) -> Iterator[JobWarning]:
+    """Name the first jobs that outlast `count: 0`, and those whose unproven version it leaves in force."""
+    rollout = change.bundle.status.rollout
+    for job in change.jobs.values():
+        if job.spec.member > 1 or job.spec.scaled_to_zero or job.spec.entry not in change.bundle.spec.entries_at_zero:
+            continue
+        if (wait := find_own_wait(job, Request("scaleToZero"))) is not None:
+            yield JobWarning.of(job, f"will keep running for now: {explain(wait, 'stop')}")
+        if not (rollout.is_in_doubt and job.spec.entry in rollout.groups):
+            continue
+        held = (each for each in change.expected if each.key.wire in change.rollout.held)
+        if all(each.spec.entry != job.spec.entry for each in held):
+            yield JobWarning.of(job, "leaves its rollout unfinished, and scaling up will start only the new version")
 
 
 def _relaxed_disconnect(change: BundleChange) -> Iterator[JobWarning]:
@@ -154,7 +176,9 @@ def _surplus_jobs(change: BundleChange) -> Iterator[JobWarning]:
     for entry in dict.fromkeys(job.spec.entry for job in change.removed if is_serving(job)):
         existing = (change.jobs.get(desired.key.wire) for desired in change.expected if desired.spec.entry == entry)
         remaining = [job for job in existing if job is not None]
-        if not remaining or remaining[0].spec.runs_to_completion or any(map(is_serving, remaining)):
+        if not remaining or entry in change.bundle.spec.entries_at_zero:
+            continue
+        if remaining[0].spec.runs_to_completion or any(map(is_serving, remaining)):
             continue
         if kept := [job_display_name(job.name) for job in change.rollout.surplus.jobs if job.spec.entry == entry]:
             text = f"is not ready, so {abridged(kept, MAX_NAMED)} will keep running until it is, or needs the capacity"

@@ -34,6 +34,7 @@ backend {CHECKS_BACKEND}
     default-server check inter 1s fall 1 rise 1 downinter 250ms init-addr libc,none
 """
 UNAVAILABLE = 'http-request return status 503 content-type text/plain string "this host has no {missing} yet\\n"'
+AT_ZERO = 'http-request return status 503 content-type text/plain string "this service is scaled to zero\\n"'
 # The health check only connects, so it passes a job that speaks another protocol. A route's credit is restored by any
 # response of a job and halved by a failed request, so five consecutive failures use it up. Unlike a subtraction,
 # halving cannot pass zero when threads race. The credit is only reported, and never stops requests.
@@ -151,6 +152,11 @@ def _access_rules(route: HostRoute, table: Document) -> Iterator[str]:
 def _forwarding(route: HostRoute, table: Document) -> Iterator[str]:
     if route.redirect is not None:
         yield f"http-request redirect prefix {_redirect_origin(route.redirect, route, table)} code 308"
+        return
+    if "scaledToZero" in table["routes"][route.name]:
+        yield "http-request set-log-level silent"  # every count comes from the log, and these responses are no errors
+        if route.error_page is None:
+            yield AT_ZERO
         return
     if route.users is not None:
         yield "http-request del-header Authorization"

@@ -96,6 +96,8 @@ def _read(job: Job, name: str, goal: Goal, reader: Reader) -> Dependency:
         return Dependency(name, goal, "met", bundle.ref)
     other, progress = min(unmet, key=lambda pair: (pair[1] != "dropped", pair[1] != "broken"))
     obstacle = f"{other.display_name} {OBSTACLES[progress]}" if progress in OBSTACLES else ""
+    if entry.count == 0:
+        obstacle = f"{bundle.name}/{entry.job_name} is scaled to zero"
     state: State = "failed" if progress == "dropped" else "waiting"
     subject, is_unobserved = Ref("job", other.wire, job.project), any(each == "unobserved" for _, each in unmet)
     return Dependency(name, goal, state, subject, obstacle, is_broken=progress == "broken", is_unobserved=is_unobserved)

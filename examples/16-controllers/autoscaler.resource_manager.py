@@ -16,7 +16,7 @@ class AutoscalerSpec(Spec):
     url: str = Field(pattern="^https?://")
     path: list[str | int] = []  # leads to the number, if the response is a JSON document
     per_job: float = Field(gt=0)
-    min: int = Field(ge=1)
+    min: int = Field(ge=0)
     max: int
     down_after_seconds: float = Field(300, ge=0)
 

@@ -255,6 +255,11 @@ class BundleSpec(Declared, Spec):
         return tuple(volume.name for volume in self.volumes)
 
     @property
+    def entries_at_zero(self) -> tuple[str, ...]:
+        """The names of the entries with `count: 0`."""
+        return tuple(entry.job_name for entry in self.jobs if entry.count == 0)
+
+    @property
     def replica_count(self) -> int:
         return 1 if self.resilience_policy is None else 2
 

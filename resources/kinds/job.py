@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Annotated, Literal, Self, get_args
 
-from pydantic import Field, model_validator
+from pydantic import AfterValidator, Field, ValidationInfo, model_validator
 
 from rmctl.resources import conditions
 from rmctl.resources.field_uses import Use
@@ -67,6 +67,11 @@ class Forbid(Frozen):
         return "forbid" in (self.same_node, self.same_az, self.same_cloud, self.both_interruptible)
 
 
+def _unless_scaled_to_zero(active: bool, info: ValidationInfo) -> bool:
+    """The stored document keeps what `rmctl start` or `rmctl stop` has chosen, for when the entry is scaled up."""
+    return active and not info.data.get("scaled_to_zero")
+
+
 class JobSpec(EntryFields, Work, Spec):
     """One job of a bundle or node service: its entry merged with its template and its owner's settings."""
 
@@ -89,8 +94,10 @@ class JobSpec(EntryFields, Work, Spec):
     """The files that are written before the job starts, by path."""
     requirements: Requirements
     """The resources that the job needs, and its failure policy."""
-    active: Annotated[Bool, Use("live", "derived", runtime=True)] = Field(
-        default_factory=lambda data: data["start_mode"] == "auto"
+    scaled_to_zero: Annotated[Bool, Use("live", "derived", runtime=True)] = False
+    """Set while the entry has `count: 0`. The job then does not run, whatever `active` says."""
+    active: Annotated[Bool, AfterValidator(_unless_scaled_to_zero), Use("live", "derived", runtime=True)] = Field(
+        default_factory=lambda data: data["start_mode"] == "auto" and not data["scaled_to_zero"]
     )
     """Whether the job should run. Initially follows `startMode`, and is changed by `rmctl start` and `rmctl stop`."""
     restarted_at: Annotated[Timestamp | None, Use("restart", "derived", runtime=True)] = None

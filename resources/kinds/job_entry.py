@@ -167,12 +167,6 @@ def _distinct_ports(value: tuple[str, ...]) -> tuple[str, ...]:
     return value
 
 
-def _count(value: object) -> object:
-    if isinstance(value, int | float) and not isinstance(value, bool) and value < 1:
-        raise ValueError(f"must be >= 1, got {value}; use `rmctl stop BUNDLE --now` to stop jobs without deleting them")
-    return value
-
-
 def _thousandths(value: float) -> float:
     milli(value)
     return value
@@ -829,11 +823,10 @@ class JobEntry(EntryFields, GivenWork):
     template: Annotated[Text | None, Use("mayRestart", "revert", to_agent=True, copied=False)] = None
     """The template that supplies the fields this entry omits. Defaults to the template with the same name as the job,
     if one exists."""
-    count: Annotated[
-        Int, BeforeValidator(_count), Field(ge=1, le=MAX_SLOTS), Use("live", "keepInRollout", copied=False)
-    ] = 1
-    """The number of members per replica, named `web`, `web-2`, `web-3` and so on; at most 64. With `tasks`, it
-    is the number of tasks that may run concurrently instead, and defaults to as many as fit."""
+    count: Annotated[Int, Field(ge=0, le=MAX_SLOTS), Use("live", "keepInRollout", copied=False)] = 1
+    """The number of members per replica, named `web`, `web-2`, `web-3` and so on; at most 64. 0 keeps the first one,
+    stopped. With `tasks`, it is the number of tasks that may run concurrently instead, and defaults to as many as
+    fit."""
     tasks: Annotated[GivenTasks, Use("live", "revert")] = None
     """Makes the job an array, which runs its command once per task. A number is short for `{total: N}`."""
     node: Annotated[JobName | None, Use("restart", "revert")] = None
@@ -864,8 +857,7 @@ class JobEntry(EntryFields, GivenWork):
             raise InvalidField("singleUse", "requires exclusive: true")
         if self.launch_tier is not None and not self.single_use:
             raise InvalidField("launchTier", "requires singleUse: true")
-        if self.job_count > MAX_JOBS_PER_BUNDLE:
-            raise InvalidField("count", f"must be <= {MAX_JOBS_PER_BUNDLE}, got {self.count}")
+        self._check_count()
         if self.tasks is not None and self.job_name in self.separate_from:
             raise InvalidField("tasks", "cannot be combined with separateFrom for its own job; use exclusive: true")
         if len(member_name(self.job_name, self.job_count)) > MAX_LABEL:
@@ -890,10 +882,17 @@ class JobEntry(EntryFields, GivenWork):
             raise InvalidField("coLocateWith", f'"{min(both)}" is also listed in separateFrom')
         return self
 
+    def _check_count(self) -> None:
+        if self.job_count > MAX_JOBS_PER_BUNDLE:
+            raise InvalidField("count", f"must be <= {MAX_JOBS_PER_BUNDLE}, got {self.count}")
+        if self.count == 0 and (self.tasks is not None or self.gang or self.interactive):
+            problem = "must be >= 1 with tasks, gang or interactive, got 0"
+            raise InvalidField("count", f"{problem}; use `rmctl stop BUNDLE --now` to stop such jobs")
+
     @property
     def job_count(self) -> int:
-        """The number of jobs per replica. An array is one job, whatever its `count`."""
-        return self.count if self.tasks is None else 1
+        """The number of jobs per replica. An array is one job, whatever its `count`, and so is an entry at zero."""
+        return max(self.count, 1) if self.tasks is None else 1
 
     @property
     def members(self) -> tuple[str, ...]:

@@ -346,6 +346,8 @@ class RouteSpec(RouteEntry, Spec):
     """Whether the backends are ready."""
     has_ended: Bool = False
     """Whether the entry has reached its `endDateTime`."""
+    scaled_to_zero: Bool = False
+    """Whether the entry has `count: 0`, and its last job has left the route."""
     has_standby: Bool = False
     """Whether the bundle has a backup replica. If so, a port route closes its connections to former backends."""
     held_switch: str = ""

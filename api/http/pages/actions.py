@@ -61,7 +61,10 @@ class ActionButton(NamedTuple):
 
 
 class FormField(NamedTuple):
-    """A confirmation form field. `sort` is "text", "number", "tick" (a checkbox), or comma-separated choices."""
+    """A confirmation form field.
+
+    `sort` is "text", "number" (from 1), "count" (from 0), "tick" (a checkbox), or comma-separated choices.
+    """
 
     name: str
     title: str
@@ -162,7 +165,7 @@ def _describe_job_restart(job: Job) -> str:
 def _describe_restart(fate: JobFate, held: Sequence[str]) -> str:
     spec = fate.before.spec
     if not spec.active:
-        return "will stay stopped until you start it"
+        return "is scaled to zero" if spec.scaled_to_zero else "will stay stopped until you start it"
     if spec.tasks is not None:
         return "is an array, so its finished tasks will not run again"
     if spec.is_cron:

@@ -34,7 +34,8 @@ def _stoppable(target: ActionTarget) -> list[Job]:
 
 
 def _startable(target: ActionTarget) -> list[Job]:
-    return [job for job in _jobs(target) if not job.spec.active and job.spec.start_mode != "manual"]
+    jobs = (job for job in _jobs(target) if not job.spec.scaled_to_zero)
+    return [job for job in jobs if not job.spec.active and job.spec.start_mode != "manual"]
 
 
 async def _confirm_stop(request: Request, target: ActionTarget) -> Confirmation:

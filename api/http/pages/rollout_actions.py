@@ -72,7 +72,7 @@ async def _promote(request: Request, target: ActionTarget, _form: Form) -> str:
 
 
 async def _request_scale(request: Request, target: ActionTarget, form: Form, query: Mapping[str, str]) -> ApiResponse:
-    body = {"job": request.query_params.get("job", ""), "count": _number(request, "count")}
+    body = {"job": request.query_params.get("job", ""), "count": _count(request)}
     return await call(
         request, "POST", f"{target.path}/scale", {**body, "deleteVolumes": "volumes" in form}, query=query
     )
@@ -82,12 +82,12 @@ async def _confirm_scale(request: Request, target: ActionTarget) -> Confirmation
     """Ask for the entry and its count, and then show the preview for them."""
     counts = {entry["jobName"]: entry.get("count", 1) for entry in target.document["spec"]["jobs"]}
     if "count" not in request.query_params:
-        fields = (FormField("job", "Entry", ",".join(counts)), FormField("count", "New count", "number", required=True))
+        fields = (FormField("job", "Entry", ",".join(counts)), FormField("count", "New count", "count", required=True))
         current = ", ".join(f"{name} has count {count}" for name, count in counts.items())
         return Confirmation(f"Currently, {current}.", fields=fields, is_query=True)
     plan = await _request_scale(request, target, {}, DRY_RUN)
     entry = request.query_params.get("job") or next(iter(counts))
-    message = f"The count of {entry} will change from {counts[entry]} to {_number(request, 'count')}"
+    message = f"The count of {entry} will change from {counts[entry]} to {_count(request)}"
     preview = _preview(f"{message}, until a manifest that sets a count is applied.", plan)
     loses_data = plan.body["items"][0].get("deletesVolumes")
     return (
@@ -100,6 +100,10 @@ async def _confirm_scale(request: Request, target: ActionTarget) -> Confirmation
 async def _scale(request: Request, target: ActionTarget, form: Form) -> str:
     await _request_scale(request, target, form, {})
     return f"{target.title} is being scaled. To undo: {quoted('undo', target.ref)}."
+
+
+def _count(request: Request) -> int | None:
+    return 0 if request.query_params.get("count") == "0" else _number(request, "count")
 
 
 def _number(request: Request, name: str) -> int | None:

@@ -23,7 +23,7 @@ from rmctl.api.http.presenters.report import Advice, Fact, Link, Section
 from rmctl.api.http.presenters.usage import usage_section
 from rmctl.api.http.services import Explanation
 from rmctl.controllers.fleet.volumes import image_volumes
-from rmctl.controllers.messages import despite_protection, retry_command
+from rmctl.controllers.messages import despite_protection, retry_command, scale_up_command
 from rmctl.controllers.planning.improvement.survey import needs_gpus
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.disruption.policy import Subject
@@ -229,6 +229,8 @@ class JobPresenter(Presenter[Job]):
                 loopback = job.spec.requirements.loopback_ports
                 ports = (LOOPBACK + port if port in loopback else port for port in status.ports)
                 return joined(f"pid {status.pid}", *ports, attempt)
+            case "Dormant" if job.spec.scaled_to_zero:
+                return "scaled to zero"
             case "Dormant":
                 is_manual = job.spec.start_mode == "manual" and not _is_stopped(job)
                 return "startMode manual" if is_manual else f"stopped, {self._no_restart}"
@@ -262,7 +264,7 @@ def _make_room_hint(tx: Tx, job: Job) -> Iterator[Section]:
 
 def _is_stopped(job: Job) -> bool:
     """Return True if the job was explicitly stopped. A job with startMode manual is merely inactive by default."""
-    return not job.spec.active and "active" in job.spec.model_fields_set
+    return not (job.spec.active or job.spec.scaled_to_zero) and "active" in job.spec.model_fields_set
 
 
 def _stored_reason(job: Job) -> str:
@@ -531,7 +533,7 @@ def _steps_for_reason(tx: Tx, job: Job) -> tuple[str, ...]:
     if stalled is not None and stalled.status == "True" and stalled.reason == "InvalidSpec":
         return (command("edit", job.belongs_to), _restart_command(tx, job))
     if job.status.node and not job.spec.active:
-        return (command("start", Name(job.ref)),)
+        return (_start_command(job),)
     health = assess("job", job.status.conditions)
     match health.reason:
         case "Exited":
@@ -557,7 +559,7 @@ def _steps_for_reason(tx: Tx, job: Job) -> tuple[str, ...]:
         case "CrashLooping" | "Recovering" | "Broken" | "Dropped":
             return (command("logs", Name(job.ref), "--previous"), _restart_command(tx, job))
         case "Dormant":
-            return (command("start", Name(job.ref)),)
+            return (_start_command(job),)
         case _:
             return (command("logs", Name(job.ref), "-f"),) if job.status.node else (command("describe", job.ref),)
 
@@ -580,6 +582,12 @@ def _steps_for_halt(tx: Tx, job: Job) -> tuple[str, ...]:
     previous = ("--previous",) if job.status.last_exit is not None and job.status.phase != "running" else ()
     logs = (command("logs", Name(job.ref), *previous),) if job.status.ever_ran and not job.status.kept else ()
     return (*logs, f"{command('undo', *targets)}   # this job has halted the rollout")
+
+
+def _start_command(job: Job) -> str:
+    if job.spec.scaled_to_zero:
+        return scale_up_command(job.belongs_to, job.spec.entry)
+    return command("start", Name(job.ref))
 
 
 def _restart_command(tx: Tx, job: Job) -> str:

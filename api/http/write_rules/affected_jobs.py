@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from rmctl.api.http.pending_starts import PendingFields, list_pending_jobs
@@ -20,11 +20,13 @@ from rmctl.api.http.write_rules.volumes import (
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.fleet.volumes.image_volumes import describe_update
+from rmctl.controllers.messages import scaled_to_zero
 from rmctl.controllers.planning.bundle_change import BundleChange
 from rmctl.controllers.planning.change_warnings import JobWarning, change_warnings, stop_warnings
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.dependencies import list_dependents
-from rmctl.controllers.workloads.expansion.bundle_jobs import interruptions, template_names
+from rmctl.controllers.workloads.disruption.policy import is_protected
+from rmctl.controllers.workloads.expansion.bundle_jobs import Interruptions, interruptions, template_names
 from rmctl.controllers.workloads.expansion.service_jobs import expand_service, selects, template_name
 from rmctl.controllers.workloads.peers import restarts_for_peers
 from rmctl.controllers.workloads.rollout.last_good import read_good_version
@@ -108,6 +110,7 @@ def interrupted_by_bundle(tx: Tx, bundle: Bundle, lookups: Lookups, find_crowded
     completed = {key: job.spec for key, job in jobs.items() if job.status.phase == "completed"}
     runs = {key: job.status.run_fingerprint for key, job in jobs.items()}
     interrupted = interruptions({key: job.spec for key, job in running.items()}, new_jobs, runs)
+    interrupted = _with_entries_at_zero(interrupted, bundle, running)
     retained = {new_job.key for new_job in new_jobs}
     current, desired = [job.spec for job in jobs.values()], [new_job.spec for new_job in new_jobs]
     others = [key for key in running if key not in (*interrupted.restarts, *interrupted.ends)]
@@ -134,6 +137,14 @@ def interrupted_by_bundle(tx: Tx, bundle: Bundle, lookups: Lookups, find_crowded
     warnings += tuple(JobWarning.of(job, text) for job, text in texts if text)[:MAX_NAMED]
     pending = list_pending_jobs(tx, ((jobs[key], specs[key]) for key in others if key in specs and key not in restarts))
     return Interrupted(restarted, affected(interrupted.ends), affected(deleted), volumes, reruns, warnings, pending)
+
+
+def _with_entries_at_zero(interrupted: Interruptions, bundle: Bundle, running: Mapping[JobKey, Job]) -> Interruptions:
+    """Such an entry's first job ends, unless it is a run or is protected. `change_warnings` names those."""
+    first = [key for key, job in running.items() if job.spec.member == 1 and key.job in bundle.spec.entries_at_zero]
+    ended = [key for key in first if not (running[key].spec.runs_to_completion or is_protected(running[key]))]
+    restarts = tuple(key for key in interrupted.restarts if key not in first)
+    return Interruptions(restarts, (*ended, *(key for key in interrupted.ends if key not in first)))
 
 
 def pending_without_change(tx: Tx, resource: AnyResource) -> Interrupted:
@@ -210,6 +221,7 @@ def warn_of_stopped_jobs(tx: Tx, live: Bundle, written: Bundle) -> list[str]:
     """Warn about a bundle's stopped jobs, unless the write changes only its labels or annotations."""
     is_applied = written is live or written.generation != live.generation
     jobs = [job for job in list_jobs(tx, written.uid) if not job.deleting] if is_applied else []
+    jobs = [job for job in jobs if not (job.spec.scaled_to_zero and job.document.get("active") is not False)]
     if len(jobs) > 1 and all(not job.spec.active and job.spec.start_mode == "auto" for job in jobs):
         start = quoted("start", Name(written.ref))
         return [f"the bundle is stopped: none of its {len(jobs)} jobs will start until you run {start}"]
@@ -218,6 +230,8 @@ def warn_of_stopped_jobs(tx: Tx, live: Bundle, written: Bundle) -> list[str]:
 
 def warn_of_job_write(_tx: Tx, live: Job, written: Job) -> list[str]:
     overridden = _overridden_protection(live, written)
+    if written.spec.scaled_to_zero and written.document.get("active") is True:
+        return [*overridden, str(JobWarning.of(written, scaled_to_zero(written.belongs_to, written.spec.entry)))]
     ends_process = live.status.phase in RUNNING_PHASES and written.spec.restarted_at != live.spec.restarted_at
     if live.document.get("active") is False and written.generation != live.generation and not ends_process:
         return [*overridden, *_stopped_warning([written])]

@@ -181,6 +181,8 @@ def _state(address: Address, status: AddressStatus, view: AddressView) -> tuple[
         return "Unused", f"is not used; set `address: {address.name}` in a job or in the edge"
     if not listed and any(job.status.ended for job in view.jobs):
         return "Unused", f"is not used, because {view.user} has reached its endDateTime"
+    if not listed and any(job.spec.scaled_to_zero for job in view.jobs):
+        return "Unused", f"is not used, because its entry in {view.user} is scaled to zero"
     if not any(node in holders or status.obstacles.get(node) in (None, "Drained") for node in listed):
         return "NoBackend", f"has nowhere to go, because {_explain_unlisted(address, status, view.user, view)}"
     errors = (each.error for each in view.effects if each.error and each.target in listed and not each.final)

@@ -24,6 +24,7 @@ from rmctl.controllers.kinds.bundle.jobs import (
 from rmctl.controllers.kinds.bundle.members import member_counts
 from rmctl.controllers.kinds.bundle.replica_data import changed_volumes, plan_data, with_replica_data
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
+from rmctl.controllers.kinds.bundle.scaling import with_entries_at_zero
 from rmctl.controllers.kinds.bundle.surplus import Surplus, has_removed_active_backup
 from rmctl.controllers.kinds.bundle.traffic import (
     plan_routes,
@@ -251,6 +252,7 @@ def _status(
     missing = [expected_job.spec for expected_job in expected if expected_job.key.wire not in created]
     job_counts = bundle_status.counts(jobs, len(missing))
     ready = bundle_status.ready_condition(bundle, jobs, job_counts, broken, plan, problem)
+    ready = with_entries_at_zero(ready, bundle, view.jobs)
     if plan.surplus.jobs:
         ready = updated(ready, message=f"{ready.message}; {plan.surplus.describe()}")
     if ready.status != "True":

@@ -77,8 +77,10 @@ def added_document(bundle: Bundle, job: ExpectedJob, *, broken: bool) -> Documen
 
 def _with_bundle_fields(bundle: Bundle, document: Document, restarted: float | None, *, broken: bool) -> Document:
     ignores_breakage = "schedule" in document or "ended" in document.get("after", {}).values()
+    is_at_zero = "member" not in document and document["jobName"] in bundle.spec.entries_at_zero
     return {
-        **without(document, *USER_OWNED_FIELDS, "restartedAt", "placingStopped", "historyGeneration"),
+        **without(document, *USER_OWNED_FIELDS, "restartedAt", "placingStopped", "scaledToZero", "historyGeneration"),
+        **({"scaledToZero": True} if is_at_zero else {}),
         "historyGeneration": document.get("historyGeneration", bundle.history_generation),
         **({} if restarted is None else {"restartedAt": rfc3339(restarted)}),
         **({"placingStopped": True} if broken and not ignores_breakage else {}),

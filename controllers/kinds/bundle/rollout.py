@@ -381,7 +381,8 @@ def _member(
         member = with_pending_change(member, job, desired, bundle, now, view.clock_jump)
     if outdated and expected_job.references:
         member = changed(member, blocked=hold_reason(expected_job, job, neighbours) or "")
-    if not job.spec.active and not is_exempt_after_change(job, desired):
+    only_scales_up = job.spec.scaled_to_zero and not outdated  # like any other count, that is no rollout
+    if not job.spec.active and not is_exempt_after_change(job, desired) and not only_scales_up:
         failure = member.failure and changed(member.failure, excused=True)
         state: State = "outdated" if outdated else "unready"
         member = changed(member, state=state, starts=True, exempt=False, stopped=False, failure=failure)

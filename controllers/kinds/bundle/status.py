@@ -166,8 +166,9 @@ def ready_condition(
     if job_counts.scheduled and job_counts.dormant == len(services):
         return condition("Ready", True, "Scheduled", summary + _failed_runs(jobs))
     if job_counts.dormant == job_counts.total:
-        is_manual = all(job.spec.start_mode == "manual" for job in jobs)  # `rmctl start BUNDLE` skips manual jobs
-        return condition("Ready", True, "Dormant", dormant(jobs[0].ref if is_manual else bundle.ref))
+        stopped = [job for job in jobs if not job.spec.scaled_to_zero] or jobs
+        is_manual = all(job.spec.start_mode == "manual" for job in stopped)  # `rmctl start BUNDLE` skips manual jobs
+        return condition("Ready", True, "Dormant", dormant(stopped[0].ref if is_manual else bundle.ref))
     if job_counts.completed == job_counts.total:
         return condition("Ready", True, "Completed", _describe_completion(jobs) + _describe_fallback(bundle, jobs))
     details = _restarts(services) + _zones(services) + _failed_runs(jobs)

@@ -78,6 +78,7 @@ def keep_surplus(
     """
     names = {desired.key.wire for desired in expected}
     surplus = [job for name, job in jobs.items() if name not in names and _may_serve(bundle, job, jobs.values())]
+    surplus = [job for job in surplus if job.spec.entry not in bundle.spec.entries_at_zero]
     if not surplus or bundle.spec.update.strategy == "allAtOnce":
         return NO_SURPLUS
     surplus.sort(key=_keeping_order)

@@ -93,6 +93,8 @@ def plan_routes(
             document |= _instances(document["backends"], view)
         if any(job.status.ended for job in view.jobs if job.spec.entry == entry):
             document["hasEnded"] = True
+        if entry in bundle.spec.entries_at_zero and not document["backends"] and "holdUntil" not in document:
+            document["scaledToZero"] = True
         if entry in plan.unserved:
             document["heldSwitch"] = plan.held_back
         if before is None or before.document != document:

@@ -71,6 +71,8 @@ ACCEPT: Stage = (
 RESTART: Stage = (
     # First, so that a victim's exit is recorded as a preemption, and it keeps its place in the queue.
     preemption.give_way,
+    # Before the update, which would otherwise wait for its peers only to start nothing.
+    control.stop_if_scaled_to_zero,
     # Before every other restart, because the instance that an update starts also picks up addresses and files.
     updates.advance,
     reloading.hold,

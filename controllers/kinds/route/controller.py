@@ -173,12 +173,15 @@ def _state(route: Route, status: RouteStatus, view: RouteView, now: float) -> tu
         secret = spec.basic_auth.secret
         remedy = "" if view.passwords else f": {set_secret(route.project, secret, 'USER')}"
         return "NoUsers", f"lets nobody in, because {users_problem(secret, len(view.passwords)) or ''}{remedy}"
-    if spec.redirect is None and (unserved := _backend_state(route, status, view, now)):
+    if spec.redirect is None and not spec.scaled_to_zero and (unserved := _backend_state(route, status, view, now)):
         return unserved
     if behind := next((job for job in view.proxies if job.spec.job_name not in status.edges), None):
         if (deferred := behind.status.deferred) is not None and deferred.cause == "reload":
             return "NoEdge", f"is out of date on {behind.spec.job_name}: {deferred.message}"
         return "Reloading", f"is waiting for the proxy on {behind.spec.job_name} to reload"
+    if spec.scaled_to_zero and spec.redirect is None:
+        answer = "responds with 503" if spec.host else "forwards nothing"
+        return "ScaledToZero", f"{answer}, because {spec.bundle}/{spec.job} is scaled to zero"
     target = f"redirects to {spec.redirect}" if spec.redirect else f"leads to {counted(len(spec.backends), 'job')}"
     if view.misaddressed:
         problem += f"; {_describe_misaddressed(view.misaddressed[0])}"

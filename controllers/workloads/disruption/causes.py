@@ -27,6 +27,7 @@ Cause = Literal[
     "jobRestart",
     "colocation",
     "preemption",
+    "scaleToZero",
     "stop",
     "endTime",
     "scaleDown",
@@ -95,6 +96,9 @@ CAUSES: Mapping[Cause, CauseTerms] = {
         PEER_RULES | {"RunningToCompletion", "UpdateBlocked"},
         "preemption of a preemptible job",
         is_ordered=False,
+    ),
+    "scaleToZero": CauseTerms(
+        "stop", ALL_RULES - {"RunningToCompletion", "Protected"}, "`count: 0`, for the entry's first job", drains=True
     ),
     "stop": CauseTerms("stop", ALL_RULES, "`rmctl stop --now`, a cancellation, a requeue, `rmctl restart --all`"),
     "endTime": CauseTerms("stop", ALL_RULES, "`endDateTime`", is_ordered=False),

@@ -115,7 +115,7 @@ def is_exempt(spec: JobSpec) -> bool:
 
 def is_exempt_after_change(job: Job, desired: JobSpec) -> bool:
     """A change to `startMode` starts or stops the job, unless `rmctl start` or `rmctl stop` has decided that."""
-    return is_exempt(updated(desired, active=job.document.get("active", desired.active)))
+    return desired.scaled_to_zero or is_exempt(updated(desired, active=job.document.get("active", desired.active)))
 
 
 def member_of(

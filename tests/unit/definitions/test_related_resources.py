@@ -385,7 +385,7 @@ BAD_CALLS = {
     "ctx.get: a reconcile can make at most 2": lambda ctx: [ctx.get("template", name) for name in "abc"],
     "ctx.list: found 1 items": lambda ctx: ctx.list("app"),
     'ctx.prune: the kind "volume" is never pruned': lambda ctx: ctx.prune("volume", with_data=True),
-    "ctx.scale: count: should be greater than or equal to 1, got 0": lambda ctx: ctx.scale("b/web", 0),
+    "ctx.scale: count: should be greater than or equal to 0, got -1": lambda ctx: ctx.scale("b/web", -1),
     "ctx.scale: count: should be a valid integer, got 1.5": lambda ctx: ctx.scale("b/web", 1.5),
     'ChildRefused: bundle "b" not found': lambda ctx: ctx.restart("b"),
 }

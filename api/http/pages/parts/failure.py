@@ -71,7 +71,7 @@ def find_remedy(tx: Tx, resource: AnyResource, jobs: Sequence[Job]) -> Remedy | 
             return Remedy(targets[0], "undo")
     if undo := next((deploy.undo for deploy in list_failed_deploys(tx, resource) if deploy.undo), None):
         return Remedy(undo.ref, "undo", None if undo.is_plain else undo.to)
-    if jobs and all(not job.spec.active and job.status.phase == "dormant" for job in jobs):
+    if jobs and all(not (job.spec.active or job.spec.scaled_to_zero) and job.status.phase == "dormant" for job in jobs):
         return Remedy(resource.ref, "start-jobs" if owner is resource else "start")
     if rollout.halt is not None:
         return None

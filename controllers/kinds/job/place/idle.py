@@ -16,7 +16,7 @@ from rmctl.controllers.kinds.job.core.transitions import (
     to_scheduled,
 )
 from rmctl.controllers.kinds.job.start import after, cron_report
-from rmctl.controllers.messages import dormant, fix_and_restart, next_try, set_later_end
+from rmctl.controllers.messages import dormant, fix_and_restart, next_try, scaled_to_zero, set_later_end
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import COMPLETED, condition
 from rmctl.resources.instants import rfc3339
@@ -120,7 +120,9 @@ def _is_server(spec: JobSpec) -> bool:
 
 def _dormant(builder: DecisionBuilder) -> DecisionBuilder:
     builder = builder.transition(to_dormant).transition(restart_fields.cancel_restart)
-    return builder.report(condition("Ready", True, "Dormant", dormant(builder.job.ref)))
+    job = builder.job
+    message = scaled_to_zero(job.belongs_to, job.spec.entry) if job.spec.scaled_to_zero else dormant(job.ref)
+    return builder.report(condition("Ready", True, "Dormant", message))
 
 
 def _bundle_broken(builder: DecisionBuilder) -> DecisionBuilder:

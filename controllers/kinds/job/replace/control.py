@@ -37,6 +37,14 @@ def carry_out_requests(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.with_status(requests=())
 
 
+def stop_if_scaled_to_zero(builder: DecisionBuilder) -> DecisionBuilder:
+    """End the instance of a service whose entry has `count: 0`. Finite work finishes, as it does after `rmctl stop`."""
+    spec = builder.job.spec
+    if not spec.scaled_to_zero or spec.runs_to_completion or builder.wanted_life in (None, "ended"):
+        return builder
+    return end_attempt(builder, Request("scaleToZero"), "stopped", "scaled to zero").builder
+
+
 def leave_abandoned_machine(builder: DecisionBuilder) -> DecisionBuilder:
     """Give up an attempt that is down because of an abandoned cloud instance. It may have recovered meanwhile."""
     job = builder.job

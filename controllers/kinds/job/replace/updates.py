@@ -535,7 +535,7 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
 
 def _is_behind(builder: DecisionBuilder, deferred: Deferral) -> bool:
     """Return False if the instance is the one that the spec asks for, or is a run that may finish as it is."""
-    if deferred.cause in ("move", "eviction") or deferred.reason == "RunningToCompletion":
+    if deferred.cause in ("move", "eviction", "stop") or deferred.reason == "RunningToCompletion":
         return False
     if builder.status.phase == "dormant":
         return False

@@ -157,7 +157,7 @@ def test_a_refused_input_changes_nothing(served: ApiServer, run: Run) -> None:
         ([*new, bundle("blog", labels={})], PRUNE, 'bundle/blog does not match the prune selector "app=shop"'),
         ([*new, bundle("web", project="lab")], PRUNE, "works within one project, but got default, lab"),
         ([bundle("web", project="default")], (*PRUNE, "-n", "lab"), "works within one project"),
-        ([*new, bundle("web", a_job_entry(count=0))], PRUNE, "count"),
+        ([*new, bundle("web", a_job_entry(count=-1))], PRUNE, "count"),
     ]
     for documents, args, message in cases:
         result = run(documents, *args)

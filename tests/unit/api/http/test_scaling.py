@@ -82,8 +82,8 @@ def test_bad_requests_name_the_problem_and_change_nothing(served):
     cases = {
         'has no entry "web-2"; its entries are web, db': {"job": "web-2", "count": 3},
         "has several entries, so one must be named": {"count": 3},
-        "count: expected an integer of at least 1, got 0": {"job": "web", "count": 0},
-        'count: expected an integer of at least 1, got "3"': {"job": "web", "count": "3"},
+        "count: expected an integer of at least 0, got -1": {"job": "web", "count": -1},
+        'count: expected an integer of at least 0, got "3"': {"job": "web", "count": "3"},
         "must be <= 64, got 65": {"job": "web", "count": 65},
         "no fields other than job, count, deleteVolumes": {"job": "web", "replicas": 3},
     }

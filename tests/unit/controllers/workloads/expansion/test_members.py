@@ -125,8 +125,11 @@ def test_entry_separated_from_itself_separates_its_members() -> None:
     ("entries", "message"),
     [
         (
-            [a_job_entry(count=0)],
-            "spec.jobs[0].count: must be >= 1, got 0; use `rmctl stop BUNDLE --now` to stop jobs without deleting them",
+            [a_job_entry(count=0, tasks=3)],
+            (
+                "spec.jobs[0].count: must be >= 1 with tasks, gang or interactive, got 0; "
+                "use `rmctl stop BUNDLE --now` to stop such jobs"
+            ),
         ),
         ([a_job_entry(count=65)], "spec.jobs[0].count: must be <= 64, got 65"),
         (

@@ -52,6 +52,7 @@ EXPECTED = {
     "jobRestart": (W, G, W, W, G, G, G),
     "colocation": (W, G, W, W, G, G, G),
     "preemption": (G, W, W, G, G, G, G),
+    "scaleToZero": (W, W, G, G, G, G, G),
     "stop": (G, G, G, G, G, G, G),
     "endTime": (G, G, G, G, G, G, G),
     "scaleDown": (G, G, G, G, G, G, G),
@@ -185,6 +186,9 @@ class Shop:
                 fleet.apply(DB, {"active": False, "restartedAt": self._now()})
             case "endTime":
                 self._apply(endDateTime=self._now())
+            case "scaleToZero":
+                self.db |= {"count": 0}
+                self._apply()
             case "scaleDown":
                 self.fleet.apply(SHOP, {"jobs": [service("web")], **ALL_AT_ONCE})
             case "deletion":

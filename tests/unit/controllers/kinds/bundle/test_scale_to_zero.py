@@ -1,0 +1,231 @@
+"""`count: 0` together with the features that it meets, with all controllers and scripted agents."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from rmctl.api.http.problems import Problem
+from rmctl.controllers.fleet import drains
+from rmctl.resources.canonical_json import Document
+from tests.fixtures.traffic_fleets import three_node_traffic_fleet  # noqa: F401
+from tests.support.api_user import ApiUser
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.disruptions import alive, protect
+from tests.support.shop_bundle import delay_stops, service, set_active
+from tests.support.traffic_fleet import TrafficFleet
+
+pytestmark = pytest.mark.slow
+SHOP, WEB = "bundle/shop", "job/shop/primary/web"
+AT_ZERO = ("True", "ScaledToZero", "is scaled to zero: run `rmctl scale shop/web 1` to start it")
+REPLICAS = {"resiliencePolicy": {"sameNode": "forbid"}, "failover": {"enabled": True}}
+
+
+class Shop(ApiUser):
+    fleet: TrafficFleet
+
+    def deploy(self, *others: Document, spec: Document | None = None, version: int = 1, **web: Any) -> Any:
+        return self.apply(SHOP, a_bundle(a_job_entry("web", env={"V": str(version)}, **web), *others, **spec or {}))
+
+    def resize(self, count: int) -> Any:
+        return self.scale(SHOP, "web", count).interrupted
+
+    @property
+    def ready(self) -> tuple[str, str, str]:
+        ready = self.fleet.get(SHOP).status.conditions[0]
+        return ready.status, ready.reason, ready.message
+
+    @property
+    def running(self) -> list[str]:
+        return sorted(name.removeprefix("shop.").removeprefix("primary.") for name in alive(self.fleet))
+
+    @property
+    def versions(self) -> list[str]:
+        """The versions with which the agents have started the running instances."""
+        instances = alive(self.fleet).values()
+        starts = (start for agent in self.fleet.agents.values() for start in agent.starts)
+        return sorted(start.spec.env["V"] for start in starts if start.instance in instances)
+
+
+@pytest.fixture
+def shop(fleet: TrafficFleet) -> Shop:
+    return Shop(fleet)
+
+
+@pytest.mark.parametrize("spec", [{}, REPLICAS])
+def test_it_keeps_only_the_first_job_and_starts_it_again(shop: Shop, spec: Document) -> None:
+    shop.deploy(count=2, spec=spec)
+    before, uid = shop.running, shop.fleet.get(WEB).uid
+    assert len(shop.resize(0).ends) == len(before)
+    assert (shop.running, shop.ready) == ([], AT_ZERO)
+    assert {(job.spec.job_name, job.status.phase) for job in shop.fleet.list("job")} == {("web", "dormant")}
+    assert [each.type for each in shop.fleet.get(SHOP).status.conditions if each.status == "True"] == ["Ready"]
+    assert shop.resize(2).job_warnings == ()
+    job, active = shop.fleet.get(WEB), shop.fleet.get(SHOP).status.active
+    assert (shop.running, shop.ready[1]) == (before, "AllRunning")
+    assert (job.uid, job.status.restarts.last_hour) == (uid, 0)
+    assert active is None or active.role == "primary"
+
+
+def test_a_bundle_that_is_created_at_zero_starts_nothing(shop: Shop) -> None:
+    shop.deploy(count=0)
+    assert ([agent.starts for agent in shop.fleet.agents.values()], shop.ready) == ([[], [], []], AT_ZERO)
+
+
+def test_it_is_ready_only_once_the_jobs_have_stopped_or_started(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop.deploy()
+    status = shop.fleet.get(WEB).status
+    delay_stops(shop.fleet, status.node, WEB, monkeypatch)
+    shop.resize(0)
+    assert shop.ready[:2] == ("False", "Stopping")
+    shop.resize(1)
+    assert shop.ready[0] == "False"
+    shop.fleet.exit(WEB, 0)
+    assert (shop.running, shop.ready[1]) == (["web"], "AllRunning")
+
+
+def test_it_keeps_the_first_members_volumes_and_the_shared_ones(shop: Shop) -> None:
+    shop.apply(SHOP, a_bundle(service("web", "own", "shared", count=2), volumes=["shared"]))
+
+    def copies() -> list[Any]:
+        return [shop.fleet.get(f"volume/shop/primary/{name}").status.current.id for name in ("web/own", "shared")]
+
+    before = copies()
+    with pytest.raises(Problem, match=r"would delete volumes: own of shop/primary/web-2$"):
+        shop.resize(0)
+    shop.fleet.apply(SHOP, {"jobs": [service("web", "own", "shared", count=1)]})
+    assert shop.resize(0).volumes == ()
+    shop.fleet.advance(30 * 86_400, step=10 * 86_400)
+    shop.resize(1)
+    assert (shop.running, copies()) == (["web"], before)
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_a_protected_job_runs_until_its_protection_ends(shop: Shop, version: int) -> None:
+    shop.deploy()
+    protect(shop.fleet, WEB, 60)
+    before = alive(shop.fleet)
+    interrupted = shop.deploy(count=0, version=version).interrupted
+    assert (interrupted.ends, interrupted.restarts) == ((), ())
+    assert [warning.text.partition(":")[0] for warning in interrupted.job_warnings] == ["will keep running for now"]
+    assert (alive(shop.fleet), shop.ready[:2]) == (before, ("False", "Protected"))
+    shop.fleet.advance(65, step=5)
+    assert (shop.running, shop.ready) == ([], AT_ZERO)
+
+
+def test_scaling_up_again_spares_a_protected_job(shop: Shop) -> None:
+    shop.deploy()
+    protect(shop.fleet, WEB, 60)
+    before = alive(shop.fleet)
+    shop.resize(0)
+    shop.resize(1)
+    shop.fleet.advance(65, step=5)
+    assert (alive(shop.fleet), shop.ready[1]) == (before, "AllRunning")
+
+
+@pytest.mark.parametrize("spec", [{}, {**REPLICAS, "update": {"canary": 1}}])
+@pytest.mark.parametrize("steps", [[(0, 1), (0, 2), (2, 2)], [(0, 2), (2, 2)], [(0, 1), (2, 2)]])
+def test_an_edit_applies_when_it_is_scaled_up(shop: Shop, steps: list[tuple[int, int]], spec: Document) -> None:
+    shop.deploy(count=2, spec=spec)
+    before = len(shop.running)
+    for count, version in steps:
+        shop.deploy(count=count, version=version, spec=spec)
+        assert count or (shop.running, shop.ready) == ([], AT_ZERO)
+    if spec and steps[-2] == (0, 1):  # an edit that comes with the new count is rolled out, and has its canary
+        assert shop.versions == ["1", "1", "2", "2"]
+        shop.promote(SHOP)
+    assert (shop.versions, shop.ready[1]) == (["2"] * before, "AllRunning")
+
+
+@pytest.mark.parametrize("spec", [{}, REPLICAS])
+def test_it_stops_the_jobs_of_a_halted_rollout_which_can_still_be_undone(shop: Shop, spec: Document) -> None:
+    spec = {**spec, "update": {"readyTimeoutSeconds": 10}}
+    shop.deploy(count=2, spec=spec)
+    before = len(shop.running)
+    shop.fleet.becomes_ready = False
+    shop.deploy(count=2, version=2, spec=spec)
+    shop.fleet.advance(60, step=10)
+    assert shop.ready[1] == "RolloutFailed"
+    assert shop.resize(0).job_warnings
+    assert shop.running == []
+    shop.fleet.becomes_ready = True
+    shop.undo(SHOP, to=1)
+    shop.resize(2)
+    assert (shop.versions, shop.ready[1]) == (["1"] * before, "AllRunning")
+
+
+def test_an_undo_starts_it_again(shop: Shop) -> None:
+    shop.deploy(count=2)
+    shop.resize(0)
+    shop.undo(SHOP)
+    assert shop.running == ["web", "web-2"]
+
+
+def test_start_and_stop_take_effect_once_it_is_scaled_up(shop: Shop) -> None:
+    shop.deploy(count=0)
+    set_active(shop.fleet, active=True)
+    assert (shop.running, shop.ready) == ([], AT_ZERO)
+    shop.resize(1)
+    assert shop.running == ["web"]
+    set_active(shop.fleet, active=False)
+    shop.resize(0)
+    shop.resize(1)
+    assert (shop.running, shop.ready[1]) == ([], "Dormant")
+
+
+def test_other_entries_keep_running_and_a_new_dependent_says_why_it_waits(shop: Shop) -> None:
+    partner = a_job_entry("cache", coLocateWith=["web"], after={"web": "ready"})
+    shop.deploy(partner)
+    instance = alive(shop.fleet)["shop.primary.cache"]
+    shop.deploy(partner, count=0)
+    assert list(alive(shop.fleet).values()) == [instance]
+    assert shop.ready == ("True", "AllRunning", "1 of 2 jobs running, 1 dormant; scaled to zero: web")
+    shop.deploy(partner, a_job_entry("late", after={"web": "ready"}), count=0)
+    assert "shop/web is scaled to zero" in shop.ready[2]
+    shop.resize(1)
+    assert shop.running == ["cache", "late", "web"]
+    assert shop.fleet.get(WEB).status.node == shop.fleet.get("job/shop/primary/cache").status.node
+
+
+def test_a_co_located_job_starts_without_it(shop: Shop) -> None:
+    shop.deploy(a_job_entry("cache", coLocateWith=["web"]), count=0)
+    assert shop.running == ["cache"]
+
+
+def test_a_cron_job_finishes_its_run_and_begins_no_other(shop: Shop) -> None:
+    shop.deploy(schedule={"cron": "* * * * *"})
+    shop.fleet.advance(61, step=10)
+    assert shop.resize(0).ends == ()
+    assert shop.ready == ("False", "Stopping", "is scaling web to zero: waiting for shop/primary/web to finish its run")
+    shop.fleet.exit(WEB, 0)
+    shop.fleet.advance(130, step=10)
+    assert (shop.running, shop.ready) == ([], AT_ZERO)
+    shop.resize(1)
+    shop.fleet.advance(61, step=10)
+    assert shop.running == ["web"]
+
+
+def test_a_failed_job_does_not_stall_its_bundle_at_zero(shop: Shop) -> None:
+    shop.deploy(requirements={"onRuntimeFailure": "drop"})
+    shop.fleet.exit(WEB, 1)
+    shop.resize(0)
+    assert shop.ready == AT_ZERO
+
+
+def test_it_does_not_hold_up_a_drain(shop: Shop) -> None:
+    shop.deploy(migrationStrategy="overlap")
+    node = shop.fleet.get(WEB).status.node
+    shop.fleet.becomes_ready = False
+    shop.fleet.write(lambda tx: drains.request(tx, node, {}))
+    shop.resize(0)
+    shop.fleet.advance(5)
+    assert (shop.running, shop.fleet.get(f"drain/{node}").status.phase) == ([], "done")
+
+
+def test_its_route_is_healthy_and_says_why(shop: Shop) -> None:
+    shop.deploy(count=0, routes=[{"host": "shop.test", "tls": False}], requirements={"requiredHostPorts": ["80/tcp"]})
+    (route,) = shop.fleet.list("route")
+    assert (route.spec.scaled_to_zero, route.spec.backends) == (True, ())
+    shop.resize(1)
+    assert not shop.fleet.list("route")[0].spec.scaled_to_zero
