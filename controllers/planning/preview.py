@@ -380,10 +380,18 @@ def _subjects(reader: FleetReader, owner: Bundle | NodeService) -> Iterator[_Sub
         ]
     for job in jobs:
         before = reader.by_name(Job, job.ref.name, job.ref.project)
-        if (before or job).spec.active and (job.spec.schedule is None or job.spec.is_cron):
+        if _should_run(owner, job.spec, before) and (job.spec.schedule is None or job.spec.is_cron):
             nodes = [] if before is None else [allocation.node for allocation in reader.allocations(uid=before.uid)]
             siblings = jobs if isinstance(owner, Bundle) else ()
             yield _Subject(job.ref, job.spec, siblings, before, min(nodes, default=None))
+
+
+def _should_run(owner: Bundle | NodeService, desired: JobSpec, before: Job | None) -> bool:
+    if isinstance(owner, Bundle) and desired.entry in owner.spec.entries_at_zero:
+        return False
+    if before is not None and before.spec.scaled_to_zero:
+        return bool(before.document.get("active", desired.start_mode == "auto"))
+    return desired.active if before is None else before.spec.active
 
 
 def _running_dependencies(reader: FleetReader, job: Job) -> Iterator[Job]:

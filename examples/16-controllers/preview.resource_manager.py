@@ -13,14 +13,14 @@ class PreviewSpec(Spec):
     url: str = Field(pattern="^https?://")  # the repository in the forge's API
     secret: str  # its key "token" can read the pull requests
     image: str = Field(min_length=1)
-    job: dict[str, Any] = {}  # the entry's other fields. Here and in the image, {number} and {sha} are replaced
+    job: dict[str, Any] = {}  # the entry's other fields. {number}, {sha} and {hostPort} are replaced, also in the image
+    first_port: int = Field(20_000, ge=1024, le=55_536)  # {hostPort} is this plus the number's last four digits
     pool: str = "default"
     limit: int = Field(5, ge=1, le=200)
 
 
 @resource_manager("preview", spec=PreviewSpec, every=60)
 def reconcile(ctx: Context, preview: Resource[PreviewSpec, Status]) -> Result:
-    """An exception writes nothing, so no failure below can delete a preview."""
     spec = preview.spec
     entry: dict[str, Any] = {"jobName": "preview", **spec.job, "image": spec.image}
     template = ctx.get("template", entry.get("template") or entry["jobName"])
@@ -28,13 +28,14 @@ def reconcile(ctx: Context, preview: Resource[PreviewSpec, Status]) -> Result:
         raise ValueError(f'the job runs unreviewed code, so neither it nor its template may name "{spec.secret}"')
     if not (token := ctx.secret(spec.secret, "token")):
         return ctx.settled(conditions=[condition_false("Ready", "NoToken", f"needs the token in secret {spec.secret}")])
-    heads = list_heads(spec.url, token)
+    heads = list_heads(spec.url, token)  # an exception writes nothing, so a failure cannot delete a preview
     running = {int(each.name.rpartition("-")[2]) for each in ctx.list("bundle", {"preview": "true"}) if each.owned}
     if running - heads.keys() and heads != list_heads(spec.url, token):  # an item can slip between two pages
         return ctx.requeue_after(5)
     numbers = sorted(heads, key=lambda number: (number not in running, number))
     for number in numbers[: spec.limit]:
-        job = json.loads(json.dumps(entry).replace("{number}", str(number)).replace("{sha}", heads[number]))
+        text = json.dumps(entry).replace("{number}", str(number)).replace("{sha}", heads[number])
+        job = json.loads(text.replace("{hostPort}", str(spec.first_port + number % 10_000)))
         ctx.own("bundle", f"{preview.key}-{number}", {"pool": spec.pool, "jobs": [job]}, labels={"preview": "true"})
     if waiting := numbers[spec.limit :]:
         ctx.event("LimitReached", f"pull requests {waiting} have no preview, because the limit is {spec.limit}")
@@ -53,8 +54,7 @@ def list_heads(url: str, token: str) -> dict[int, str]:
         if not pulls:
             return heads
         for pull in pulls:
-            head = pull["head"]
-            is_branch = not head["ref"].startswith("refs/")  # on Gitea, any reader can push to refs/for/
+            is_branch = not (head := pull["head"])["ref"].startswith("refs/")  # Gitea's readers can push to refs/for/
             if is_branch and head["repo"] and head["repo"]["id"] == pull["base"]["repo"]["id"]:
                 heads[int(pull["number"])] = bytes.fromhex(head["sha"]).hex()
     raise ValueError("the list of pull requests has not ended after 100 pages")

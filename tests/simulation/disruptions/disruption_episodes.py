@@ -121,6 +121,27 @@ def restart_after_stop(mix: EverythingMix) -> None:
     mix.openings.append(opening)
 
 
+def scale_to_zero(mix: EverythingMix) -> None:
+    """`web` is scaled to zero, possibly while it is protected, updated or drained, and later gets its count back."""
+
+    def scale_up(count: int) -> None:
+        mix.web["count"] = mix.web["count"] or count
+        mix.apply()
+
+    def opening() -> None:
+        count = mix.web.get("count", 1)
+        if (action := mix.pick(None, protect_a_web, features.good_update, features.drain)) is not None:
+            action(mix)
+        mix.web["count"] = 0
+        mix.apply()
+        mix.world.scheduler.sleep(mix.pick(0.5, 5.0, 30.0))
+        if mix.pick(True, False):
+            mix.release()
+        scale_up(count)
+
+    mix.openings.append(opening)
+
+
 def flap_under_protection(mix: EverythingMix) -> None:
     """A protected `web` fails its probe for a few seconds while its update is waiting."""
 

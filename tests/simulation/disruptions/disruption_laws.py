@@ -136,6 +136,7 @@ class DisruptionLaws:
         return (
             self._is_overridden(job)
             or self.is_demoted(job, permit.instance)
+            or job.spec.scaled_to_zero
             or (all_at_once and permit.cause != "move")
             or (not job.spec.active and drains.was_drained(job.status.node))
             or drains.forced_share_elapsed(job.status.node) >= 2 / 3 - ROUNDING_SECONDS

@@ -55,5 +55,6 @@ EPISODES = (
     Feature(traffic_episodes.drained_edge, 0.8, requires=("edge_address",)),
     Feature(storage_episodes.shared_repository, 0.5, requires=("backups",)),
     Feature(storage_episodes.unmounted_backups, 0.5, requires=("backups",)),
+    Feature(disruption_episodes.scale_to_zero, 0.2, excludes=("gang",)),
 )
 """A run applies its episodes in this order."""

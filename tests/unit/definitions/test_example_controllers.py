@@ -88,6 +88,11 @@ def test_the_count_falls_only_to_the_recent_peak(autoscaler, web):
     assert [count_after(autoscaler, web, 200, body) for body in bodies] == [5, 5, 3, 2]
 
 
+def test_the_minimum_may_be_zero(autoscaler, web):
+    autoscaler.apply("it", {**autoscaler.spec, "min": 0})
+    assert [count_after(autoscaler, web, 200, load) for load in ("0", "0.1", "0")] == [0, 1, 0]
+
+
 def test_a_bad_response_keeps_the_count(autoscaler, web):
     count_after(autoscaler, web, 200, "40")
     bodies = ("", "<html>", "NaN", '"+Inf"', "-1", "null", "false", "{}")
@@ -205,6 +210,16 @@ def preview(web):
 def test_only_the_repositorys_own_branches_get_a_container(preview, web):
     web.pulls = [a_pull(1, repo={"id": 2}), a_pull(2, repo=None), a_pull(3, ref="refs/pull/3/head"), a_pull(5, "bb")]
     assert reconcile(preview) == {"it-5": {"jobName": "preview", "image": f"shop:{'bb' * 20}", "env": {"PULL": "5"}}}
+
+
+def test_each_preview_has_a_host_port_that_follows_from_its_number(preview, web):
+    web.pulls = [a_pull(5), a_pull(123_456)]
+    job = {"requirements": {"requiredHostPorts": ["{hostPort}:80/tcp"]}, "env": {"PORT": "${port}"}}
+    preview.apply("it", {**preview.spec, "job": job, "firstPort": 10_000})
+    assert [(each["requirements"]["requiredHostPorts"], each["env"]) for each in reconcile(preview).values()] == [
+        (["13456:80/tcp"], {"PORT": "${port}"}),
+        (["10005:80/tcp"], {"PORT": "${port}"}),
+    ]
 
 
 def test_a_pull_request_beyond_the_limit_waits_for_a_free_place(preview, web):

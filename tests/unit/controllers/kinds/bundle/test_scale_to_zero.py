@@ -155,6 +155,14 @@ def test_it_stops_the_jobs_of_a_halted_rollout_which_can_still_be_undone(shop: S
     assert (shop.versions, shop.ready[1]) == (["1"] * before, "AllRunning")
 
 
+def test_a_plan_places_only_the_jobs_that_would_run(shop: Shop) -> None:
+    shop.deploy()
+    assert shop.fleet.plan(shop=a_bundle(a_job_entry("web", count=0))) == []
+    shop.resize(0)
+    (preview,) = shop.fleet.plan(shop=a_bundle(a_job_entry("web", requirements={"requiredCapacity": 99})))
+    assert (preview.job, preview.node) == ("shop/primary/web", None)
+
+
 def test_an_undo_starts_it_again(shop: Shop) -> None:
     shop.deploy(count=2)
     shop.resize(0)
@@ -223,7 +231,7 @@ def test_it_does_not_hold_up_a_drain(shop: Shop) -> None:
     assert (shop.running, shop.fleet.get(f"drain/{node}").status.phase) == ([], "done")
 
 
-def test_its_route_is_healthy_and_says_why(shop: Shop) -> None:
+def test_its_route_knows_why_it_has_no_backend(shop: Shop) -> None:
     shop.deploy(count=0, routes=[{"host": "shop.test", "tls": False}], requirements={"requiredHostPorts": ["80/tcp"]})
     (route,) = shop.fleet.list("route")
     assert (route.spec.scaled_to_zero, route.spec.backends) == (True, ())
