@@ -215,9 +215,9 @@ class DeployReport:
         if any(entry.get("routes") for entry in spec(owner).get("jobs", ())):
             edge: Document = next(iter(self._list(EDGE)), {})
             routes = (each for each in self._list(ROUTE, namespace(owner)) if spec(each).get("bundle") == name(owner))
-            for route in (
-                each for each in routes if not (spec(each).get("redirect") or spec(each).get("scaledToZero"))
-            ):
+            for route in routes:
+                if spec(route).get("redirect") or spec(route).get("scaledToZero"):
+                    continue
                 addresses.append(route_address(route, edge))
                 if edge:
                     self._warn_of_unreached_jobs(route)

@@ -42,6 +42,8 @@ def stop_if_scaled_to_zero(builder: DecisionBuilder) -> DecisionBuilder:
     spec = builder.job.spec
     if not spec.scaled_to_zero or spec.runs_to_completion or builder.wanted_life in (None, "ended"):
         return builder
+    if builder.wanted_life in ("allocated", "unsent"):  # a last exit would say that the job has run
+        return gate.end_instance(builder, Request("notRunning")).builder
     return end_attempt(builder, Request("scaleToZero"), "stopped", "scaled to zero").builder
 
 

@@ -13,8 +13,9 @@ from tests.fixtures.traffic_fleets import three_node_traffic_fleet  # noqa: F401
 from tests.support.api_user import ApiUser
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.disruptions import alive, protect
+from tests.support.elastic_fleet import a_tier
 from tests.support.shop_bundle import delay_stops, service, set_active
-from tests.support.traffic_fleet import TrafficFleet
+from tests.support.traffic_fleet import IP, TrafficFleet
 
 pytestmark = pytest.mark.slow
 SHOP, WEB = "bundle/shop", "job/shop/primary/web"
@@ -196,6 +197,23 @@ def test_other_entries_keep_running_and_a_new_dependent_says_why_it_waits(shop: 
     assert shop.fleet.get(WEB).status.node == shop.fleet.get("job/shop/primary/cache").status.node
 
 
+def test_a_job_that_was_only_placed_has_no_exit(shop: Shop) -> None:
+    shop.fleet.becomes_ready = False
+    for count in (1, 0):
+        shop.deploy(a_job_entry("db"), count=count, coLocateWith=["db"], after={"db": "ready"})
+    status = shop.fleet.get(WEB).status
+    assert (status.phase, status.last_exit) == ("dormant", None)
+
+
+def test_an_elastic_tier_terminates_its_instance_and_launches_another(shop: Shop) -> None:
+    fleet = shop.fleet
+    fleet.apply("pool/cloud", {"tiers": [a_tier(idleSeconds=30)]})
+    for count in (1, 0, 1):
+        fleet.apply(SHOP, a_bundle(a_job_entry("web", count=count), pool="cloud"))
+        fleet.advance(240, step=10)
+        assert len([node for node in fleet.list("node") if node.spec.pool == "cloud"]) == len(shop.running) == count
+
+
 def test_a_co_located_job_starts_without_it(shop: Shop) -> None:
     shop.deploy(a_job_entry("cache", coLocateWith=["web"]), count=0)
     assert shop.running == ["cache"]
@@ -229,6 +247,14 @@ def test_it_does_not_hold_up_a_drain(shop: Shop) -> None:
     shop.resize(0)
     shop.fleet.advance(5)
     assert (shop.running, shop.fleet.get(f"drain/{node}").status.phase) == ([], "done")
+
+
+def test_its_address_is_unused(shop: Shop) -> None:
+    shop.fleet.apply("address/vip", {"ip": IP})
+    for count, reason in ((1, "Held"), (0, "Unused"), (1, "Held")):
+        shop.deploy(count=count, address="vip")
+        shop.fleet.advance(5)
+        assert shop.fleet.condition("address/vip")[0] == reason
 
 
 def test_its_route_knows_why_it_has_no_backend(shop: Shop) -> None:
