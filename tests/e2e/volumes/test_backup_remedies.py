@@ -244,3 +244,15 @@ def test_an_s3_store_gets_its_region_only_if_it_needs_it_and_a_wrong_key_is_name
     error = fail(site, *BACK_UP).partition("error: ")[2]
     assert error.count("The access key is unknown") == 1, error
     assert "retrying" not in error
+
+
+@night
+def test_a_requested_backup_has_the_writes_before_the_request(site: DatabaseSite) -> None:
+    deploy(site, {"/data": "pg"})
+    protect(site)
+    shell(site, "echo before-the-upgrade >/data/rows")
+    site.back_up_with(request="db:18")
+    site.ok("wait", "volume/shop/pg", "--for=jsonpath={.status.lastBackup.request}=db:18")
+    shell(site, "echo after-the-upgrade >/data/rows")
+    site.ok(*RESTORE)
+    assert shell(site, "busybox cat /data/rows") == "before-the-upgrade\n"
