@@ -195,11 +195,7 @@ def _count_jobs(lines: StatusSnapshot) -> tuple[Counter[str], int]:
     running = Counter({health.reason: count for health, count in ready.items() if health.meaning.has_instance})
     running.update(line.reason for line in unready if line.is_running)
     counts = (*ready.items(), *((line.health, 1) for line in unready))
-    return running, sum(
-        count
-        for health, count in counts
-        if health.reason not in ("Dormant", "ScaledToZero") and health.nature != "ended"
-    )
+    return running, sum(count for health, count in counts if health.reason != "Dormant" and health.nature != "ended")
 
 
 def _metrics(lines: StatusSnapshot, pools: UsageByName, prices: Mapping[str, float | None]) -> tuple[Metric, ...]:

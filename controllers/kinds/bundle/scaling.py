@@ -29,7 +29,9 @@ def with_entries_at_zero(ready: Condition, bundle: Bundle, jobs: Sequence[Job]) 
         return condition("Ready", False, "Starting", f"is scaling {waking[0].spec.entry} up from zero")
     if not entries:
         return ready
-    if len(entries) == len(bundle.spec.jobs) and ready.reason != "Completed":
+    others = [entry for entry in bundle.spec.jobs if entry.count]
+    is_idle = ready.reason == "Dormant" if others else ready.reason != "Completed"
+    if is_idle and all(entry.start_mode == "manual" for entry in others):
         return condition("Ready", True, "ScaledToZero", scaled_to_zero(bundle.ref, entries[0]))
     return updated(ready, message=f"{ready.message}; scaled to zero: {', '.join(entries)}")
 

@@ -98,7 +98,7 @@ CAUSES: Mapping[Cause, CauseTerms] = {
         is_ordered=False,
     ),
     "scaleToZero": CauseTerms(
-        "stop", ALL_RULES - {"RunningToCompletion", "Protected"}, "`count: 0`, for the entry's first job", drains=True
+        "stop", PEER_RULES | {"UpdateBlocked"}, "`count: 0`, for the entry's first job", drains=True
     ),
     "stop": CauseTerms("stop", ALL_RULES, "`rmctl stop --now`, a cancellation, a requeue, `rmctl restart --all`"),
     "endTime": CauseTerms("stop", ALL_RULES, "`endDateTime`", is_ordered=False),

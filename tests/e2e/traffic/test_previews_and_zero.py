@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 from ruamel.yaml import YAML
 
-from tests.e2e.traffic.test_route_requests import counted
 from tests.support import database_site
 from tests.support.container_nodes import NETWORK_PROGRAMS, a_container_node
 from tests.support.fleet import Fleet
@@ -94,4 +93,6 @@ def test_a_route_at_zero_says_why_and_counts_nothing() -> None:
         lan.ok("scale", "shop", "1", "--wait")
         lan.wait(ROUTE, "Serving")
         assert lan.fetch(ip, HOST)[0] == 200
-        assert until(lambda: counted(lan), lambda totals: "2xx" in totals) == {"2xx": 1}
+        metrics = until(lambda: lan.ok("metrics"), lambda text: 'code="2xx"' in text).splitlines()
+        counts = [float(line.split()[-1]) for line in metrics if line.startswith("rm_route_requests_total{")]
+        assert sum(counts) == 1

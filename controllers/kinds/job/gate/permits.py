@@ -94,7 +94,7 @@ def _replaces_lost_instance(builder: DecisionBuilder, request: Request) -> bool:
     """An update first makes sure that its instance can start. If it starts none, it must respect a protection."""
     spec = builder.job.spec
     if request.cause not in ("update", "ownerRestart", "newSchedule"):
-        return request.cause in ("jobRestart", "stoppedJob")
+        return request.cause in ("jobRestart", "stoppedJob", "scaleToZero")
     becomes_cron = spec.schedule is not None and builder.status.schedule is None
     starts_later = becomes_cron or (spec.start_date_time or 0.0) > builder.now
     return builder.status.protection is None or not starts_later

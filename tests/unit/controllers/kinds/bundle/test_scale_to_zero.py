@@ -12,9 +12,9 @@ from rmctl.resources.canonical_json import Document
 from tests.fixtures.traffic_fleets import three_node_traffic_fleet  # noqa: F401
 from tests.support.api_user import ApiUser
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.disruptions import alive, protect
+from tests.support.disruptions import alive, protect, silence
 from tests.support.elastic_fleet import a_tier
-from tests.support.shop_bundle import delay_stops, service, set_active
+from tests.support.shop_bundle import declare_lost, delay_stops, service, set_active
 from tests.support.traffic_fleet import IP, TrafficFleet
 
 pytestmark = pytest.mark.slow
@@ -70,7 +70,7 @@ def test_it_keeps_only_the_first_job_and_starts_it_again(shop: Shop, spec: Docum
 
 
 def test_a_bundle_that_is_created_at_zero_starts_nothing(shop: Shop) -> None:
-    shop.deploy(count=0)
+    shop.deploy(a_job_entry("repair", startMode="manual"), count=0)
     assert ([agent.starts for agent in shop.fleet.agents.values()], shop.ready) == ([[], [], []], AT_ZERO)
 
 
@@ -237,6 +237,21 @@ def test_a_failed_job_does_not_stall_its_bundle_at_zero(shop: Shop) -> None:
     shop.fleet.exit(WEB, 1)
     shop.resize(0)
     assert shop.ready == AT_ZERO
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_a_job_on_a_silent_node_is_not_taken_for_stopped(shop: Shop, returns: bool) -> None:
+    shop.deploy()
+    node = shop.fleet.get(WEB).status.node
+    silence(shop.fleet, node)
+    shop.resize(0)
+    assert shop.ready[:2] == ("Unknown", "NodeSilent")
+    if returns:
+        shop.fleet.unheard.clear()
+        shop.fleet.advance(10)
+    else:
+        declare_lost(shop.fleet, node)
+    assert (shop.running, shop.ready) == ([], AT_ZERO)
 
 
 def test_it_does_not_hold_up_a_drain(shop: Shop) -> None:

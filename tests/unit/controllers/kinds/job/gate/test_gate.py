@@ -52,7 +52,7 @@ EXPECTED = {
     "jobRestart": (W, G, W, W, G, G, G),
     "colocation": (W, G, W, W, G, G, G),
     "preemption": (G, W, W, G, G, G, G),
-    "scaleToZero": (W, W, G, G, G, G, G),
+    "scaleToZero": (W, W, W, G, G, G, G),
     "stop": (G, G, G, G, G, G, G),
     "endTime": (G, G, G, G, G, G, G),
     "scaleDown": (G, G, G, G, G, G, G),
