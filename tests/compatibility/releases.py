@@ -27,11 +27,11 @@ EVERY_RELEASE = [PREVIOUS, *(pytest.param(version, marks=pytest.mark.night) for 
 
 @cache
 def unpack(version: str) -> Path:
-    """Unpack a release once per test process, because compiling its modules takes most of a test's time."""
-    commit = COMMITS[version]
+    """Unpack a release or a commit once per process, because compiling its modules takes most of a test's time."""
+    commit = COMMITS.get(version, version)
     archive = subprocess.run(["git", "archive", commit, *PACKAGES, "migrations"], cwd=ROOT, capture_output=True)  # noqa: PLW1510
     assert archive.returncode == 0, f"this test needs a full Git clone, with commit {commit}"
-    directory = Path(tempfile.mkdtemp(prefix=f"rmctl-{version}-"))
+    directory = Path(tempfile.mkdtemp(prefix=f"rmctl-{version.replace('/', '-')}-"))
     atexit.register(shutil.rmtree, directory)
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
     return directory
