@@ -38,7 +38,15 @@ SUITES = (
     "throughput",
     "cost",
 )
-PARTS = ("cost_split", "schedulers.against_nomad", "schedulers.against_release", "schedulers.sbatch")
+PARTS = (
+    "cost_split",
+    "schedulers.against_nomad",
+    "schedulers.against_release",
+    "schedulers.sbatch",
+    "controllers.against_kopf",
+    "controllers.growth",
+    "controllers.job_starts",
+)
 """Parts of a suite that can also run alone."""
 
 
@@ -53,13 +61,13 @@ def main(args: list[str]) -> int:
         print(f"bench: unknown suite {', '.join(unknown)}; choose from {', '.join(SUITES + PARTS)}", file=sys.stderr)
         return 2
     configure_like_server()
-    print(f"{'benchmark':<30}{'measured':<60}{'goal':<40}met")
+    print(f"{'benchmark':<30}{'measured':<69} {'goal':<40}met")
     missed = False
     for name, _, amount in suites:
         measure = importlib.import_module(f"benchmarks.{name}").measure
         for result in measure(int(amount)) if amount else measure():
             verdict = {True: "yes", False: "no", None: "-"}[result.ok]
-            print(f"{result.name:<30}{result.measured:<60}{result.goal:<40}{verdict}", flush=True)
+            print(f"{result.name:<30}{result.measured:<69} {result.goal:<40}{verdict}", flush=True)
             missed |= result.ok is False
     return int(missed)
 

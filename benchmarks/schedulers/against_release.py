@@ -1,15 +1,19 @@
-"""Compares this checkout with the previous release. `schedulers.against_release=ROUNDS` sets the number of rounds."""
+"""Compares this checkout with the previous release. `schedulers.against_release=ROUNDS` sets the number of rounds.
+
+`RMCTL_BASELINE` names another release or a commit to compare with.
+"""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from functools import partial
 
 from benchmarks.results import BenchmarkResult
 from benchmarks.schedulers import TASK_ROWS, against_nomad
 from benchmarks.schedulers.comparison import ROUNDS, ComparisonRow, compare, run_alternately
-from benchmarks.schedulers.sandbox import ROOT, run_isolated
-from tests.compatibility.releases import PREVIOUS, unpack
+from benchmarks.schedulers.sandbox import ROOT, compiled_tree, run_isolated
+from tests.compatibility.releases import PREVIOUS
 
 MAX_SLOWDOWN = 1.05
 ROWS = {
@@ -23,11 +27,12 @@ ROWS = {
 
 
 def measure(rounds: int = ROUNDS) -> Iterator[BenchmarkResult]:
+    baseline = os.environ.get("RMCTL_BASELINE", PREVIOUS)
     for scenario, rows in ROWS.items():
-        medians = run_alternately(partial(_run, scenario), ["rmctl", PREVIOUS], rounds)
+        samples = run_alternately(partial(_run, scenario), ["rmctl", baseline], rounds)
         for row in rows:
-            yield compare(row._replace(peer=PREVIOUS, goal=round(1 / MAX_SLOWDOWN, 3)), medians)
+            yield compare(row._replace(peer=baseline, goal=round(1 / MAX_SLOWDOWN, 3)), samples)
 
 
 def _run(scenario: str, system: str) -> dict[str, float]:
-    return run_isolated(scenario, "rmctl", tree=ROOT if system == "rmctl" else unpack(system))
+    return run_isolated(scenario, "rmctl", tree=ROOT if system == "rmctl" else compiled_tree(system))

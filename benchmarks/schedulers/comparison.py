@@ -1,4 +1,4 @@
-"""Measures rmctl and its peers alternately, and compares their medians."""
+"""Measures rmctl and its peers alternately, and compares the medians of their rounds."""
 
 from __future__ import annotations
 
@@ -25,10 +25,28 @@ class ComparisonRow(NamedTuple):
     peer: str = "nomad"
 
 
+class Spread(NamedTuple):
+    """One measurement over all rounds."""
+
+    median: float
+    lowest: float
+    highest: float
+
+    def describe(self, unit: str) -> str:
+        text = f"{number(self.median)} {unit}"
+        if self.lowest == self.highest:
+            return text
+        return f"{text} ({number(self.lowest)}-{number(self.highest)})"
+
+
+Samples = dict[tuple[str, str], Spread]
+"""Keyed by system and row."""
+
+
 def compare_scenario(scenario: str, rows: Sequence[ComparisonRow], rounds: int) -> list[BenchmarkResult]:
     systems = ["rmctl", *filter(_is_available, dict.fromkeys(row.peer for row in rows))]
-    medians = run_alternately(partial(run_isolated, scenario), systems, rounds)
-    return [compare(row, medians) for row in rows]
+    samples = run_alternately(partial(run_isolated, scenario), systems, rounds)
+    return [compare(row, samples) for row in rows]
 
 
 def _is_available(peer: str) -> bool:
@@ -36,26 +54,24 @@ def _is_available(peer: str) -> bool:
     return variable is None or variable in os.environ
 
 
-def run_alternately(
-    run: Callable[[str], dict[str, float]], systems: list[str], rounds: int
-) -> dict[tuple[str, str], float]:
-    """Return the median of each measurement, keyed by system and row."""
+def run_alternately(run: Callable[[str], dict[str, float]], systems: list[str], rounds: int) -> Samples:
     samples = defaultdict(list)
     for system in systems * rounds:
         for key, value in run(system).items():
             samples[system, key].append(value)
-    return {key: median(values) for key, values in samples.items()}
+    return {key: Spread(median(values), min(values), max(values)) for key, values in samples.items()}
 
 
-def compare(row: ComparisonRow, medians: dict[tuple[str, str], float]) -> BenchmarkResult:
-    ours, theirs = medians["rmctl", row.key], medians.get((row.peer, row.key))
-    text = f"{number(ours)} {row.unit}"
+def compare(row: ComparisonRow, samples: Samples, system: str = "rmctl") -> BenchmarkResult:
+    ours, theirs = samples[system, row.key], samples.get((row.peer, row.key))
+    text = ours.describe(row.unit)
     if theirs is None:
         return BenchmarkResult(row.name, f"{text}; {row.peer} was not measured", "", None)
-    text += f"; {row.peer} {number(theirs)} {row.unit}, {theirs / ours:.2f} ×"
+    ratio = theirs.median / ours.median
+    text += f"; {row.peer} {theirs.describe(row.unit)}, {ratio:.2f} ×"
     if row.goal is None:
         return BenchmarkResult(row.name, text, "", None)
-    return BenchmarkResult(row.name, text, f"{row.peer} ÷ rmctl ≥ {row.goal:g}", theirs / ours >= row.goal)
+    return BenchmarkResult(row.name, text, f"{row.peer} ÷ rmctl ≥ {row.goal:g}", ratio >= row.goal)
 
 
 def number(value: float) -> str:

@@ -5,6 +5,7 @@ The system under test has only a loopback interface and no cgroups, and the kern
 
 from __future__ import annotations
 
+import compileall
 import json
 import os
 import resource
@@ -12,6 +13,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -37,6 +39,16 @@ def run_isolated(
                 print(f"{log.name}:\n{log.read_text()[-LOG_TAIL_CHARACTERS:]}", file=sys.stderr)
             raise
     return json.loads(output.splitlines()[-1])
+
+
+@cache
+def compiled_tree(revision: str) -> Path:
+    """Unpack a release or a commit, and compile it, so that its first round does not pay for that."""
+    from tests.compatibility.releases import unpack
+
+    tree = unpack(revision)
+    compileall.compile_dir(tree, quiet=1)
+    return tree
 
 
 def _environment(home: str, tree: Path) -> dict[str, str]:

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.results import BenchmarkResult
-from benchmarks.schedulers.comparison import ROUNDS, ComparisonRow, compare, number, run_alternately
+from benchmarks.schedulers.comparison import ROUNDS, ComparisonRow, compare, run_alternately
 
 TASKS = 200
 MAX_CLIENT_RATIO = 1.2
@@ -20,14 +20,13 @@ ROWS = (
 
 
 def measure(rounds: int = ROUNDS) -> Iterator[BenchmarkResult]:
-    medians = run_alternately(_run, ["rmctl", "slurm"], rounds)
-    yield from (compare(row, medians) for row in ROWS)
+    samples = run_alternately(_run, ["rmctl", "slurm"], rounds)
+    yield from (compare(row, samples) for row in ROWS)
     for command in ("sbatch", "squeue"):
-        ours, theirs, listing = medians["rmctl", command], medians["slurm", command], medians["rmctl", "get"]
-        text = f"{number(ours)} ms, {ours / listing:.2f} × get jobs; slurm {number(theirs)} ms"
-        yield BenchmarkResult(
-            command, text, f"≤ {MAX_CLIENT_RATIO} × rmctl get jobs", ours / listing <= MAX_CLIENT_RATIO
-        )
+        ours, theirs = samples["rmctl", command], samples["slurm", command]
+        ratio = ours.median / samples["rmctl", "get"].median
+        text = f"{ours.describe('ms')}, {ratio:.2f} × get jobs; slurm {theirs.describe('ms')}"
+        yield BenchmarkResult(command, text, f"≤ {MAX_CLIENT_RATIO} × rmctl get jobs", ratio <= MAX_CLIENT_RATIO)
 
 
 def _run(system: str) -> dict[str, float]:
