@@ -24,6 +24,7 @@ from rmctl.api.http.middleware import AuthMiddleware, ShadowedKindsMiddleware
 from rmctl.api.http.operations.backups import BackupRoutes
 from rmctl.api.http.operations.batch import BatchRoutes
 from rmctl.api.http.operations.blobs import BlobRoutes
+from rmctl.api.http.operations.definition_logs import DefinitionLogRoutes
 from rmctl.api.http.operations.definitions import DefinitionRoutes
 from rmctl.api.http.operations.diagnosis import DiagnosisRoutes, ReplayRoutes
 from rmctl.api.http.operations.drains import DrainRoutes
@@ -35,7 +36,6 @@ from rmctl.api.http.operations.job_control import JobControlRoutes
 from rmctl.api.http.operations.job_logs import LogRoutes
 from rmctl.api.http.operations.join_tokens import JoinTokenRoutes
 from rmctl.api.http.operations.members import MemberRoutes
-from rmctl.api.http.operations.plan import PlanRoutes
 from rmctl.api.http.operations.promotion import PromotionRoutes
 from rmctl.api.http.operations.pulls import PullRoutes
 from rmctl.api.http.operations.reconcile import ReconcileRoutes
@@ -56,6 +56,7 @@ from rmctl.api.http.operations.workflow_runs import WorkflowRunRoutes
 from rmctl.api.http.operations.workload import WorkloadRoutes
 from rmctl.api.http.pages.routes import Pages, error_page
 from rmctl.api.http.pages.session import is_page
+from rmctl.api.http.plan import PlanRoutes
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.resources.batch_delete import BatchDeleteRoutes
 from rmctl.api.http.resources.endpoints import ResourceRoutes
@@ -116,6 +117,7 @@ def build(services: Services) -> Starlette:
         *PlanRoutes(services, threads).routes(),
         *Why(services, threads).routes(),
         *LogRoutes(services, threads, hub).routes(),
+        *DefinitionLogRoutes(services, threads).routes(),
         *RouteLogRoutes(services, threads, hub).routes(),
         *TaskRoutes(services, threads).routes(),
         *UsageRoutes(services, threads).routes(),
