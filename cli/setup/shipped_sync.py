@@ -46,5 +46,5 @@ def list_effects(plan: Document) -> Iterator[str]:
 
 
 def _name(item: Document) -> str:
-    name = display_ref(item["kind"], item.get("key", item["name"]))
+    name = display_ref(item["kind"], item.get("key") or item["name"])
     return name if item["project"] == "default" else f'{name} in project "{item["project"]}"'

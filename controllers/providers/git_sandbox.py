@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import ipaddress
 import os
 import re
@@ -10,7 +11,7 @@ import shutil
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -28,6 +29,7 @@ MAX_LISTING_BYTES = 16 << 20
 MAX_SUBJECT_LENGTH = 72
 ERROR_TAIL_BYTES = 4096
 ULIMIT_BLOCK_BYTES = 512
+HOME_PREFIX = "rmctl-fetch-"
 PROXY_VARIABLES = ("HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy")
 CA_SETTINGS = {"SSL_CERT_FILE": "http.sslCAInfo", "SSL_CERT_DIR": "http.sslCAPath"}
 SETTINGS = {
@@ -118,8 +120,34 @@ def check_ref(ref: str) -> str:
 @contextmanager
 def open_remote(url: str, credential: str | SshKey | None = None) -> Iterator[Remote]:
     """`credential` is a token for HTTPS, or a key for SSH. Every checkout is deleted at the end of the block."""
-    with tempfile.TemporaryDirectory(prefix="rmctl-fetch-") as home:
-        yield Remote(Path(home), check_url(url), credential)
+    _remove_abandoned_homes()
+    created = Path(tempfile.mkdtemp(prefix="rmctl-"))
+    home = created.with_name(HOME_PREFIX + created.name)
+    with _locked(created):
+        created.rename(home)  # only now can another process find it
+        try:
+            yield Remote(home, check_url(url), credential)
+        finally:
+            shutil.rmtree(home, ignore_errors=True)
+
+
+def _remove_abandoned_homes() -> None:
+    """A runner that is killed, as when a plan is cancelled, leaves its key and its download behind."""
+    for home in Path(tempfile.gettempdir()).glob(f"{HOME_PREFIX}*"):
+        with suppress(OSError), _locked(home):
+            if home.stat().st_uid == os.geteuid():
+                shutil.rmtree(home)
+
+
+@contextmanager
+def _locked(directory: Path) -> Iterator[None]:
+    """Raises OSError if the directory is in use."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        yield
+    finally:
+        os.close(descriptor)
 
 
 class Remote:

@@ -9,6 +9,7 @@ from unittest.mock import patch
 import httpx
 import pytest
 
+from rmctl.api.http.pages.render import HOME
 from rmctl.cli.setup.shipped_sync import list_effects
 from tests.support.git_server import a_served_repository
 from tests.support.lab import ROOT
@@ -49,6 +50,9 @@ def test_ci_plans_a_pull_request_and_waits_for_its_commit(site, repository, tmp_
     site.apply("git-sync", "prod", "--wait", url=repository.url)
     for command in ("describe git-sync/prod", "history bundle/a"):
         assert f"{first[:7]} Open the shop" in site.rmctl(*command.split())
+    with fleet.opened() as url, httpx.Client(follow_redirects=True) as browser:
+        page = browser.get(browser.get(url).url.join(f"{HOME}/git-sync/prod"))
+        assert f"{first[:7]} Open the shop" in page.text
 
     address = site.rmctl("server", "status", "-o", "jsonpath={.listeners[1]}").strip()
     viewer = {"RMCTL_SERVER": address, "RMCTL_TOKEN": site.rmctl("config", "token", "ci", "--role", "viewer").strip()}
@@ -73,6 +77,7 @@ def test_ci_plans_a_pull_request_and_waits_for_its_commit(site, repository, tmp_
     assert wait_for(site, fixed).code == 0
 
 
+@pytest.mark.night
 def test_the_shipped_kind_is_planned_and_takes_over_from_a_copy_of_the_example(site, repository, tmp_path):
     def plan_removal():
         with httpx.Client(transport=httpx.HTTPTransport(uds=str(site.project / "rmctl.sock")), timeout=60) as client:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from rmctl.controllers.providers import git_sandbox
 from rmctl.testing import Invalid, Trial
 from tests.support.git_server import a_served_repository
 from tests.support.repository_trial import SHIPPED
@@ -69,7 +70,12 @@ def test_a_commit_creates_updates_and_prunes_every_kind(trial, repository):
     assert trial.find("bundle/a").generation == 2
 
 
-def test_an_unchanged_commit_is_not_fetched_again(trial, repository):
+@pytest.mark.parametrize(("max_files", "reason"), [(100, "WaitingForChild"), (1, "TooLarge")])
+def test_an_unchanged_commit_is_not_fetched_again(trial, repository, monkeypatch, max_files, reason):
+    monkeypatch.setattr(git_sandbox, "MAX_FILES", max_files)
+    repository.commit({})
+    sync(trial)
+    assert ready(trial).startswith(reason)
     repository.requests.clear()
     sync(trial)
     assert [path.rpartition("/")[2] for path, _ in repository.requests] == [
@@ -169,6 +175,18 @@ def test_a_removed_database_delays_nothing_else(trial, repository):
     repository.commit({"prod/db.json": None, "prod/a.json": bundle("a", "2")})
     assert versions(trial) == {"bundle/a": "2", "bundle/b": "1", "bundle/db": "1"}
     assert "bundle/db" in ready(trial)
+
+
+def test_dropping_a_volume_waits_until_a_person_has_dropped_it(trial, repository):
+    repository.commit({"prod/db.json": bundle("db", image="db:1", container={"volumes": {"/data": "data"}})})
+    sync(trial)
+    without_volume = bundle("db", "2", image="db:1", container={"init": True})
+    repository.commit({"prod/db.json": without_volume})
+    assert versions(trial)["bundle/db"] == "1"
+    assert "would lose volumes" in ready(trial)
+    trial.put(without_volume)
+    assert sync(trial)["bundle/db"].spec == without_volume["spec"]
+    assert ready(trial).startswith("WaitingForChild")
 
 
 def test_a_sync_stalls_until_its_secret_has_the_right_token(trial, repository):

@@ -40,12 +40,17 @@ class SyncFailed(Exception):
 
 
 class Directory(NamedTuple):
-    """A directory at one commit. If there is a `problem`, its manifests are unknown unless it `is_empty`."""
+    """A directory at one commit. `reason` and `problem` say why it cannot be deployed."""
 
     subject: str
     manifests: Sequence[Manifest] = ()
     problem: str = ""
-    is_empty: bool = False
+    reason: str = "InvalidManifest"
+
+    @property
+    def is_empty(self) -> bool:
+        """After any other problem, its manifests are unknown."""
+        return self.reason == "NoManifests"
 
 
 class Changes(NamedTuple):
@@ -72,20 +77,27 @@ class Commit:
 
     def read(self, directory: str) -> Directory:
         key = (self._url, self.revision.commit, directory)
-        _directories[key] = _directories.pop(key, None) or self._read(directory)
+        _directories[key] = _directories.pop(key) if key in _directories else self._read(directory)
         if len(_directories) > MAX_CACHED_DIRECTORIES:
             del _directories[next(iter(_directories))]
         return _directories[key]
 
     def _read(self, directory: str) -> Directory:
-        checkout = self._checkout = self._checkout or self._remote.check_out(self.revision)
+        try:
+            checkout = self._checkout = self._checkout or self._remote.check_out(self.revision)
+        except GitFailed as error:
+            if error.reason != "TooLarge":
+                raise
+            return Directory("", problem=str(error), reason=error.reason)  # or every poll would download it again
         for path in checkout.submodules:
             if PurePosixPath(path).is_relative_to(directory) or PurePosixPath(directory).is_relative_to(path):
                 return Directory(checkout.subject, problem=f"{path}: is a submodule, which is not fetched")
         try:
             return Directory(checkout.subject, read_manifests(checkout.path, directory))
+        except NoManifests as error:
+            return Directory(checkout.subject, problem=str(error), reason="NoManifests")
         except InvalidManifest as error:
-            return Directory(checkout.subject, problem=str(error), is_empty=isinstance(error, NoManifests))
+            return Directory(checkout.subject, problem=str(error))
 
 
 @resource_manager(
@@ -126,14 +138,20 @@ def deploy(ctx: Context, sync: Sync, changes: Changes) -> Result:
     label = f"{changes.commit[:SHORT_HASH_LENGTH]} {subject}".strip()
     ctx.cause(label)
     for manifest in changes.directory.manifests:
-        metadata = {"labels": manifest.labels, "annotations": manifest.annotations}
         try:
-            ctx.own(manifest.kind, manifest.name, manifest.spec, force=sync.spec.force, **metadata)
+            ctx.own(
+                manifest.kind,
+                manifest.name,
+                manifest.spec,
+                labels=manifest.labels,
+                annotations=manifest.annotations,
+                force=sync.spec.force,
+            )
         except ValueError as error:  # returning a result would store the children that were declared so far
             raise InvalidManifest(f"{label}: {manifest.location}: {error}") from None
     if changes.commit != sync.status.commit:
         ctx.event("Synced", label)
-    names = {name_of(each) for each in (*changes.directory.manifests, *changes.omitted)}
+    names = {*map(name_of, changes.directory.manifests), *map(name_of, changes.omitted)}
     status = GitSyncStatus(
         commit=changes.commit, latest_commit=changes.commit, subject=subject, resources=tuple(sorted(names))
     )
@@ -163,7 +181,7 @@ def compare(ctx: Context, sync: Sync, commit: Commit) -> Changes:
     short_hash = commit.revision.commit[:SHORT_HASH_LENGTH]
     problem = directory.problem or find_manifest_problem(ctx, sync, directory.manifests)
     if problem and not directory.is_empty:
-        raise SyncFailed("InvalidManifest", f"commit {short_hash}: {problem}")
+        raise SyncFailed(directory.reason, f"commit {short_hash}: {problem}")
 
     omitted = list_omitted(ctx, sync, directory.manifests)
     elsewhere: set[str] = set()

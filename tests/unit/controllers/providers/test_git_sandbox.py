@@ -7,6 +7,7 @@ import random
 import socket
 import ssl
 import subprocess
+import tempfile
 import threading
 from pathlib import Path
 
@@ -144,6 +145,18 @@ def test_a_server_that_never_responds_times_out(repository, monkeypatch):
     repository.intercept = lambda _path: released.wait(60) and None
     assert "timed out" in failure(repository.url)
     released.set()
+
+
+def test_the_files_of_a_killed_fetch_are_removed_by_the_next_one(repository, tmp_path, monkeypatch):
+    scratch = tmp_path / "tmp"
+    (scratch / "rmctl-fetch-killed").mkdir(parents=True)
+    (scratch / "rmctl-fetch-killed" / "key").touch()
+    monkeypatch.setattr(tempfile, "tempdir", str(scratch))
+    with open_remote(repository.url) as remote:
+        concurrent = remote.check_out(remote.resolve("main"))
+        fetch(repository.url)
+        assert list(scratch.iterdir()) == [concurrent.path.parent]
+    assert list(scratch.iterdir()) == []
 
 
 def test_the_admins_ca_and_proxy_are_used(tmp_path, monkeypatch):
