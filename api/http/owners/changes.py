@@ -94,6 +94,13 @@ def write(tx: Tx, authority: Authority, changes: Changes, decision: Decision, *,
         forget_attempt()
 
 
+def release(draft: Draft, authority: Authority, changes: Changes) -> None:
+    """Make only the releases, so that a plan of several owners shows a child's move in either direction."""
+    if not changes.traits.dropped_fields:
+        left_out = omitted.find(draft, authority.owner, changes.pruned, changes.children, changes.kept)
+        omitted.prune(draft, authority, Omitted({}, left_out.released, {}), changes.children, changes.kept)
+
+
 @dataclass
 class _Attempt:
     """A reconcile that is not `is_complete` has not declared all of its children, and its status records no restart."""

@@ -124,7 +124,6 @@ class History:
     def plan(self, number):
         names = [f"git-sync/{sync}" for sync in SYNCS]
         result = json.loads(self.rmctl("plan", *names, "--set", f"ref=refs/pull/{number}/head", "-o", "json"))
-        print(json.dumps(result["items"]), result.get("pruned"), result.get("warnings"))
         bundles = [item for item in (*result["items"], *result.get("pruned", ())) if item["kind"] == "bundle"]
         return {
             "created": {item["name"] for item in bundles if item["outcome"] == "created"},
@@ -139,7 +138,7 @@ class History:
             self.change(verb)
         self.waiting |= {name: app for name, app in old.items() if app.has_data and name in before.keys() - self.apps}
         kill_point = self.random.choice(KILL_POINTS)
-        print(number, verbs, kill_point, self.apps, self.waiting)
+        print(f"commit {number}: {verbs}, killed {kill_point}")
         commit = self.repository.propose(number, dict.fromkeys(self.files(old)) | self.files(self.apps))
         planned = self.plan(number)
 
