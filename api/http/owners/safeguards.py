@@ -60,7 +60,8 @@ def check_update(tx: Tx, before: AnyResource, result: WriteResult, *, with_data:
     dropped = _declared_volumes(tx, before) - _declared_volumes(tx, result.resource)
     dropped |= {lost.ref(before.project).name for lost in result.interrupted.volumes}
     if dropped:
-        hint = f'keep them in the spec, or call ctx.prune("{before.ref.kind}", with_data=True)'
+        allow = f'call ctx.prune("{before.ref.kind}", with_data=True)'
+        hint = f"keep them in the spec, apply the change yourself with --force-conflicts, or {allow}"
         raise MustWait(before.ref, f"would lose volumes: {_describe(dropped)}", hint=hint)
 
 

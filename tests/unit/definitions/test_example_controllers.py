@@ -58,7 +58,9 @@ def problem(trial):
 
 
 def test_each_example_has_at_most_60_lines():
-    assert max(len(path.read_text().splitlines()) for path in EXAMPLES.glob("*.py")) <= 60
+    """The PostgreSQL operator has a limit of its own."""
+    paths = [path for path in EXAMPLES.glob("*.py") if not path.name.startswith("postgres.")]
+    assert max(len(path.read_text().splitlines()) for path in paths) <= 60
 
 
 @pytest.fixture
