@@ -77,9 +77,10 @@ def test_a_database_is_repaired_after_a_restore_and_backed_up_before_an_upgrade(
 
     site.ok("wait", "postgres/shop")
     planned = site.ok("plan", "-f", "-", stdin=json.dumps(a_database(site, NEW, "orders", "stock", "audit")))
-    assert "volume/shop/data would change" in planned
+    assert "volume/shop/primary/data would change" in planned
     assert logins(site) == ["orders", "postgres", "stock"]
 
     site.apply(a_database(site, NEW, "orders", "stock"), "--wait")
     assert site.status("postgres/shop")["image"] == NEW
-    assert "manual" in site.ok("volume", "history", "shop/data")
+    _header, *backups = site.ok("volume", "history", "shop/data").splitlines()
+    assert len(backups) == 2
