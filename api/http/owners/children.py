@@ -115,6 +115,8 @@ def _compare(
             return Current(live)
         case Edited(contested=()) if child.force:
             return Outdated(live, declared)
+        case Undone() if INDEPENDENT_LABEL in live.labels:
+            return override
         case Undone() if declared.undone_under not in (None, authority.owner.generation):
             return Outdated(live, declared)  # a new spec for the owner is a new attempt
         case _:

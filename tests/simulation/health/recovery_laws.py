@@ -59,7 +59,8 @@ def _compare(world: World, job: Job, running: list[str]) -> Iterator[str | Harm]
         return
     if ready.reason == "DataLost" and not running and job.status.data_node not in nodes:
         return  # IdleLaws checks why the node is gone
-    if job.status.kept and job.status.deferred is not None and running == [job.status.instance_id]:
+    is_kept = job.status.kept or ready.reason == "NoFit"  # an old instance need not be ready if its update fits nowhere
+    if is_kept and job.status.deferred is not None and running == [job.status.instance_id]:
         return  # DisruptionLaws checks the reason
     if ready.reason not in STABLE_REASONS and (steady or ready.reason not in RESTARTING_REASONS):
         text = f"{job.ref} is {ready.reason}: {ready.message}"

@@ -217,3 +217,40 @@ def test_a_sync_stalls_until_its_secret_has_the_right_token(trial, repository):
 def test_an_invalid_spec_is_rejected(fields, message):
     with Trial(DEFINITION) as trial, pytest.raises(Invalid, match=message):
         trial.apply("prod", {"url": "https://git.example/fleet", **fields})
+
+
+def nested(repository, name, directory):
+    return {f"prod/{name}.json": manifest("git-sync", name, url=repository.url, directory=directory)}
+
+
+def test_a_sync_is_not_ready_before_its_nested_syncs_have_the_commit(trial, repository):
+    repository.commit(nested(repository, "inner", "other"))
+    sync(trial)
+    for name in "abc":
+        trial.set_ready(f"bundle/{name}")
+    trial.run()
+    assert trial.get("prod").ready
+
+    repository.commit({"other/c.json": bundle("c", "2")})
+    trial.wake("prod")
+    while trial.run(passes=1):
+        assert not trial.get("prod").ready
+    assert trial.find("bundle/c").generation == 2
+
+
+def test_removing_a_nested_sync_keeps_the_resources_that_move_out_of_it(trial, repository):
+    repository.commit({**nested(repository, "x", "x"), **nested(repository, "y", "other"), "x/d.json": bundle("d")})
+    sync(trial)
+    uid = trial.find("bundle/c").document["metadata"]["uid"]
+    repository.commit({"prod/y.json": None, "other/c.json": None, "x/c.json": bundle("c")})
+    assert "git-sync/y" not in sync(trial)
+    assert trial.children("x")["bundle/c"].document["metadata"]["uid"] == uid
+
+
+def test_renaming_a_nested_sync_waits_until_it_is_orphaned(trial, repository):
+    repository.commit(nested(repository, "old", "other"))
+    sync(trial)
+    repository.commit({"prod/old.json": None, "prod/b.json": None, **nested(repository, "new", "other")})
+    assert sync(trial).keys() == {"bundle/a", "git-sync/old", "git-sync/new"}
+    assert trial.children("old").keys() == {"bundle/c"}
+    assert "run `rmctl delete git-sync/old --cascade=orphan`" in ready(trial)

@@ -379,6 +379,8 @@ def test_an_undo_holds_through_unrelated_commits_even_with_force(user, fleet, in
     user.undo("bundle/b")
     push(c=web("2"))
     assert bundles(fleet) == {"b": web("1"), "c": web("2")}
+    user.apply("app/a", {"force": True})
+    assert bundles(fleet) == {"b": web("1"), "c": web("2")}
     push(b=web("3"))
     assert bundles(fleet) == {"b": web("3"), "c": web("2")}
 

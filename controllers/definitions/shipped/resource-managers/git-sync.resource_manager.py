@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import PurePosixPath
 from typing import NamedTuple
@@ -22,6 +22,7 @@ from rmctl.controllers.definitions.shipped.git_sync_models import GitSyncSpec, G
 from rmctl.git import Checkout, GitFailed, Remote, Revision, SshKey, is_ssh_url, open_remote
 from rmctl.manifests import InvalidManifest, Manifest, NoManifests, read_manifests
 from rmctl.resources.commands import quoted
+from rmctl.resources.labels import OWNER_KIND_LABEL, OWNER_NAME_LABEL
 
 KIND = "git-sync"
 POLL_SECONDS = 60
@@ -60,7 +61,8 @@ class Changes(NamedTuple):
     directory: Directory
     omitted: Sequence[Object]
     moved: Sequence[Object]
-    prune_problem: str
+    prune_problems: Mapping[str, str]
+    """Why a kind cannot be pruned yet."""
 
 
 _directories: dict[tuple[str, str, str], Directory] = {}
@@ -114,6 +116,8 @@ def reconcile(ctx: Context, sync: Sync) -> Result:
     if sync.deleting:
         return ctx.settled()
     spec = sync.spec
+    if owner := find_owning_sync(sync.metadata.labels):
+        ctx.get(KIND, owner)  # so that its owner's new commit triggers a fetch
     try:
         with open_remote(spec.url, read_credential(ctx, sync)) as remote:
             revision = remote.resolve(spec.ref or f"refs/heads/{spec.branch or 'main'}")
@@ -137,9 +141,10 @@ def deploy(ctx: Context, sync: Sync, changes: Changes) -> Result:
     subject = changes.directory.subject
     label = f"{changes.commit[:SHORT_HASH_LENGTH]} {subject}".strip()
     ctx.cause(label)
+    behind = []
     for manifest in changes.directory.manifests:
         try:
-            ctx.own(
+            child = ctx.own(
                 manifest.kind,
                 manifest.name,
                 manifest.spec,
@@ -149,17 +154,31 @@ def deploy(ctx: Context, sync: Sync, changes: Changes) -> Result:
             )
         except ValueError as error:  # returning a result would store the children that were declared so far
             raise InvalidManifest(f"{label}: {manifest.location}: {error}") from None
+        if follows_same_ref(child, sync) and child.status.get("latestCommit") not in (None, changes.commit):
+            behind.append(name_of(child))
     if changes.commit != sync.status.commit:
         ctx.event("Synced", label)
     names = {*map(name_of, changes.directory.manifests), *map(name_of, changes.omitted)}
     status = GitSyncStatus(
         commit=changes.commit, latest_commit=changes.commit, subject=subject, resources=tuple(sorted(names))
     )
-    if changes.prune_problem:
-        return ctx.settled(status, conditions=[condition_false("Ready", "PruneWaiting", changes.prune_problem)])
-    for kind in sorted({"bundle", *(child.kind for child in changes.omitted)}):
+    for kind in sorted({"bundle", *(child.kind for child in changes.omitted)}.difference(changes.prune_problems)):
         ctx.prune(kind, keep=[child.name for child in changes.moved if child.kind == kind])
+    if changes.prune_problems:
+        message = min(changes.prune_problems.values())
+        return ctx.settled(status, conditions=[condition_false("Ready", "PruneWaiting", message)])
+    if behind and not ctx.dry_run:
+        message = f"is waiting for {behind[0]} to fetch commit {changes.commit[:SHORT_HASH_LENGTH]}"
+        return ctx.settled(status, conditions=[condition_false("Ready", "Syncing", message)])
     return ctx.settled(status)
+
+
+def follows_same_ref(child: Object, sync: Sync) -> bool:
+    if child.kind != KIND or normalize_url(str(child.spec.get("url"))) != normalize_url(sync.spec.url):
+        return False
+    theirs = str(child.spec.get("ref") or child.spec.get("branch") or "main")
+    ours = sync.spec.ref or sync.spec.branch or "main"
+    return theirs.removeprefix("refs/heads/") == ours.removeprefix("refs/heads/")
 
 
 def read_credential(ctx: Context, sync: Sync) -> str | SshKey | None:
@@ -184,19 +203,35 @@ def compare(ctx: Context, sync: Sync, commit: Commit) -> Changes:
         raise SyncFailed(directory.reason, f"commit {short_hash}: {problem}")
 
     omitted = list_omitted(ctx, sync, directory.manifests)
-    elsewhere: set[str] = set()
-    prune_problem = ""
+    homes = dict.fromkeys(map(name_of, directory.manifests), sync.key)
+    unknown_home = ""
     for sibling, path in list_siblings(ctx, sync, directory.manifests) if omitted else ():
+        if f"{KIND}/{sibling}" in map(name_of, omitted):
+            continue
         other = commit.read(path)
-        elsewhere |= {name_of(manifest) for manifest in other.manifests}
+        homes |= dict.fromkeys(map(name_of, other.manifests), sibling)
         if other.problem and not other.is_empty:
-            prune_problem = f"it may have moved to {KIND}/{sibling}, whose manifests are invalid: {other.problem}"
-    moved = [child for child in omitted if name_of(child) in elsewhere]
-    removed = [child for child in omitted if name_of(child) not in elsewhere]
+            unknown_home = f"it may have moved to {KIND}/{sibling}, whose manifests are invalid: {other.problem}"
+    moved = [child for child in omitted if name_of(child) in homes]
+    removed = [child for child in omitted if name_of(child) not in homes]
     if directory.is_empty and (removed or not moved):
         raise SyncFailed("NoManifests", f"commit {short_hash}: {problem}; nothing is pruned")
-    prune_problem = f"{name_of(removed[0])} is not pruned, because {prune_problem}" if removed and prune_problem else ""
-    return Changes(commit.revision.commit, directory, omitted, moved, prune_problem)
+    problems = {}
+    for child in removed:
+        if reason := unknown_home or find_moved_resource(ctx, sync, child, homes):
+            problems[child.kind] = f"{name_of(child)} is not pruned, because {reason}"
+    return Changes(commit.revision.commit, directory, omitted, moved, problems)
+
+
+def find_moved_resource(ctx: Context, sync: Sync, child: Object, homes: Mapping[str, str]) -> str | None:
+    """Deleting a nested sync deletes its resources, so it must first let go of those that another sync now has."""
+    for name in child.status.get("resources", ()) if child.kind == KIND else ():
+        kind, _, key = name.partition("/")
+        resource = ctx.get(kind, key) if name in homes else None
+        if resource is not None and find_owning_sync(resource.labels) == child.name:
+            orphan = quoted("delete", name_of(child), "--cascade=orphan", project=sync.metadata.project)
+            return f"it still owns {name}, which {KIND}/{homes[name]} declares; if it was renamed, run {orphan}"
+    return None
 
 
 def find_manifest_problem(ctx: Context, sync: Sync, manifests: Sequence[Manifest]) -> str | None:
@@ -244,6 +279,10 @@ def list_siblings(ctx: Context, sync: Sync, manifests: Sequence[Manifest]) -> li
         for name, spec in (*specs.items(), *declared)
         if normalize_url(str(spec.get("url"))) == normalize_url(sync.spec.url)
     ]
+
+
+def find_owning_sync(labels: Mapping[str, str]) -> str | None:
+    return labels[OWNER_NAME_LABEL] if labels.get(OWNER_KIND_LABEL) == KIND else None
 
 
 def normalize_url(url: str) -> str:

@@ -526,7 +526,8 @@ def report(builder: DecisionBuilder) -> DecisionBuilder:
     if deferred is None or not _is_behind(builder, deferred):
         return builder.with_status(kept=False)
     is_serving = any((existing.type, existing.status) == ("Ready", "True") for existing in status.conditions)
-    conditions = tuple(_as_deferred(existing, deferred) for existing in status.conditions)
+    is_stuck = status.phase == "running" and deferred.reason == "NoFit"
+    conditions = tuple(_as_deferred(existing, deferred, is_stuck=is_stuck) for existing in status.conditions)
     needs_operator = nature_of("job", deferred.reason) == "needsOperator"
     if needs_operator and all(existing.type != "Stalled" for existing in conditions):
         conditions = (*conditions, condition("Stalled", True, deferred.reason, deferred.message))
@@ -542,8 +543,9 @@ def _is_behind(builder: DecisionBuilder, deferred: Deferral) -> bool:
     return deferred.cause != "restart" or builder.outdated
 
 
-def _as_deferred(ready: Condition, deferred: Deferral) -> Condition:
-    if (ready.type, ready.status) != ("Ready", "True"):
+def _as_deferred(ready: Condition, deferred: Deferral, *, is_stuck: bool) -> Condition:
+    """An old instance that is still starting may never get ready, so its job also says why the fix has no node."""
+    if ready.type != "Ready" or not (ready.status == "True" or (is_stuck and ready.reason == "Starting")):
         return ready
     reason = READY_REASON.get(deferred.reason, deferred.reason)
     part = OUTDATED_PART.get(deferred.cause, "spec")
