@@ -61,7 +61,7 @@ from rmctl.resources.durations import format_age
 from rmctl.resources.kind import Undefined, Unresolved
 from rmctl.resources.kinds.custom import Defined, status_of
 from rmctl.resources.kinds.manifest_rules import new_value_errors
-from rmctl.resources.labels import CHILD_LABELS, ID_LABEL, PERSONAL_LABEL, RELEASED_LABEL, SYSTEM
+from rmctl.resources.labels import CHILD_LABELS, ID_LABEL, INDEPENDENT_LABEL, PERSONAL_LABEL, RELEASED_LABEL, SYSTEM
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.messages import shortened
 from rmctl.resources.registry import BUILT_IN, BY_NAME
@@ -242,7 +242,7 @@ def _merge(
     owners = field_ownership.migrate_client_side_apply(live, managed_fields.parse_managers(rows), manager)
     others = {name: fields for name, fields in owners.items() if name != manager}
     current, hooks = field_ownership.owned_fields(live), hooks_of(live.ref.kind)
-    counts = hooks.kept_counts(current, desired, rows, manager)
+    counts = hooks.kept_counts(current, desired, rows, manager, INDEPENDENT_LABEL in submission.system_labels)
 
     def with_kept(fields: Document) -> Document:
         return hooks.with_kept_fields(current, scaled_counts.with_counts(fields, counts))

@@ -86,7 +86,7 @@ class Hooks(NamedTuple):
     """Whether a new spec or an undo cancels a pending deletion."""
     unowned_fields: Document = {}  # noqa: RUF012 - never modified
     """The fields that the server sets when it creates the resource, and that the first apply removes."""
-    kept_counts: Callable[[Document, Document, Mapping[str, str], str], Mapping[str, int]] = lambda *_: {}
+    kept_counts: Callable[[Document, Document, Mapping[str, str], str, bool], Mapping[str, int]] = lambda *_: {}
     """Finds the entries whose stored count an apply keeps."""
     with_kept_fields: Callable[[Document, Document], Document] = lambda _live, fields: fields
     """Adds the other stored fields that an apply keeps to a manifest's."""

@@ -9,10 +9,13 @@ from rmctl.resources.canonical_json import Document
 from rmctl.store.specs import managed_fields
 
 
-def find_kept(live: Document, desired: Document, rows: Mapping[str, str], manager: str) -> dict[str, int]:
+def find_kept(
+    live: Document, desired: Document, rows: Mapping[str, str], manager: str, is_independent: bool
+) -> dict[str, int]:
     """Return the counts that an apply keeps, by entry. `rows` are the bundle's `managed_fields` rows.
 
-    A count is kept unless this manifest has one, or the previous one had. Removing it from a file is a change.
+    A count is kept unless this manifest has one, or the previous one had. Removing it from a file is a change, except
+    for an independent child: its owner is handing the count over to a scaler, and that must not stop any job.
     """
     stored, wanted = entries_of(live), entries_of(desired)
     omitted = {
@@ -22,7 +25,23 @@ def find_kept(live: Document, desired: Document, rows: Mapping[str, str], manage
         if ("tasks" in entry) == ("tasks" in stored[name])  # an array's count has another meaning
     }
     earlier = [entries_of(manifest) for manifest in _earlier_manifests(rows, manager)] if omitted else []
-    return {name: count for name, count in omitted.items() if not any("count" in old.get(name, ()) for old in earlier)}
+    kept = {}
+    for name, count in omitted.items():
+        dropped = [old[name]["count"] for old in earlier if "count" in old.get(name, ())]
+        default_is_higher = count == 0 or "tasks" in stored[name]
+        if not dropped or (is_independent and (count not in dropped or not default_is_higher)):
+            kept[name] = count
+    return kept
+
+
+def find_scaled(live: Document, rows: Mapping[str, Document]) -> dict[str, int]:
+    """Return the counts that scaling has set, by entry. Any other write records its count in `rows`."""
+    declared = [entries_of(fields) for fields in rows.values()]
+    return {
+        name: entry["count"]
+        for name, entry in entries_of(live).items()
+        if "count" in entry and all(each.get(name, {}).get("count") != entry["count"] for each in declared)
+    }
 
 
 def with_counts(fields: Document, counts: Mapping[str, int]) -> Document:

@@ -238,12 +238,31 @@ def _spare_stopped_jobs(draft: _Draft) -> _Draft:
     return changed(draft, spared=frozenset(name for name in outdated if draft.jobs[name].outlasts_stop))
 
 
+def _release_jobs_at_zero(draft: _Draft) -> _Draft:
+    """A job at zero has nothing to keep serving, and would start with its old version if it had to wait its turn."""
+    if not (entries := _entries_released_at_zero(draft)):
+        return draft
+    members = [changed(member, skips_turn=True) if member.group in entries else member for member in draft.members]
+    return changed(draft, members=members)
+
+
+def _entries_released_at_zero(draft: _Draft) -> set[str]:
+    """Leave out an entry whose own version has halted or is paused: its other replica keeps the last good one."""
+    entries = {job.spec.entry for job in draft.jobs.values() if job.spec.scaled_to_zero}
+    if draft.before.is_in_doubt:
+        entries -= {
+            name for name, group in draft.before.groups.items() if group.version == draft.version.groups.get(name)
+        }
+    return entries
+
+
 def _add_jobs_with_good_version(draft: _Draft) -> _Draft:
     """A missing job of an entry whose new version is unproven starts with the last good one, and waits its turn."""
     if draft.view.good_version is None:
         return draft
     so_far = draft.batch_of(member for member in draft.members if member.state != "missing")
     unproven = _unproven_groups(draft.members, so_far, draft.policy, is_new=draft.is_new)
+    unproven -= _entries_released_at_zero(draft)
     unproven |= {name for name, baseline in draft.baselines.items() if baseline.condemned is not None}
     if not unproven:
         return draft
@@ -268,6 +287,7 @@ STEPS: tuple[Callable[[_Draft], _Draft], ...] = (
     _fall_back_if_halted,
     # After the fallback, whose jobs may have been stopped too. A job that splits a gang is never spared.
     _spare_stopped_jobs,
+    _release_jobs_at_zero,
     # Last, because it asks what the batch would be without the missing jobs.
     _add_jobs_with_good_version,
 )

@@ -65,8 +65,8 @@ class RolloutMember:
     """A protected job goes last in its group, even if it is a backup or has already been released."""
     untried: bool = False
     """True if the job has not begun to apply the spec that it has."""
-    runs_version: bool = False
-    """A restored server has found the job running the new version, so its release disrupts nothing."""
+    skips_turn: bool = False
+    """True if its release disrupts nothing: it is at zero, or a restored server has found it running the version."""
     only_restarts: bool = False
     """True if the job is outdated only because its owner has been restarted during the rollout."""
     exempt: bool = False
@@ -161,7 +161,7 @@ def next_batch(
         retrying = stopped.name
     release = [] if halt is not None or retrying else [member.name for member in rollout.choose()]
     release = release or [member.name for member in rollout.outdated() if member.splits_gang]
-    release += [member.name for member in rollout.outdated() if member.runs_version and member.name not in release]
+    release += [member.name for member in rollout.outdated() if member.skips_turn and member.name not in release]
     return rollout.after_release(release).batch(tuple(release), halt, retrying)
 
 

@@ -183,7 +183,7 @@ def with_pending_change(
         member,
         protected=member.serving and protection_in_force(job, Budget.of(owner), now, jump) is not None,
         untried=awaits_reload or job.status.run_fingerprint != run_fingerprint(job.spec),
-        runs_version=is_survivor_version(job, desired) and not is_survivor_version(job, job.spec),
+        skips_turn=is_survivor_version(job, desired) and not is_survivor_version(job, job.spec),
         only_restarts=is_later and owner.status.rollout.is_active and is_restart(job.spec, desired),
     )
 

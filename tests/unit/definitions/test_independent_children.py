@@ -24,6 +24,7 @@ from rmctl.store.specs import declarations, dropped_fields
 from tests.fixtures.controller_fleets import one_node_fleet  # noqa: F401
 from tests.support import owners
 from tests.support.api_user import CALLER
+from tests.support.disruptions import alive
 from tests.support.elastic_fleet import ref_of
 from tests.support.owners import AppUser
 
@@ -444,6 +445,37 @@ def test_an_owner_and_a_scaler_name_each_other_and_do_not_fight(user, fleet, for
     wake(user, "app/scaler")
     assert bundles(fleet) == {"b": web(count=3)}
     assert (stall(fleet), fleet.condition("app/scaler", "Contested")) == ("", None)
+
+
+@pytest.mark.usefixtures("independent")
+@pytest.mark.parametrize(
+    ("declared", "scaled", "kept"), [(2, 3, 3), (3, 2, 2), (2, 0, 0), (0, 2, 2), (3, None, 3), (0, None, 1)]
+)
+def test_dropping_the_count_of_an_independent_child_stops_no_job(user, fleet, declared, scaled, kept):
+    sync(user, b=web(count=declared))
+    if scaled is not None:
+        user.scale("bundle/b", "web", scaled)
+    before = alive(fleet)
+    for manifest in (web(), {**web(), "update": {"maxUnavailable": 2}}):
+        sync(user, b=manifest)
+        assert (fleet.get("bundle/b").spec.jobs[0].count, stall(fleet)) == (kept, "")
+    assert before.items() <= alive(fleet).items()
+
+
+def test_dropping_the_count_of_an_ordinary_child_returns_to_one(user, fleet):
+    sync(user, b=web(count=3))
+    sync(user, b=web())
+    assert bundles(fleet) == {"b": web()}
+
+
+@pytest.mark.usefixtures("independent")
+def test_an_undo_does_not_merely_take_back_a_scalers_start_from_zero(user, fleet):
+    sync(user, b=web())
+    user.apply("app/scaler", {"scale": {"b": 0}})
+    sync(user, b=web("bad"))
+    user.apply("app/scaler", {"scale": {"b": 3}})
+    assert user.undo("bundle/b")["repeats"] == 2
+    assert bundles(fleet) == {"b": web(count=3)}
 
 
 def test_force_reverts_a_persons_edit_that_a_scalers_write_has_followed(user, fleet):

@@ -56,7 +56,7 @@ def keep(tx: Tx, before: Job, job: Job) -> None:
 def _may_work(tx: Tx, job: Job) -> bool:
     """Return True if an instance of the current run has been ready, or is on its way without a failure so far."""
     status = job.status
-    if job.spec.scaled_to_zero and status.phase == "dormant":  # scaling up must not start a version that was replaced
+    if job.spec.scaled_to_zero:  # scaling up must not start a version that was replaced
         return False
     if status.phase == "running" and not status.consecutive_failures:
         return True

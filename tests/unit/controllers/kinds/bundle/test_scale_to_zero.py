@@ -9,6 +9,7 @@ import pytest
 from rmctl.api.http.problems import Problem
 from rmctl.controllers.fleet import drains
 from rmctl.resources.canonical_json import Document
+from rmctl.store import resources
 from tests.fixtures.traffic_fleets import three_node_traffic_fleet  # noqa: F401
 from tests.support.api_user import ApiUser
 from tests.support.builders import a_bundle, a_job_entry
@@ -29,6 +30,11 @@ class Shop(ApiUser):
     def deploy(self, *others: Document, spec: Document | None = None, version: int = 1, **web: Any) -> Any:
         return self.apply(SHOP, a_bundle(a_job_entry("web", env={"V": str(version)}, **web), *others, **spec or {}))
 
+    def deploy_with_migration(self, count: int, version: int, spec: Document) -> None:
+        migrate = a_job_entry("migrate", env={"V": f"m{version}"}, runToCompletion=True)
+        spec = {**spec, "update": {"minReadySeconds": 1}}
+        self.deploy(migrate, count=count, version=version, after={"migrate": "completed"}, spec=spec)
+
     def resize(self, count: int) -> Any:
         return self.scale(SHOP, "web", count).interrupted
 
@@ -47,6 +53,11 @@ class Shop(ApiUser):
         instances = alive(self.fleet).values()
         starts = (start for agent in self.fleet.agents.values() for start in agent.starts)
         return sorted(start.spec.env["V"] for start in starts if start.instance in instances)
+
+    @property
+    def started(self) -> list[str]:
+        """The version of every start so far."""
+        return sorted(start.spec.env["V"] for agent in self.fleet.agents.values() for start in agent.starts)
 
 
 @pytest.fixture
@@ -115,6 +126,16 @@ def test_a_protected_job_runs_until_its_protection_ends(shop: Shop, version: int
     assert (shop.running, shop.ready) == ([], AT_ZERO)
 
 
+def test_a_new_version_spares_a_protected_job_at_zero_until_its_protection_ends(shop: Shop) -> None:
+    shop.deploy()
+    protect(shop.fleet, WEB, 60)
+    shop.resize(0)
+    shop.deploy(count=1, version=2)
+    assert shop.versions == ["1"]
+    shop.fleet.advance(65, step=5)
+    assert (shop.started, shop.ready[1]) == (["1", "2"], "AllRunning")
+
+
 def test_scaling_up_again_spares_a_protected_job(shop: Shop) -> None:
     shop.deploy()
     protect(shop.fleet, WEB, 60)
@@ -133,10 +154,113 @@ def test_an_edit_applies_when_it_is_scaled_up(shop: Shop, steps: list[tuple[int,
     for count, version in steps:
         shop.deploy(count=count, version=version, spec=spec)
         assert count or (shop.running, shop.ready) == ([], AT_ZERO)
-    if spec and steps[-2] == (0, 1):  # an edit that comes with the new count is rolled out, and has its canary
-        assert shop.versions == ["1", "1", "2", "2"]
-        shop.promote(SHOP)
     assert (shop.versions, shop.ready[1]) == (["2"] * before, "AllRunning")
+    assert shop.started == ["1"] * before + ["2"] * before
+
+
+@pytest.mark.parametrize("spec", [{}, REPLICAS])
+@pytest.mark.parametrize("steps", [[(0, 1), (3, 2)], [(0, 2), (3, 2)], [(0, 1), (0, 2), (3, 2)]])
+def test_nothing_starts_before_the_new_versions_migration(
+    shop: Shop, steps: list[tuple[int, int]], spec: Document
+) -> None:
+    def migrate() -> None:
+        for role in ("backup", "primary")[not spec :]:
+            shop.fleet.exit(f"job/shop/{role}/migrate", 0)
+        shop.fleet.advance(5)
+
+    replicas = 2 if spec else 1
+    shop.deploy_with_migration(1, 1, spec)
+    migrate()
+    for step in steps:
+        shop.deploy_with_migration(*step, spec)
+    shop.fleet.advance(30, step=5)
+    assert shop.started == sorted(["1", "m1", "m2"] * replicas)
+    migrate()
+    assert shop.started == sorted(["1", "2", "2", "2", "m1", "m2"] * replicas)
+
+
+def test_the_old_version_does_not_return_if_it_was_still_stopping(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop.deploy()
+    delay_stops(shop.fleet, shop.fleet.get(WEB).status.node, WEB, monkeypatch)
+    shop.resize(0)
+    shop.deploy(count=2, version=2, spec={"update": {"canary": 1}})
+    shop.fleet.exit(WEB, 0)
+    assert shop.started == ["1", "2", "2"]
+
+
+@pytest.mark.parametrize("version_at_zero", [1, 2])
+def test_a_job_that_was_still_stopping_waits_for_the_migration(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, version_at_zero: int
+) -> None:
+    shop.deploy_with_migration(1, 1, {})
+    shop.fleet.exit("job/shop/primary/migrate", 0)
+    shop.fleet.advance(5)
+    delay_stops(shop.fleet, shop.fleet.get(WEB).status.node, WEB, monkeypatch)
+    shop.deploy_with_migration(0, version_at_zero, {})
+    shop.deploy_with_migration(1, 2, {})
+    shop.fleet.exit(WEB, 0)
+    shop.fleet.advance(30, step=5)
+    assert shop.started == ["1", "m1", "m2"]
+    shop.fleet.exit("job/shop/primary/migrate", 0)
+    assert shop.started == ["1", "2", "m1", "m2"]
+
+
+@pytest.mark.parametrize("is_scaled_later", [False, True])
+def test_only_a_templates_new_version_starts(shop: Shop, is_scaled_later: bool) -> None:
+    def template(version: str) -> None:
+        shop.apply("template/base", {"env": {"V": version}})
+
+    template("1")
+    shop.apply(SHOP, a_bundle(a_job_entry("web", template="base"), update={"canary": 1}))
+    shop.resize(0)
+    if is_scaled_later:
+        template("2")
+    else:  # the bundle's next reconcile sees both changes
+        base = shop.fleet.get("template/base")
+        shop.fleet.store.write(lambda tx: resources.replace(tx, base, document={"env": {"V": "2"}}))
+    shop.resize(3)
+    assert shop.started == ["1", "2", "2", "2"]
+
+
+@pytest.mark.parametrize("update", [{"canary": 1}, {"readyTimeoutSeconds": 10}])
+@pytest.mark.parametrize("steps", [[(0, 2), (3, 2)], [(3, 2)]])
+def test_another_entrys_stopped_rollout_does_not_bring_back_the_old_version(
+    shop: Shop, update: Document, steps: list[tuple[int, int]]
+) -> None:
+    def deploy(api: str, count: int, version: int) -> None:
+        shop.deploy(a_job_entry("api", count=2, env={"V": api}), count=count, version=version, spec={"update": update})
+
+    deploy("a", 0, 1)
+    shop.fleet.becomes_ready = "canary" in update
+    deploy("b", 0, 1)
+    shop.fleet.advance(30, step=10)
+    assert shop.fleet.get(SHOP).status.rollout.is_in_doubt
+    for step in steps:
+        deploy("b", *step)
+    assert shop.started == ["2", "2", "2", "a", "a", "b"]
+
+
+def test_an_undo_of_a_version_that_was_applied_at_zero_keeps_the_scaled_count(shop: Shop) -> None:
+    shop.deploy()
+    shop.resize(0)
+    shop.deploy(version=2)
+    shop.fleet.becomes_ready = False
+    shop.resize(3)
+    for _ in range(6):
+        if "web" in shop.running:
+            shop.fleet.exit(WEB, 1)
+        shop.fleet.advance(20, step=5)
+    shop.fleet.becomes_ready = True
+    result = shop.undo(SHOP)
+    shop.fleet.advance(60, step=5)
+    assert (result["repeats"], result.get("keptFields"), shop.versions) == (2, ["jobs[web].count"], ["1"] * 3)
+
+
+def test_an_undo_of_a_persons_scaling_returns_to_zero(shop: Shop) -> None:
+    shop.deploy(count=0)
+    shop.resize(2)
+    shop.undo(SHOP)
+    assert shop.ready == AT_ZERO
 
 
 @pytest.mark.parametrize("spec", [{}, REPLICAS])
