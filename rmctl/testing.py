@@ -686,6 +686,7 @@ class _ThreadRunner:
     """An in-process stand-in for a runner process and its channel."""
 
     pid = 0
+    runs_batches = False
 
     def __init__(self, definition: Definition, clock: Threads, crash_effect: str, on_death: Callable[[], None]) -> None:
         self.deadline = definition.deadline

@@ -9,6 +9,12 @@
 #
 # A transaction tracks the `wakes` of the keys that it is claiming in `tx.buffer.numbers`. It can then predict the
 # outcome of the compare-and-swap, and defer the write.
+#
+# Two columns have a further use for custom kinds:
+#
+# - A follower in a batch has no `last_run_at`, because its reconcile may never start. Losing its lease is no error.
+# - A child's status write increments `claimed_wakes` along with `wakes`, and a successful reconcile retains it. The
+#   two are therefore equal only if nothing else has enqueued the key since that reconcile was claimed.
 
 from __future__ import annotations
 
@@ -79,6 +85,10 @@ class QueueClaim(NamedTuple):
     """Proves ownership of the lease; the store only has its hash. None if the open transaction holds the claim."""
     expires_at: float = math.inf
     lane: int = MAIN
+    is_for_children: bool = False
+    """Whether only its children's statuses, or its own timer, have made the key ready."""
+    followers: tuple[QueueClaim, ...] = ()
+    """The other keys of the batch that this claim leads."""
 
 
 class Skip(NamedTuple):
@@ -101,6 +111,7 @@ _insert = insert(table).values(
     enqueued_at=bindparam("at"),
     sequence=bindparam("s"),
     wakes=1,
+    claimed_wakes=bindparam("cw"),
     errors=0,
     conflicts=0,
     lease_generation=0,
@@ -120,6 +131,7 @@ _enqueue = prepared(  # the conflict clause uses literals, not parameters, so th
             "available_at": func.min(table.c.available_at, _requested_at),
             "sequence": case((_requested_at < table.c.available_at, _new.sequence), else_=table.c.sequence),
             "wakes": table.c.wakes + _one,
+            "claimed_wakes": table.c.claimed_wakes + func.coalesce(_new.claimed_wakes, _zero),
             "lane": case(
                 (_new.lane.in_([_zero, _bulk]), func.min(table.c.lane, _new.lane)),
                 else_=func.max(table.c.lane, _new.lane),
@@ -136,6 +148,15 @@ _claimable = (
     .limit(bindparam("limit"))
 )
 _ready = prepared(_claimable.where(table.c.lane == bindparam("lane")).order_by(table.c.available_at, table.c.sequence))
+_similar = prepared(
+    _claimable.where(
+        table.c.lane == bindparam("lane"),
+        table.c.kind == bindparam("k"),
+        table.c.project == bindparam("p"),
+        table.c.token_hash.is_(None),
+        table.c.errors + table.c.conflicts == _zero,
+    ).order_by(table.c.available_at, table.c.sequence)
+)
 _urgent = prepared(  # a few rows, found by primary key regardless of queue length
     _claimable.where(or_(*(table.c.kind == literal_column(f"'{kind}'") for kind in HEAD_STARTS))).order_by(
         table.c.available_at - case(HEAD_STARTS, value=table.c.kind, else_=0.0).cast(Double), table.c.sequence
@@ -149,7 +170,7 @@ _lease = prepared(
         expires_at=bindparam("expires"),
         lease_generation=table.c.lease_generation + 1,
         claimed_wakes=table.c.wakes,
-        last_run_at=bindparam("now"),
+        last_run_at=bindparam("ran"),
         server=bindparam("by"),
         lane=case((table.c.lane == _changed, _defined), else_=table.c.lane),  # to detect a change during the claim
     )
@@ -158,7 +179,7 @@ _unleased = {"token_hash": None, "expires_at": None, "claimed_wakes": None}
 _revoke = prepared(
     _unchanged.values(
         **_unleased,
-        errors=table.c.errors + 1,
+        errors=bindparam("e"),
         available_at=bindparam("at"),
         lease_generation=table.c.lease_generation + 1,
     )
@@ -170,20 +191,27 @@ _claimed = (
     or_(table.c.token_hash.is_(None), table.c.expires_at > bindparam("now")),
 )
 _find_wakes = prepared(select(table.c.wakes).where(*_claimed), key=["kind", "project", "name"])
-_renew = prepared(update(table).where(*_claimed).values(expires_at=bindparam("expires")))
+_renew = prepared(update(table).where(*_claimed).values(expires_at=bindparam("expires"), last_run_at=bindparam("ran")))
+_unclaim = prepared(
+    update(table)
+    .where(*_claimed)
+    .values(**_unleased, lane=case((table.c.lane == _changed, _changed), else_=bindparam("to", type_=Integer)))
+)
 _settle = prepared(delete(table).where(*_claimed, table.c.wakes == bindparam("w")))
 _release = prepared(
     update(table)
     .where(*_claimed)
     .values(
-        **_unleased,
+        token_hash=None,
+        expires_at=None,
+        claimed_wakes=table.c.claimed_wakes + bindparam("cw", type_=Integer),  # adding NULL clears it
         lane=case((table.c.lane == _changed, _changed), else_=bindparam("to", type_=Integer)),
         errors=bindparam("e"),
         conflicts=bindparam("c"),
         available_at=bindparam("at"),
         enqueued_at=bindparam("at"),
         sequence=bindparam("s"),
-        last_run_at=func.coalesce(bindparam("ran"), table.c.last_run_at),
+        last_run_at=bindparam("ran"),
     )
 )
 _expire = update(table).where(table.c.token_hash.is_not(None))
@@ -196,11 +224,15 @@ _all = select(*(c for c in table.c if c.name not in ("token_hash", "lane", "serv
 )
 
 
-def enqueue(tx: Tx, ref: Ref, at: float | None = None, *, lane: int | None = None) -> None:
-    """Make a key ready now, or at the given time. A queued key keeps the earlier time, and a claim stays valid."""
+def enqueue(tx: Tx, ref: Ref, at: float | None = None, *, lane: int | None = None, by_child: bool = False) -> None:
+    """Make a key ready now, or at the given time. A queued key keeps the earlier time, and a claim stays valid.
+
+    `by_child` means that the cause is a write of a child's status.
+    """
     at = tx.now if at is None else at
     lane = lane_of(ref) if lane is None else lane
-    tx.defer(_enqueue, {**_key_values(ref), "at": at, "s": next(tx.buffer.sequence), "lane": lane})
+    claimed_wakes = 1 if by_child and lane == DEFINED else None
+    tx.defer(_enqueue, {**_key_values(ref), "at": at, "s": next(tx.buffer.sequence), "lane": lane, "cw": claimed_wakes})
     if ref in tx.buffer.numbers:
         tx.buffer.numbers[ref] += 1
     tx.notify(KeyDue(ref, at))
@@ -248,9 +280,26 @@ def claim(
             if row.expires_at <= tx.now:
                 _revoke_lease(tx, ref, row, backoff)
             continue
-        wakes = tracked.setdefault(ref, row.wakes)
-        held = QueueClaim(ref, row.lease_generation, wakes, row.errors, row.conflicts, tx.now, lane=row.lane)
-        yield held if lease is None else _grant_lease(tx, held, lease)
+        held = _claim_of(tx, ref, row, tracked.setdefault(ref, row.wakes))
+        yield held if lease is None else _grant_lease(tx, held, lease, ran_at=tx.now)
+
+
+def with_followers(tx: Tx, leader: QueueClaim, limit: int, lease: Lease) -> QueueClaim:
+    """Lease up to `limit` more ready keys of the leader's kind, project and lane.
+
+    A key whose last reconcile failed or had a conflict neither leads nor follows.
+    """
+    if limit < 1 or leader.errors or leader.conflicts or leader.lane == RETRY:
+        return leader
+    values = {**_key_values(leader.ref), "now": tx.now, "limit": limit, "lane": leader.lane}
+    rows = tx.execute(_similar, values).all()
+    held = (_claim_of(tx, leader.ref._replace(name=row.name), row, row.wakes) for row in rows)
+    return leader._replace(followers=tuple(_grant_lease(tx, each, lease, ran_at=None) for each in held))
+
+
+def _claim_of(tx: Tx, ref: Ref, row: Row[Any], wakes: int) -> QueueClaim:
+    counters = (row.lease_generation, wakes, row.errors, row.conflicts)
+    return QueueClaim(ref, *counters, tx.now, lane=row.lane, is_for_children=row.claimed_wakes == wakes)
 
 
 def _list_ready(tx: Tx, lane: int, limit: int, skip: Skips | None) -> list[Row[Any]]:
@@ -291,18 +340,22 @@ def _without_kinds(query: Statement, kinds: frozenset[str]) -> Statement:
     return prepared(query.element.where(*(table.c.kind != kind for kind in sorted(kinds))))  # type: ignore[attr-defined]
 
 
-def _grant_lease(tx: Tx, held: QueueClaim, lease: Lease) -> QueueClaim:
+def _grant_lease(tx: Tx, held: QueueClaim, lease: Lease, *, ran_at: float | None) -> QueueClaim:
     token, expires_at = lease.new_token(), tx.now + lease.seconds
-    tx.buffer.numbers.pop(held.ref)
-    tx.defer(_lease, {**_claim_values(tx, held), "hash": hashed(token), "expires": expires_at, "by": tx.server})
+    tx.buffer.numbers.pop(held.ref, None)
+    values = {"hash": hashed(token), "expires": expires_at, "by": tx.server, "ran": ran_at}
+    tx.defer(_lease, _claim_values(tx, held) | values)
     return held._replace(lease_generation=held.lease_generation + 1, token=token, expires_at=expires_at)
 
 
 def _revoke_lease(tx: Tx, ref: Ref, row: Row[Any], backoff: Backoff) -> None:
-    """Revoke an expired lease, counting an error and backing off as `fail` does."""
+    """Revoke an expired lease, counting an error and backing off as `fail` does, unless the key was a follower."""
     wakes = tx.buffer.numbers.pop(ref, row.wakes)
-    at = tx.now + _failure_delay(backoff(row.errors + 1), enqueued=wakes != row.claimed_wakes)
-    tx.defer(_revoke, {**_key_values(ref), "g": row.lease_generation, "at": at})
+    errors, at = row.errors, tx.now
+    if row.last_run_at is not None:
+        errors += 1
+        at += _failure_delay(backoff(errors), enqueued=wakes != row.claimed_wakes)
+    tx.defer(_revoke, {**_key_values(ref), "g": row.lease_generation, "at": at, "e": errors})
     tx.notify(KeyDue(ref, at))
 
 
@@ -315,24 +368,24 @@ def check_claim(tx: Tx, claim: QueueClaim) -> int:
 
 
 def renew(tx: Tx, claim: QueueClaim, lease: float = LEASE_SECONDS) -> None:
-    """Extend the lease to `lease` seconds from now. Raises ClaimLost if it has expired."""
-    if tx.write(_renew, {**_claim_values(tx, claim), "expires": tx.now + lease}).rowcount == 0:
+    """Extend the lease to `lease` seconds from now. A follower then counts as running. Raises ClaimLost."""
+    if tx.write(_renew, {**_claim_values(tx, claim), "expires": tx.now + lease, "ran": claim.claimed_at}).rowcount == 0:
         raise ClaimLost(claim.ref)
 
 
 def settle(tx: Tx, claim: QueueClaim) -> None:
     """Remove a reconciled key. If it was enqueued again after it was claimed, make it ready immediately instead."""
-    wakes, values = _tracked_wakes(tx, claim), {**_claim_values(tx, claim), "w": claim.wakes}
-    if wakes in (None, claim.wakes) and tx.defer(_settle, values, certain=wakes is not None):
+    if check_claim(tx, claim) == claim.wakes:
+        tx.defer(_settle, {**_claim_values(tx, claim), "w": claim.wakes})
         tx.buffer.numbers.pop(claim.ref, None)
     else:
-        _end_claim(tx, claim, at=tx.now, errors=0, conflicts=0)
+        _end_claim(tx, claim, at=tx.now, errors=0, conflicts=0, has_succeeded=True)
 
 
 def requeue(tx: Tx, claim: QueueClaim, delay: float) -> None:
     """Make the key ready after `delay` seconds, or now if it was enqueued since the claim."""
-    wakes = check_claim(tx, claim)
-    _end_claim(tx, claim, at=tx.now + (delay if wakes == claim.wakes else 0.0), errors=0, conflicts=0)
+    at = tx.now + (delay if check_claim(tx, claim) == claim.wakes else 0.0)
+    _end_claim(tx, claim, at=at, errors=0, conflicts=0, has_succeeded=True)
 
 
 def fail(tx: Tx, claim: QueueClaim, delay: float, *, conflicts: int = 0) -> None:
@@ -362,12 +415,22 @@ def release(tx: Tx, claim: QueueClaim) -> None:
     _end_claim(tx, claim, at=tx.now, errors=claim.errors, conflicts=claim.conflicts)
 
 
-def _end_claim(tx: Tx, claim: QueueClaim, *, at: float, errors: int, conflicts: int) -> None:
-    ran_at = claim.claimed_at if claim.token is None else None  # already recorded when a lease is granted
-    values = {"at": at, "s": next(tx.buffer.sequence), "e": errors, "c": conflicts, "ran": ran_at}
+def unclaim(tx: Tx, claim: QueueClaim) -> None:
+    """Release a leased key whose reconcile has not started. It retains its lane and its position. Raises ClaimLost."""
+    check_claim(tx, claim)
+    tx.defer(_unclaim, {**_claim_values(tx, claim), "to": claim.lane})
+    tx.notify(KeyDue(claim.ref, tx.now))
+
+
+def _end_claim(
+    tx: Tx, claim: QueueClaim, *, at: float, errors: int, conflicts: int, has_succeeded: bool = False
+) -> None:
+    """If the reconcile `has_succeeded`, the caller must have checked the claim."""
+    values = {"at": at, "s": next(tx.buffer.sequence), "e": errors, "c": conflicts, "ran": claim.claimed_at}
     lane = lane_of(claim.ref)
-    values |= _claim_values(tx, claim) | {"to": RETRY if errors and lane == DEFINED else lane}
-    if not tx.defer(_release, values, certain=_tracked_wakes(tx, claim) is not None):
+    to_lane = RETRY if errors and lane == DEFINED else lane
+    values |= _claim_values(tx, claim) | {"to": to_lane, "cw": 0 if has_succeeded and lane == DEFINED else None}
+    if not tx.defer(_release, values, certain=has_succeeded or _tracked_wakes(tx, claim) is not None):
         raise ClaimLost(claim.ref)
     tx.buffer.numbers.pop(claim.ref, None)
     tx.notify(KeyDue(claim.ref, at))
@@ -407,8 +470,10 @@ def find(tx: Tx, ref: Ref) -> Row[Any] | None:
 
 
 def count_running(tx: Tx) -> int:
-    """Return the number of custom resources that are being reconciled, on all servers."""
-    running = select(func.count()).where(table.c.lane.in_(DEFINED_LANES), table.c.expires_at > tx.now)
+    """Return the number of custom resources that are being reconciled, on all servers. A batch counts as one."""
+    running = select(func.count(table.c.last_run_at)).where(
+        table.c.lane.in_(DEFINED_LANES), table.c.expires_at > tx.now
+    )
     return int(tx.execute(running).scalar_one())
 
 

@@ -37,7 +37,7 @@ from rmctl.store.resource_rows import (
     texts_of,
     with_texts,
 )
-from rmctl.store.specs import declarations, dropped_fields, generations, managed_fields
+from rmctl.store.specs import declarations, dropped_fields, generations, last_reconcilers, managed_fields
 
 R = TypeVar("R", bound=AnyResource)
 
@@ -336,7 +336,7 @@ def replace_status(
         owner = RESOURCES.peek(tx, resource.owner)
         delay = 0.0 if owner is None else tx.watches.owner_delay_seconds(owner, resource, stored)
         if delay is not None:
-            enqueue_by_uid(tx, resource.owner, delay)
+            enqueue_by_uid(tx, resource.owner, delay, by_child=True)
     return stored
 
 
@@ -364,7 +364,8 @@ def _allowed_finalizers(resource: AnyResource, finalizers: tuple[str, ...]) -> t
 
 def check(tx: Tx, resource: AnyResource) -> None:
     """Raise Conflict if the resource has changed since it was read."""
-    if RESOURCES.peek(tx, resource.uid) is resource:
+    cached = RESOURCES.peek(tx, resource.uid)
+    if cached is not None and cached.resource_version == resource.resource_version:
         return
     version = tx.execute(_version, {"u": resource.uid}).scalar_one_or_none()
     if version != resource.resource_version:
@@ -403,15 +404,15 @@ def _with_revision(tx: Tx, type_: changes.ChangeType, new: AnyResource, *, is_pa
     return changed(new, resource_version=revision, status=status, texts=Texts(document, spec, status, text))
 
 
-def enqueue_by_uid(tx: Tx, uid: str, seconds: float = 0.0) -> bool:
+def enqueue_by_uid(tx: Tx, uid: str, seconds: float = 0.0, *, by_child: bool = False) -> bool:
     """Enqueue a resource by UID after a delay, if it exists. Returns True if the resource is being deleted."""
     cached = RESOURCES.peek(tx, uid)
     if cached is not None:
-        queue.enqueue(tx, cached.ref, tx.now + seconds)
+        queue.enqueue(tx, cached.ref, tx.now + seconds, by_child=by_child)
         return cached.deleting
     row = tx.execute(_ref_by_uid, {"u": uid}).first()
     if row is not None:
-        queue.enqueue(tx, Ref(row.kind, row.name, row.project), tx.now + seconds)
+        queue.enqueue(tx, Ref(row.kind, row.name, row.project), tx.now + seconds, by_child=by_child)
     return row is not None and row.deletion_timestamp is not None
 
 
@@ -496,6 +497,7 @@ def _remove(tx: Tx, resource: AnyResource) -> None:
     RESOURCES.delete(tx, resource)
     if resource.ref.kind not in BUILT_IN:
         dropped_fields.forget(tx, resource.uid)
+        last_reconcilers.forget(tx, resource.uid)
     tx.watches.written(tx, "removal", resource)
     queue.remove(tx, resource.ref)
     revision = changes.append(tx, "DELETED", resource.ref, resource.uid, change_of(tx, with_texts(resource)))

@@ -43,7 +43,7 @@ def worker_notice(tx: Tx, ref: Ref) -> str:
     row = queue.find(tx, ref) if queue.lane_of(ref) == queue.DEFINED else None
     if row is None:
         return ""
-    is_running = row.expires_at is not None and row.expires_at > tx.now
+    is_running = row.expires_at is not None and row.expires_at > tx.now and row.last_run_at is not None
     seconds = tx.now - (row.last_run_at if is_running else row.available_at)
     if seconds < MIN_WAIT_SECONDS:
         return ""

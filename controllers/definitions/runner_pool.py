@@ -67,7 +67,7 @@ class RunnerPool:
         A runner with leftover threads, or with subprocesses left by a failure, is killed. If more than MAX_IDLE runners
         are idle, the oldest is stopped.
         """
-        if isinstance(process, DevRunner) or process.interrupted or not _reusable(response):
+        if isinstance(process, DevRunner) or process.interrupted or not is_reusable(response):
             self.retire(process, now="busy" in response)
             return
         with self._lock:
@@ -139,7 +139,7 @@ class RunnerPool:
         raise InvalidDefinition(str(response.get("unusable", f"{path}: the runner sent an invalid message")))
 
 
-def _reusable(response: Document) -> bool:
+def is_reusable(response: Document) -> bool:
     return not {"spent", "busy", "cancelled"} & response.keys()
 
 

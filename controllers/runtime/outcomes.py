@@ -25,7 +25,7 @@ from rmctl.store.queue import QueueClaim
 log = structlog.get_logger("rmctl.pass")
 LogFields = dict[str, Any]
 FAILING_REASON: Final = "ReconcileFailed"
-ROUTINE_OUTCOMES = ("settled", "requeued", "gone", "stopped")
+ROUTINE_OUTCOMES = ("settled", "requeued", "gone", "stopped", "derived", "not started")
 """These are frequent, so they are logged at debug level."""
 MAX_MESSAGE_LENGTH = 1024
 
@@ -50,12 +50,15 @@ class Outcomes:
     def backoff(self, errors: int) -> float:
         return backoff(errors, self._environment.random())
 
-    def run(self, claim: QueueClaim, reconcile: Callable[[LogFields], str], tx: Tx | None = None) -> None:
+    def run(
+        self, claim: QueueClaim, reconcile: Callable[[LogFields], str], tx: Tx | None = None, since: float | None = None
+    ) -> None:
         """Call `reconcile`, which releases the claim and returns its outcome. If it raises, release the claim here.
 
         For an unleased claim, `tx` is the transaction that holds it. Errors that abort `tx` are raised, not recorded.
+        `since` is the monotonic time at which the reconcile began, if that was before this call.
         """
-        started_at = self._environment.monotonic()
+        started_at = self._environment.monotonic() if since is None else since
         fields: LogFields = {}
         try:
             outcome = reconcile(fields)

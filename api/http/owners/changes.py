@@ -11,16 +11,17 @@ from rmctl.api.http.operations import pruning
 from rmctl.api.http.owners import children, commands, omitted, owned_secrets, readiness
 from rmctl.api.http.owners.authority import Authority
 from rmctl.api.http.owners.calls import Traits
-from rmctl.api.http.owners.children import Child, Edited, Outdated, State
+from rmctl.api.http.owners.children import Child, Current, Edited, Outdated, State
 from rmctl.api.http.owners.omitted import Omitted
 from rmctl.api.http.owners.owned_secrets import OwnedSecret
-from rmctl.api.http.owners.readiness import Obstacle
+from rmctl.api.http.owners.readiness import ChildrenRule, Obstacle
 from rmctl.api.http.owners.reads import SECRET
 from rmctl.api.http.owners.rivals import name_of
 from rmctl.api.http.owners.safeguards import MustWait
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.controllers.definitions.server.decision import postponed
 from rmctl.controllers.runtime.decision import Decision
+from rmctl.resources.kinds.custom import DefinedStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.messages import abridged, join_clauses
@@ -56,6 +57,7 @@ class Outcome(NamedTuple):
     decision: Decision
     due_keys: Mapping[Ref, Sequence[str]]
     removed_keys: Mapping[Ref, Sequence[str]]
+    ready_rule: ChildrenRule | None = None
 
 
 class _Waiting(Exception):
@@ -136,7 +138,23 @@ class _Attempt:
             children.mark_independent(tx, owner, is_independent=changes.traits.independent_children)
         if RESOURCES.count_writes(tx) > writes_before:
             _check_child_count(tx, owner)
-        return Outcome(self._report(written.states, waits), due_keys, removed_keys)
+        decision = self._report(written.states, waits)
+        return Outcome(decision, due_keys, removed_keys, self._find_ready_rule(written.states))
+
+    def _find_ready_rule(self, states: Mapping[Ref, State]) -> ChildrenRule | None:
+        """Return None if anything is left to do or to wait for, apart from the children's readiness."""
+        changes, status = self.changes, self.decision.status
+        if not self.is_complete or self.obstacles or self.retries or changes.counts or changes.restarts:
+            return None
+        current = tuple(
+            (ref, state.live.uid, state.live.generation, changes.children[ref].essential)
+            for ref, state in states.items()
+            if isinstance(state, Current) and not state.live.deleting
+        )
+        if not current or len(current) < len(changes.children):
+            return None
+        assert isinstance(status, DefinedStatus)
+        return ChildrenRule(status.conditions, current, len(changes.secrets))
 
     def _track_dropped_fields(self) -> list[str]:
         """Report the stored fields that a change of the definition has dropped, and return them."""

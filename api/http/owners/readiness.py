@@ -20,6 +20,8 @@ from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.reasons import OWNER_REASONS, OwnerReason, is_borrowed
 from rmctl.resources.records.event import Event
 from rmctl.resources.status.health import health_of
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
 
 
@@ -34,6 +36,33 @@ class Obstacle(NamedTuple):
     def conditions(self) -> list[Condition]:
         ready = condition("Ready", False, self.reason, self.message).because_of(self.cause)
         return [ready, condition("Stalled", True, self.reason, self.message)] if self.stalled else [ready]
+
+
+class ChildrenRule(NamedTuple):
+    """Implements `ReadyRule`. It applies while each child has the UID and generation that the reconcile left it with."""
+
+    reported: tuple[Condition, ...]
+    """The owner's conditions, before its children were considered."""
+    children: tuple[tuple[Ref, str, int, bool], ...]
+    """Each child's ref, UID and generation, and whether it is essential."""
+    secret_count: int
+
+    @property
+    def size(self) -> int:
+        return len(self.reported) + len(self.children)
+
+    def decide(self, tx: Tx, owner: AnyResource) -> Decision | None:
+        essential = []
+        for ref, uid, generation, is_essential in self.children:
+            live = resources.find(tx, ref)
+            if live is None or live.deleting or (live.uid, live.generation, live.owner) != (uid, generation, owner.uid):
+                return None
+            if is_essential:
+                essential.append(live)
+        decision = Decision(updated(owner.status, conditions=self.reported))
+        if obstacles := list(filter(None, map(_find_unready, essential))):
+            return with_obstacles(decision, obstacles)
+        return without_obstacles(decision, len(essential) + self.secret_count, len(self.children) - len(essential))
 
 
 def find_obstacle(state: State) -> Obstacle | None:

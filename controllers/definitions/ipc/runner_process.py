@@ -79,6 +79,8 @@ class RunnerProcess(ChildProcess):
     `pid_directory` holds the files that `leftovers` describes.
     """
 
+    runs_batches = True
+
     def __init__(
         self, path: Path, digest: str, limits: RunnerLimits, pid_directory: Path | None, *, module: str = MODULE
     ) -> None:

@@ -28,6 +28,7 @@ class DevRunner:
     """
 
     deadline = DEADLINE_SECONDS
+    runs_batches = False
 
     def __init__(self, path: Path, environment: Mapping[str, str], secrets: Iterable[str]) -> None:
         connection = socket.socket(socket.AF_UNIX)

@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from rmctl.controllers.definitions.sdk.effects import Ask
+from rmctl.controllers.definitions.sdk.inspection import Inspection
 from rmctl.resources.canonical_json import Document, canonical
 
 
@@ -28,6 +29,10 @@ class Object:
     """Whether it is a child of the resource that is being reconciled."""
 
 
+CHANGING_FIELDS = ("labels", "spec", "status", "ready", "deleting", "owned")
+"""What `own` may return differently once the child has been written, or has a new status."""
+
+
 @dataclass(frozen=True)
 class OwnerTraits:
     """What the server must know about the definition to write its children."""
@@ -43,8 +48,9 @@ class RelatedResources:
     These methods are never awaited. They raise ValueError for an invalid argument.
     """
 
-    def __init__(self, ask: Ask, traits: OwnerTraits) -> None:
+    def __init__(self, ask: Ask, traits: OwnerTraits, inspection: Inspection | None = None) -> None:
         self._ask = ask
+        self._inspection = inspection
         if traits != OwnerTraits():
             self._call("traits", **asdict(traits))
 
@@ -85,7 +91,8 @@ class RelatedResources:
         to be.
         """
         options = {"labels": labels or {}, "annotations": annotations or {}, "force": force, "essential": essential}
-        return Object(**self._call("own", kind=kind, name=name, spec=spec, **options))
+        child = Object(**self._call("own", kind=kind, name=name, spec=spec, **options))
+        return child if self._inspection is None else self._inspection.watch(child, CHANGING_FIELDS)
 
     def prune(self, kind: str, *, with_data: bool = False, keep: Sequence[str] = ()) -> None:
         """Delete the children of this kind that this reconcile does not `own`.

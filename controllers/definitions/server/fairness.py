@@ -24,6 +24,10 @@ MAX_WAKE_UPS = 200
 BACK_TO_BACK_SECONDS = 0.5
 POLL_SECONDS = 5.0
 MAX_TRACKED_READERS = 10_000
+MAX_BATCH_SIZE = 32
+BATCH_SECONDS = 0.1
+"""After this long, a batch's results are stored and its other keys are released. Batches are sized for half of it."""
+MAX_PACED_KINDS = 1000
 
 
 class RunnerQuota:
@@ -33,7 +37,8 @@ class RunnerQuota:
     delays other kinds. There are as many overflow runners as workers. Keys whose last reconcile missed its deadline
     ("late" keys) may use at most half of the workers.
 
-    Retries leave one of their kind's runners free. A change does not wait for its kind's long reconciles.
+    Retries leave one of their kind's runners free. A change does not wait for its kind's long reconciles. A batch
+    occupies one runner, so it counts as one reconcile.
     """
 
     def __init__(self, workers: int, backoff: Backoff, clock: Callable[[], float]) -> None:
@@ -50,6 +55,15 @@ class RunnerQuota:
         """Whether a runner has become free since the last `claim`, which may have skipped keys for lack of one."""
         self._late: dict[Ref, None] = {}
         self._immediate_requeues: dict[Ref, int] = {}
+        self._batch_sizes: dict[tuple[str, str], int] = {}
+        """By kind and project. The default is 1."""
+
+    def record_pace(self, ref: Ref, count: int, seconds: float) -> None:
+        """Size a kind's next batches, given that a runner has finished `count` of its reconciles in this time."""
+        if len(self._batch_sizes) >= MAX_PACED_KINDS:
+            self._batch_sizes.clear()
+        size = int(count * BATCH_SECONDS / 2 / max(seconds, 1e-6))
+        self._batch_sizes[ref.kind, ref.project] = min(size, MAX_BATCH_SIZE)
 
     @contextmanager
     def track(self, claim: QueueClaim) -> Iterator[None]:
@@ -82,8 +96,10 @@ class RunnerQuota:
     def clear_missed_deadline(self, ref: Ref) -> None:
         self._late.pop(ref, None)
 
-    def claim(self, tx: Tx, limit: int, waiting: Iterable[QueueClaim], lease: Lease) -> list[QueueClaim]:
-        """Claim up to `limit` keys. `waiting` are earlier claims whose reconciles have not started yet."""
+    def claim(
+        self, tx: Tx, limit: int, waiting: Iterable[QueueClaim], lease: Lease, *, in_batches: bool = False
+    ) -> list[QueueClaim]:
+        """Claim up to `limit` keys or batches. `waiting` are earlier claims whose reconciles have not started yet."""
         self.has_freed = False
         active = self._active(waiting)
         claims: list[QueueClaim] = []
@@ -91,6 +107,9 @@ class RunnerQuota:
             claim = next(queue.claim(tx, queue.DEFINED, 1, self._backoff, lease=lease, skip=self._skip(active)), None)
             if claim is None:
                 break
+            if in_batches:
+                size = self._batch_sizes.get((claim.ref.kind, claim.ref.project), 1)
+                claim = queue.with_followers(tx, claim, size - 1, lease)
             claims.append(claim)
             active.append(claim)
         return claims

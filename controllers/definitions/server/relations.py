@@ -13,9 +13,21 @@ from rmctl.controllers.definitions.refusal import Refusal
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources.canonical_json import Document
 from rmctl.store.db.transaction import Tx
+from rmctl.store.db.writer import WriteRequest
 from rmctl.store.resource_rows import AnyResource
 
 StoreDecision = Callable[[Tx, Decision], None]
+
+
+class ReadyRule(Protocol):
+    """How a stored reconcile's Ready condition follows from its children's statuses."""
+
+    @property
+    def size(self) -> int:
+        """The number of children and conditions that the rule holds."""
+
+    def decide(self, tx: Tx, owner: AnyResource) -> Decision | None:
+        """Return the owner's current status, or None if more than the children's statuses has changed."""
 
 
 class Relations(Protocol):
@@ -24,17 +36,28 @@ class Relations(Protocol):
     @property
     def has_reads(self) -> bool: ...
 
+    def find_ready_rule(self) -> ReadyRule | None:
+        """Call this from `store_decision`. Returns None if Ready depends on more than the children's statuses."""
+
     def handle(self, request: object, mask: SecretMask) -> Document:
         """Answer a call of a `ctx` method, and add any secret values that it involves to the runner's mask."""
 
     def subscribe(self, tx: Tx) -> None:
         """Store only the reads, for a reconcile that has failed."""
 
-    def commit(self, decision: Decision, store_decision: StoreDecision, *, is_complete: bool) -> bool:
-        """Store the reads, the writes and the decision in one transaction. Returns True if a resource changed.
+    def prepare(
+        self, decision: Decision, store_decision: StoreDecision, *, is_complete: bool
+    ) -> Callable[[Tx], object]:
+        """Return the write that stores the reads, the writes and the decision. Pass its outcome to `finish`.
 
-        If a write is refused, only the reads and the refusal are stored. `is_complete` is False if the definition was
-        cut short before it returned. Raises Conflict if the writes depend on a spec or secret that has since changed.
+        `is_complete` is False if the definition was cut short before it returned.
+        """
+
+    def finish(self, first_try: WriteRequest) -> bool:
+        """Repeat the prepared write by itself if necessary. Returns True if a resource changed.
+
+        If a write is refused, only the reads and the refusal are stored. Raises Conflict if the writes depend on a spec
+        or secret that has since changed.
         """
 
 

@@ -12,7 +12,7 @@ from rmctl import Deferred, Object, condition_false, condition_true, resource_ma
 from rmctl.api.http.owners import changes, reads, write_path
 from rmctl.client import Client, Error
 from rmctl.controllers.definitions.ipc.masking import SecretMask
-from rmctl.controllers.definitions.server import fairness, reconciler
+from rmctl.controllers.definitions.server import attempts, fairness
 from rmctl.store.db.statements import Statement
 from rmctl.store.maintenance import memory_audit
 from rmctl.testing import Invalid, Trial
@@ -254,7 +254,7 @@ def test_a_status_that_changes_before_the_subscription_is_stored_is_not_missed(s
 
 
 def test_resources_that_keep_waking_each_other_are_slowed_until_they_settle(start, monkeypatch):
-    for module in (fairness, reconciler):
+    for module in (fairness, attempts):
         monkeypatch.setattr(module, "MAX_WAKE_UPS", 5)
     numbers = count()
     trial = start(lambda ctx, app: saying(ctx, ctx.get("app", app.spec.note) and next(numbers)), note="b")
