@@ -41,6 +41,7 @@ class {name}Status(Status):
     status={name}Status,
     watch=lambda resource: [resource.spec.path],
     independent_children=True,  # a child that must wait does not hold up the others
+    derive_ready=True,  # a child that becomes ready updates Ready without a call of this function
     plan=True,  # `rmctl plan` calls this function, with ctx.dry_run set
     logs="operators",  # who may read its output with `rmctl logs`
 )

@@ -15,6 +15,7 @@ from sqlalchemy.dialects.sqlite import insert
 from rmctl.resources.canonical_json import canonical
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import declarations as table
+from rmctl.store.db.tables import resources
 from rmctl.store.db.transaction import Tx
 
 
@@ -33,6 +34,9 @@ class Declaration(NamedTuple):
 
 
 _find = prepared(select(table.c.document).where(table.c.uid == bindparam("u")), key=["uid"])
+_of_children = prepared(
+    select(table).join(resources, resources.c.uid == table.c.uid).where(resources.c.owner == bindparam("o"))
+)
 _insert = insert(table)
 _upsert = prepared(_insert.on_conflict_do_update(index_elements=["uid"], set_={"document": _insert.excluded.document}))
 
@@ -40,6 +44,11 @@ _upsert = prepared(_insert.on_conflict_do_update(index_elements=["uid"], set_={"
 def find(tx: Tx, uid: str) -> Declaration | None:
     text = tx.execute(_find, {"u": uid}).scalar_one_or_none()
     return None if text is None else Declaration(**json.loads(text))
+
+
+def list_of_children(tx: Tx, owner_uid: str) -> dict[str, Declaration]:
+    """Return the declarations of an owner's children, by UID."""
+    return {row.uid: Declaration(**json.loads(row.document)) for row in tx.execute(_of_children, {"o": owner_uid})}
 
 
 def put(tx: Tx, uid: str, declaration: Declaration) -> None:

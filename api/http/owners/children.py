@@ -104,11 +104,25 @@ def observe(tx: Tx, authority: Authority, child: Child) -> State:
     return _compare(tx, authority, child, live, declared, authority.caller.name)
 
 
+def list_declared(tx: Tx, owner: AnyResource) -> dict[Ref, tuple[AnyResource, Declaration]]:
+    """Read an owner's children for `compare_unedited`, in two queries."""
+    declared = declarations.list_of_children(tx, owner.uid)
+    live = resources.children(tx, owner.uid) if declared else ()
+    return {each.ref: (each, declared[each.uid]) for each in live if each.uid in declared and not each.deleting}
+
+
+def compare_unedited(child: Child, live: AnyResource, declared: Declaration) -> Current | Outdated | None:
+    """Return None if someone else has changed the child, so that its history must be read."""
+    if declared.digest != child.digest:
+        return Outdated(live, declared)
+    return Current(live) if live.generation == declared.generation and _has_metadata(live, child) else None
+
+
 def _compare(
     tx: Tx, authority: Authority, child: Child, live: AnyResource, declared: Declaration, writer: str
 ) -> State:
-    if declared.digest != child.digest:
-        return Outdated(live, declared)
+    if (state := compare_unedited(child, live, declared)) is not None:
+        return state
     override = _find_override(tx, writer, child, live, declared)
     match override:
         case None:
@@ -134,11 +148,12 @@ def _find_override(
                 is_in_progress = declared.generation in generations.list_being_undone(history, live)
                 return Undone(live, declared, written.reason if written else "", is_in_progress)
             return _attribute(tx, live, rivals.find_editors(history, live, child.fields["spec"]))
+    return None if _has_metadata(live, child) else Edited(live, "")
+
+
+def _has_metadata(live: AnyResource, child: Child) -> bool:
     manifest = child.manifest
-    is_intact = (
-        manifest.labels.items() <= live.labels.items() and manifest.annotations.items() <= live.annotations.items()
-    )
-    return None if is_intact else Edited(live, "")
+    return manifest.labels.items() <= live.labels.items() and manifest.annotations.items() <= live.annotations.items()
 
 
 def _attribute(tx: Tx, live: AnyResource, editors: Mapping[str, str]) -> Edited:

@@ -39,7 +39,7 @@ class Obstacle(NamedTuple):
 
 
 class ChildrenRule(NamedTuple):
-    """Implements `ReadyRule`. It applies while each child has the UID and generation that the reconcile left it with."""
+    """Implements `ReadyRule`. It applies until a child's UID or generation changes."""
 
     reported: tuple[Condition, ...]
     """The owner's conditions, before its children were considered."""

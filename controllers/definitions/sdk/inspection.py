@@ -1,4 +1,4 @@
-"""Notices whether a reconcile has looked at anything that depends on its children's statuses."""
+"""Records which fields of its children a reconcile has looked at, for `derive_ready`."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ T = TypeVar("T")
 
 
 class Inspection:
-    """One reconcile's record. Copying, printing or comparing a watched value counts as a look."""
+    """One reconcile's record. Copying, printing or comparing a watched value reads all of its fields."""
 
     def __init__(self) -> None:
-        self.has_looked = False
+        self.fields: set[str] = set()
 
     def watch(self, value: T, fields: tuple[str, ...]) -> T:
         """Return a copy of a dataclass instance that reports any use of these fields."""
@@ -29,7 +29,7 @@ def _watched_class(base: type, fields: tuple[str, ...]) -> type:
         if name == "__class__":  # so that it equals a plain instance, and `dataclasses.replace` returns one
             return base
         if name in fields or name == "__dict__":
-            object.__getattribute__(self, "_inspection").has_looked = True
+            object.__getattribute__(self, "_inspection").fields.update([name] if name in fields else fields)
         return object.__getattribute__(self, name)
 
     def reduce(self: Any, _protocol: int) -> tuple[type, tuple[Any, ...]]:

@@ -57,7 +57,7 @@ class Decided:
     decision: Decision
     is_retry: bool = False
     is_complete: bool = False
-    derivable: bool | None = None
+    inspected: Sequence[str] | None = None
     """None unless the kind has `derive_ready`."""
     digest: str = ""
 
@@ -111,7 +111,7 @@ class AttemptStore:
     def _write_all(self, writes: Sequence[Write]) -> list[WriteRequest]:
         try:
             return self._store.write_all(writes)
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001  each key records it
             requests = [WriteRequest(write) for write in writes]
             for request in requests:
                 request.error = error
@@ -134,7 +134,7 @@ class AttemptStore:
             case Decided() as decided:
                 try:
                     return self._prepare_decision(attempt, decided)
-                except Exception as error:
+                except Exception as error:  # noqa: BLE001  the key records it
                     return Ending(None, partial(_raise, error))
             case Raised(ExpectedFailure() as failure, relations) if relations is not None and relations.has_reads:
                 return Ending(partial(_subscribe, claim=claim, relations=relations), partial(_raise, failure))
@@ -143,6 +143,7 @@ class AttemptStore:
 
     def _prepare_decision(self, attempt: Attempt, decided: Decided) -> Ending:
         claim, resource, relations = attempt.claim, decided.resource, decided.relations
+        inspected = decided.inspected
         decision = self._quota.slow_down(claim.ref, decided.decision)
         wake_ups = self._wake_ups.count(claim.ref, attempt.started_at) if relations.has_reads else 0
 
@@ -150,10 +151,10 @@ class AttemptStore:
             if wake_ups > MAX_WAKE_UPS:
                 subscriptions.replace(tx, resource.uid, set())
                 final = poll_instead(final, wake_ups)
-            if decided.derivable is not None:
+            if inspected is not None:
                 last_reconcilers.record(tx, resource.uid)
             _commit(tx, claim, resource, final, is_retry=decided.is_retry)
-            if decided.derivable and not resource.deleting and (rule := relations.find_ready_rule()):
+            if inspected is not None and not resource.deleting and (rule := relations.find_ready_rule(tx, inspected)):
                 due_at = None if final.requeue_after is None else tx.now + final.requeue_after
                 Derivation(resource.uid, 0, decided.digest, rule, tx.now, due_at).publish(tx)
 

@@ -52,8 +52,8 @@ class ReconcileResponse(Frozen):
     reason: Text = ""
     partial: bool = False
     """Whether an effect or a child run ended the reconcile before the definition returned."""
-    derivable: bool | None = None
-    """Whether the result is independent of the children's statuses. None unless the kind has `derive_ready`."""
+    inspected: tuple[Text, ...] | None = None
+    """The children's fields that the definition has looked at. None unless the kind has `derive_ready`."""
     busy: bool = False
     every: Annotated[Number, Field(ge=1)] | None = None
     at: Number | None = None

@@ -5,7 +5,7 @@ The API implements it, so that a child passes the same admission, limits, histor
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Protocol
 
 from rmctl.controllers.definitions.ipc.masking import SecretMask
@@ -36,8 +36,11 @@ class Relations(Protocol):
     @property
     def has_reads(self) -> bool: ...
 
-    def find_ready_rule(self) -> ReadyRule | None:
-        """Call this from `store_decision`. Returns None if Ready depends on more than the children's statuses."""
+    def find_ready_rule(self, tx: Tx, inspected: Collection[str]) -> ReadyRule | None:
+        """Call this from `store_decision`. `inspected` are the children's fields that the definition has looked at.
+
+        Returns None if a new status of a child could change more than Ready.
+        """
 
     def handle(self, request: object, mask: SecretMask) -> Document:
         """Answer a call of a `ctx` method, and add any secret values that it involves to the runner's mask."""

@@ -1,0 +1,206 @@
+"""Ready keys of one kind share a claim, a runner and a commit, but neither their failures nor their output."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from functools import partial
+
+import pytest
+
+from rmctl.controllers.definitions.ipc.channel import MessageChannel
+from rmctl.controllers.definitions.server import fairness, reconciler
+from rmctl.resources.conditions import condition
+from rmctl.resources.model import updated
+from rmctl.resources.names import Ref
+from rmctl.store import definition_logs, queue, resources
+from rmctl.store.db.statements import Statement
+from rmctl.store.store import Store
+from tests.support.definition_host import HostHarness, a_host_harness
+from tests.support.waiting import until
+
+BODY = """key, directory = resource.key, Path(resource.spec.directory)
+    print(f"output of {key}")
+    if key.endswith("raises"):
+        raise RuntimeError("no")
+    if key.endswith("exits"):
+        os._exit(3)
+    while key.endswith("hangs") and not (directory / "go").exists():
+        time.sleep(0.01)
+    if key.endswith("shares"):
+        ctx.own("template", "shared", {"env": {"BY": key}})
+    if key.endswith("counts") and not any(each.owned for each in ctx.list("template")):
+        ctx.own("template", f"number-{len(ctx.list('template'))}", {})"""
+OWNER = """
+from rmctl import Spec, resource_manager
+
+class OwnerSpec(Spec):
+    children: int
+
+@resource_manager("owner", spec=OwnerSpec, derive_ready={derive_ready})
+def reconcile(ctx, owner):
+    for number in range(owner.spec.children):
+        ctx.own("template", f"{{owner.key}}-{{number}}", {{}})
+    return ctx.settled()
+"""
+
+
+@pytest.fixture
+def harness(tmp_path, monkeypatch):
+    """No batch runs out of time, and one reconcile has shown that the kind is fast."""
+    for module in (fairness, reconciler):
+        monkeypatch.setattr(module, "BATCH_SECONDS", 3600)
+    with a_host_harness(tmp_path) as harness:
+        harness.put("thing", BODY)
+        harness.create("thing", "first")
+        harness.run()
+        yield harness
+
+
+def create(harness: HostHarness, *names: str) -> list[Ref]:
+    return [harness.create("thing", name, {"directory": str(harness.directory)}) for name in names]
+
+
+def claim(harness: HostHarness) -> queue.QueueClaim | None:
+    claims = harness.store.write(partial(harness.host.reconciler.claim_keys, limit=1, in_batches=True))
+    return claims[0] if claims else None
+
+
+def names_in(batch: queue.QueueClaim) -> list[str]:
+    return [each.ref.name for each in (batch, *batch.followers)]
+
+
+def run_all(harness: HostHarness) -> None:
+    while batch := claim(harness):
+        harness.host.reconciler.run(batch)
+
+
+def queued(harness: HostHarness) -> dict[str, tuple[int, bool]]:
+    """Each key's errors, and whether it is leased."""
+    with harness.store.read() as tx:
+        return {row.name: (row.errors, row.expires_at is not None) for row in queue.list_all(tx) if row.kind == "thing"}
+
+
+def output_of(harness: HostHarness, ref: Ref) -> list[str]:
+    with harness.store.read() as tx:
+        return [entry.output for entry in definition_logs.list_all(tx, harness.get(ref).uid)]
+
+
+def test_a_batch_is_stored_with_one_commit_and_each_resource_gets_its_own_output(harness):
+    refs = create(harness, "a", "b", "c")
+    batch = claim(harness)
+    commits = harness.store.writer.commits
+    harness.host.reconciler.run(batch)
+    assert harness.store.writer.commits == commits + 1
+    assert [harness.ready(ref) for ref in refs] == ["True/Fine"] * 3
+    assert [output_of(harness, ref) for ref in refs] == [[f"output of {name}\n"] for name in "abc"]
+
+
+def test_a_batch_is_bounded_and_has_one_kind_and_project(harness):
+    harness.put("other")
+    create(harness, "a")
+    harness.create("other", "b")
+    harness.create("thing", "c", project="elsewhere")
+    names = [f"n{number:02}" for number in range(fairness.MAX_BATCH_SIZE)]
+    create(harness, *names)
+    assert names_in(claim(harness)) == ["a", *names[:-1]]
+
+
+def test_a_key_that_raises_fails_alone(harness):
+    a, _, b = create(harness, "a", "raises", "b")
+    harness.host.reconciler.run(claim(harness))
+    assert (harness.ready(a), harness.ready(b)) == ("True/Fine", "True/Fine")
+    assert queued(harness) == {"raises": (1, False)}
+
+
+def test_a_runners_death_stores_the_finished_keys_and_returns_the_others_to_their_places(harness):
+    a, exits, b, _ = create(harness, "a", "exits", "b", "c")
+    batch = claim(harness)
+    create(harness, "later")
+    harness.host.reconciler.run(batch)
+    assert harness.ready(a) == "True/Fine"
+    assert output_of(harness, exits) == ["output of exits\n"]
+    assert (harness.events(b), output_of(harness, b)) == ([], [])
+    assert queued(harness) == {"exits": (1, False), "b": (0, False), "c": (0, False), "later": (0, False)}
+    assert names_in(claim(harness)) == ["b", "c", "later"]
+
+
+def test_a_hung_key_does_not_hold_its_neighbours(harness, monkeypatch):
+    monkeypatch.setattr(reconciler, "BATCH_SECONDS", 0.1)
+    hangs, b = create(harness, "hangs", "b")
+    thread = threading.Thread(target=harness.host.reconciler.run, args=(claim(harness),))
+    thread.start()
+    until(lambda: queued(harness) == {"hangs": (0, True), "b": (0, False)})
+    run_all(harness)
+    assert (harness.ready(hangs), harness.ready(b)) == ("", "True/Fine")
+    (harness.directory / "go").touch()
+    thread.join()
+    assert harness.ready(hangs) == "True/Fine"
+
+
+def test_a_servers_death_counts_against_no_follower(harness):
+    create(harness, "a", "b", "c")
+    claim(harness)
+    harness.store.write(queue.expire_all)
+    harness.store.write(lambda tx: list(queue.claim(tx, queue.DEFINED, 3, lambda _: 3600.0)))
+    assert queued(harness) == {"a": (1, False), "b": (0, False), "c": (0, False)}
+    assert names_in(claim(harness)) == ["b", "c"]
+
+
+def test_of_two_keys_that_declare_one_child_the_first_gets_it(harness):
+    first, second = create(harness, "a-shares", "b-shares")
+    harness.host.reconciler.run(claim(harness))
+    child = harness.get(Ref("template", "shared", "default"))
+    assert (child.owner, child.document) == (harness.get(first).uid, {"env": {"BY": "a-shares"}})
+    assert harness.ready(second) == "False/ChildRefused"
+
+
+def test_a_key_that_read_what_its_neighbour_wrote_runs_again_without_an_error(harness):
+    refs = create(harness, *(f"k{number}-counts" for number in range(queue.MAX_CONFLICT_RETRIES + 3)))
+    run_all(harness)
+    with harness.store.read() as tx:
+        owners = {child.name: child.owner for child in resources.list_all(tx, "template")}
+    assert owners == {f"number-{number}": harness.get(ref).uid for number, ref in enumerate(refs)}
+    assert queued(harness) == {}
+
+
+def make_templates_ready(tx) -> None:
+    for template in resources.list_all(tx, "template"):
+        resources.replace_status(
+            tx, template, updated(template.status, conditions=(condition("Ready", True, "Completed"),))
+        )
+
+
+@pytest.mark.parametrize(
+    ("children", "derive_ready", "ceilings"),
+    [
+        (1, False, {"commits": 0, "snapshots": 0, "messages": 0, "statements": 0}),
+        (1, True, {"commits": 0, "snapshots": 0, "messages": 0, "statements": 0}),
+        (20, False, {"commits": 0, "snapshots": 0, "messages": 0, "statements": 0}),
+        (20, True, {"commits": 0, "snapshots": 0, "messages": 0, "statements": 0}),
+    ],
+)
+def test_the_cost_of_a_new_owner(harness, monkeypatch, children, derive_ready, ceilings):
+    """From the first claim until it is ready, without its children's reconciles. A ceiling is 25% above the count."""
+    (harness.files / "owner.resource_manager.py").write_text(OWNER.format(derive_ready=derive_ready))
+    harness.host.definitions.refresh()
+    harness.create("owner", "warm", {"children": 0})
+    run_all(harness)
+    refs = [harness.create("owner", f"o{number}", {"children": children}) for number in range(16)]
+    counts = Counter()
+    for cls, method, name in (
+        (Store, "read", "snapshots"),
+        (MessageChannel, "send", "messages"),
+        (Statement, "run", "statements"),
+        (Statement, "run_all", "statements"),
+    ):
+        original = getattr(cls, method)
+        monkeypatch.setattr(cls, method, lambda *args, f=original, name=name: counts.update([name]) or f(*args))
+    commits = harness.store.writer.commits
+    run_all(harness)
+    harness.store.write(make_templates_ready)
+    run_all(harness)
+    counts["commits"] = harness.store.writer.commits - commits
+    per_owner = {name: count / len(refs) for name, count in counts.items()}
+    assert {harness.ready(ref) for ref in refs} == {"True/ChildrenReady"}
+    assert {name: count for name, count in per_owner.items() if count > ceilings[name]} == {}
