@@ -104,18 +104,18 @@ def test_a_watched_child_is_an_ordinary_object(stack):
     assert seen[0] == Object(**vars(seen[0])) == copy.deepcopy(seen[0]) == dataclasses.replace(seen[0])
 
 
-def test_a_look_at_labels_matters_only_if_the_reconcile_changed_them(stack):
+def test_a_look_at_labels_or_a_spec_matters_only_if_the_reconcile_changed_them(stack):
     def look(ctx, app, _child):
-        return ctx.own("bundle", "c", web(), labels={"note": app.spec.note or "first"}).labels
+        child = ctx.own("bundle", "c", web(app.spec.note or "1"))
+        return child.labels, child.spec
 
     app = App(stack, look)
     app.set_ready("a")
     assert app.calls == 1
-    app.trial.apply("one", {"note": "second"})
+    app.trial.apply("one", {"note": "2"})
     app.trial.run()
-    calls = app.calls
     app.set_ready("b")
-    assert app.calls == calls + 1
+    assert app.calls == 3
 
 
 def edit_child(app, **change):
