@@ -26,6 +26,13 @@ _references = prepared(
         or_(labels.c.value == bindparam("project"), labels.c.value == ""),
     )
 )
+_any_reference = prepared(
+    select(labels.c.uid)
+    .where(or_(*(labels.c.kind == kind for kind in REFERENCES)), labels.c.key == bindparam("key"))
+    .limit(1),
+    key=["key"],
+)
+"""Most targets have no referrer. Unlike the join, this query finds that out without flushing the write buffer."""
 
 
 @dataclass
@@ -43,12 +50,12 @@ def find(tx: Tx, target: Ref) -> list[Ref]:
     if target not in known.targets and target.project not in known.projects:
         if len(known.targets) < MAX_LOOKUPS:
             known.targets.add(target)
-            first = last = referring_to(target)[0]
+            key = referring_to(target)[0]
+            if tx.execute(_any_reference, {"key": key}).first() is not None:
+                _read(tx, known, target.project, key, key)
         else:
             known.projects.add(target.project)
-            first, last = ALL_KEYS
-        for row in tx.execute(_references, {"first": first, "last": last, "project": target.project}).all():
-            known.referrers[target_of((row.key, row.value))].add(Ref(row.kind, row.name, row.project))
+            _read(tx, known, target.project, *ALL_KEYS)
     return sorted({*known.referrers.get(target, ()), *known.referrers.get(Ref(target.kind, target.name), ())})
 
 
@@ -57,6 +64,11 @@ def record(tx: Tx, ref: Ref, spec: Document) -> None:
     if ref.kind in REFERENCES:
         for target in REFERENCES[ref.kind](ref, spec):
             _known(tx).referrers[target].add(ref)
+
+
+def _read(tx: Tx, known: _Known, project: str, first_key: str, last_key: str) -> None:
+    for row in tx.execute(_references, {"first": first_key, "last": last_key, "project": project}).all():
+        known.referrers[target_of((row.key, row.value))].add(Ref(row.kind, row.name, row.project))
 
 
 def _known(tx: Tx) -> _Known:
