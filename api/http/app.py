@@ -61,6 +61,7 @@ from rmctl.api.http.problems import Problem
 from rmctl.api.http.resources.batch_delete import BatchDeleteRoutes
 from rmctl.api.http.resources.endpoints import ResourceRoutes
 from rmctl.api.http.resources.records import RecordRoutes
+from rmctl.api.http.routing import RouteIndex
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.controllers.runtime.outcomes import Stopped
@@ -149,11 +150,13 @@ def build(services: Services) -> Starlette:
         *CoreEventRoutes(services, threads, records).routes(),
         *ResourceRoutes(services, threads, hub).routes(),  # last: its patterns overlap the routes above
     ]
+    routes = [guarded(route, refused_requests) for route in routes]
     app = Starlette(
-        routes=[guarded(route, refused_requests) for route in routes],
+        routes=routes,
         exception_handlers=dict.fromkeys(ERRORS, respond),
         lifespan=lifespan,
     )
+    app.router.middleware_stack = RouteIndex(routes, app.router.app)
     app.state.hub = hub
     app.state.streams = streams
     app.state.threads = threads
