@@ -9,23 +9,26 @@ import threading
 import time
 import uuid
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import TypeVar, cast
+from typing import NamedTuple, TypeVar, cast
 
+from rmctl.api.agents.batching import results_or_errors
 from rmctl.api.http.problems import Problem, RequestTimedOut
 from rmctl.api.http.requester import current_user, while_connected
-from rmctl.api.http.write_groups import Write, WriteGroups
+from rmctl.api.http.write_groups import KeyedGroups, Write, WriteGroups
+from rmctl.controllers.definitions.server.definitions import Readings, sharing_readings, validate_together
 from rmctl.controllers.runtime.outcomes import Stopped
 from rmctl.resources.kind import SourceChanged, Unresolved
 from rmctl.store.db.read_ahead import ReadAhead, ReadSet
 from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft
 from rmctl.store.errors import Failed, OutcomeUnknown, RehearsalOutdated
-from rmctl.store.store import Store
+from rmctl.store.notifications import ResourceDeleted, ResourceWritten, RevisionAdded
+from rmctl.store.store import Store, notifications_of
 
 T = TypeVar("T")
 Item = TypeVar("Item")
@@ -35,6 +38,9 @@ MAX_ATTEMPTS = 5
 RETRY_SECONDS = 1.0
 WRITER_THREADS = 32
 """Writer threads mostly wait, for the store's writer or for a definition file."""
+MAX_CUSTOM_GROUPS = 16
+GROUP_VALIDATION_SECONDS = 2.0
+"""How long a group waits for its definition. After that, each of its writes waits alone."""
 DRAFT_THREADS = 3
 DRAFT_THREADS_PER_USER = 2
 MAX_DRY_RUNS = 64
@@ -50,6 +56,9 @@ SLICE_ITEMS = 500
 """The items that `Threads.map` processes before it yields to the writer."""
 YIELD_SECONDS = 0.25
 WRITE_CHECK_SECONDS = 0.5
+MAX_UNSEEN_REVISIONS = 500
+"""A watch of a quiet kind must still advance, or the log would be compacted past it. The minimum retention is 1,000."""
+RESOURCE_CHANGES = (ResourceWritten, ResourceDeleted)
 WriteWrapper = Callable[[Write, Tx], object]
 """Calls the write function with the transaction, and returns its result."""
 _wrapper: ContextVar[WriteWrapper | None] = ContextVar("write_wrapper", default=None)
@@ -181,6 +190,15 @@ class _DraftPool:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
 
+class CustomWrite(NamedTuple):
+    """Marks a write of a custom resource. Each definition has its own group, so that no other write waits for it."""
+
+    kind: str
+    project: str
+    propose: Callable[[], None]
+    """Raises Unresolved if the spec is known before the write, and has not been validated."""
+
+
 class Threads:
     """Runs store reads and writes in worker threads, so that routes never block the event loop.
 
@@ -192,7 +210,12 @@ class Threads:
         self._store = store
         self._readers = ThreadPoolExecutor(READER_THREADS, "http-read")
         self._writers = ThreadPoolExecutor(WRITER_THREADS, "http-write")
-        self._groups: dict[asyncio.AbstractEventLoop, WriteGroups] = defaultdict(lambda: WriteGroups(self._write_all))
+        self._groups: dict[asyncio.AbstractEventLoop, WriteGroups[Write]] = defaultdict(
+            lambda: WriteGroups(self._write_all)
+        )
+        self._custom_groups: dict[asyncio.AbstractEventLoop, KeyedGroups[tuple[Write, CustomWrite]]] = defaultdict(
+            lambda: KeyedGroups(self._write_all_custom, MAX_CUSTOM_GROUPS)
+        )
         self._dry_runs = _DraftPool(store, "http-plan", LARGE_PLAN_CPU_SECONDS, MAX_DRY_RUNS)
         self._rehearsals = _DraftPool(store, "http-rehearse")
         """Separate from the dry-run pool, so that viewers cannot delay real writes."""
@@ -217,7 +240,9 @@ class Threads:
 
         return await asyncio.to_thread(map_in_slices)
 
-    async def write(self, fn: Callable[[Tx], T], *, dry_run: bool = False, rehearse: bool = False) -> T:
+    async def write(
+        self, fn: Callable[[Tx], T], *, dry_run: bool = False, rehearse: bool = False, custom: CustomWrite | None = None
+    ) -> T:
         """Run `fn` in a write transaction. A dry run uses a `Draft` instead, and never involves the writer.
 
         A dry run stops, and raises ClientDisconnect, if its caller hangs up.
@@ -230,7 +255,7 @@ class Threads:
             fn = cast("Callable[[Tx], T]", partial(wrapper, fn))
         if dry_run:
             return await while_connected(self._dry_runs.run(fn))
-        return await (self._write_rehearsed(fn) if rehearse else self._write_grouped(fn))
+        return await (self._write_rehearsed(fn) if rehearse else self._write_grouped(fn, custom))
 
     async def _write_rehearsed(self, fn: Callable[[Tx], T]) -> T:
         reads = ReadSet()
@@ -244,10 +269,13 @@ class Threads:
             finally:
                 gc.enable()
 
-    async def _write_grouped(self, fn: Callable[[Tx], T]) -> T:
-        """A write that has to evaluate a definition file leaves its group, so that the others do not wait for it."""
+    async def _write_grouped(self, fn: Callable[[Tx], T], custom: CustomWrite | None) -> T:
+        """A write whose spec its group has not validated leaves the group, so that the others do not wait for it."""
+        loop = asyncio.get_running_loop()
         try:
-            return cast("T", await self._groups[asyncio.get_running_loop()].store(fn))
+            if custom is not None and (own := self._custom_groups[loop].find((custom.kind, custom.project))):
+                return cast("T", await own.store((fn, custom)))
+            return cast("T", await self._groups[loop].store(fn))
         except Unresolved as unresolved:
             await self.run_writing(unresolved.resolve)
         return await self.run_writing(partial(write_resolved, self._store.write, fn))
@@ -255,6 +283,30 @@ class Threads:
     async def _write_all(self, functions: list[Write]) -> list[object]:
         requests = await self.run_writing(partial(self._store.write_all, functions))
         return [request.error or request.result for request in requests]
+
+    async def _write_all_custom(self, writes: list[tuple[Write, CustomWrite]]) -> list[object]:
+        """Validate the new specs together and write. Then do the same for the specs that only the writes revealed."""
+        readings: Readings = {}
+        functions = [partial(_with_readings, fn, readings) for fn, _ in writes]
+        is_validated = await self._validate_in_time(partial(_validate_ahead, [each for _, each in writes], readings))
+        results = await self._write_all(list(functions))
+        unresolved = {index: result for index, result in enumerate(results) if isinstance(result, Unresolved)}
+        if (
+            unresolved
+            and is_validated
+            and await self._validate_in_time(partial(validate_together, unresolved.values()))
+        ):
+            # The other writes are committed, so an error must not become their result.
+            retried = await results_or_errors(self._write_all, [functions[index] for index in unresolved])
+            for index, result in zip(unresolved, retried, strict=True):
+                results[index] = result
+        return results
+
+    async def _validate_in_time(self, validate: Callable[[], None]) -> bool:
+        """Return False on a timeout or an error, which each write then meets again on its own."""
+        validation = asyncio.get_running_loop().run_in_executor(self._writers, validate)
+        await asyncio.wait({validation}, timeout=GROUP_VALIDATION_SECONDS)
+        return not validation.cancel() and not validation.cancelled() and validation.exception() is None
 
     async def run_writing(self, call: Callable[[], T]) -> T:
         """Run a call that writes to the store. Raises OutcomeUnknown if the database stops responding."""
@@ -265,13 +317,18 @@ class Threads:
         self._dry_runs.stop()
 
     def close(self) -> None:
-        for loop, groups in self._groups.items():
-            with suppress(RuntimeError):  # the event loop is already closed
-                loop.call_soon_threadsafe(groups.close)
+        self._close_groups(self._groups)
+        self._close_groups(self._custom_groups)
         self._readers.shutdown(wait=False, cancel_futures=True)
         self._writers.shutdown(wait=False, cancel_futures=True)
         self._dry_runs.close()
         self._rehearsals.close()
+
+    @staticmethod
+    def _close_groups(by_loop: Mapping[asyncio.AbstractEventLoop, WriteGroups[T] | KeyedGroups[T]]) -> None:
+        for loop, groups in by_loop.items():
+            with suppress(RuntimeError):  # the event loop is already closed
+                loop.call_soon_threadsafe(groups.close)
 
 
 async def run_queued(
@@ -294,6 +351,22 @@ def _with_read_ahead(fn: Callable[[Tx], T], expected: ReadSet, tx: Tx) -> T:
     return fn(tx)
 
 
+def _validate_ahead(writes: Sequence[CustomWrite], readings: Readings) -> None:
+    unresolved = []
+    with sharing_readings(readings):
+        for write in writes:
+            try:
+                write.propose()
+            except Unresolved as error:
+                unresolved.append(error.with_traceback(None))  # the traceback would form a cycle with this frame
+    validate_together(unresolved)
+
+
+def _with_readings(fn: Callable[[Tx], T], readings: Readings, tx: Tx) -> T:
+    with sharing_readings(readings):
+        return fn(tx)
+
+
 def write_resolved(write: Callable[[Callable[[Tx], T]], T], fn: Callable[[Tx], T]) -> T:
     """Run a write, evaluating any custom kind definitions that it depends on.
 
@@ -304,7 +377,7 @@ def write_resolved(write: Callable[[Callable[[Tx], T]], T], fn: Callable[[Tx], T
     """
     for _ in range(MAX_ATTEMPTS):
         try:
-            return write(fn)
+            return write(partial(_with_readings, fn, {}))
         except Unresolved as unresolved:
             last = unresolved
             unresolved.resolve()
@@ -319,7 +392,8 @@ class Hub:
     """
 
     def __init__(self, store: Store) -> None:
-        self._streams: dict[asyncio.Event, asyncio.AbstractEventLoop] = {}
+        self._streams: dict[asyncio.Event, tuple[asyncio.AbstractEventLoop, str | None]] = {}
+        self._all_woken_at_revision = 0
         self.closed = False
         self._store = store
         store.subscribe(self._on_commit)
@@ -329,13 +403,13 @@ class Hub:
         return self._store.outage is not None
 
     @contextmanager
-    def stream(self) -> Iterator[asyncio.Event]:
-        """Yield an event that is set after each commit and when the hub closes.
+    def stream(self, kind: str | None = None) -> Iterator[asyncio.Event]:
+        """Yield an event that is set after each commit, or each that writes `kind`, and when the hub closes.
 
         A failed read ends the stream just as a server shutdown does, and the client reconnects.
         """
         changed = asyncio.Event()
-        self._streams[changed] = asyncio.get_running_loop()
+        self._streams[changed] = asyncio.get_running_loop(), kind
         if self.closed:
             changed.set()
         try:
@@ -361,8 +435,18 @@ class Hub:
     def open_streams(self) -> int:
         return len(self._streams)
 
-    def _on_commit(self, _notifications: Sequence[object]) -> None:
-        for changed, loop in list(self._streams.items()):
+    def _on_commit(self, notifications: Sequence[object]) -> None:
+        if not self._streams:
+            return
+        kinds = {each.resource.ref.kind for each in notifications if isinstance(each, RESOURCE_CHANGES)}
+        wakes_all = self.closed or bool(self._store.server)  # a shared store does not announce what it has missed
+        newest = max((added.revision for added in notifications_of(notifications, RevisionAdded)), default=0)
+        if newest - self._all_woken_at_revision >= MAX_UNSEEN_REVISIONS:
+            self._all_woken_at_revision = newest
+            wakes_all = True
+        for changed, (loop, kind) in list(self._streams.items()):
+            if kind is not None and kind not in kinds and not wakes_all:
+                continue
             with suppress(RuntimeError):  # the stream's event loop is already closed
                 loop.call_soon_threadsafe(changed.set)
 

@@ -21,7 +21,7 @@ from rmctl.api.http.problems import Problem, bad_request, not_found
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import lists, patches, tables, watches, writes
 from rmctl.api.http.services import Services
-from rmctl.api.http.threads import Hub, Threads
+from rmctl.api.http.threads import CustomWrite, Hub, Threads
 from rmctl.api.http.write_rules import request_size
 from rmctl.api.http.write_rules.hooks import hooks_of
 from rmctl.api.http.write_rules.references import References
@@ -137,17 +137,21 @@ class ResourceRoutes(RouteGroup):
         options = write_options(request)
         submission = await messages.document(request, partial(envelope.read, kind=kind, project=project))
         projects.check_refs(messages.caller(request), [submission.ref])
-        if submission.kind.propose is not None and not messages.caller(request).is_personal(submission.ref.project):
-            await self._threads.run_writing(partial(writes.resolve_ahead, submission))
         return await self._write(
-            request, options, lambda tx: writes.create(tx, submission, options, self._references(tx))
+            request,
+            options,
+            lambda tx: writes.create(tx, submission, options, self._references(tx)),
+            _custom_write(request, submission.ref, partial(writes.propose_ahead, submission)),
         )
 
     async def _replace(self, request: Request, ref: Ref) -> Response:
         options = write_options(request)
         submission = await messages.document(request, _envelope_reader(request, ref))
         return await self._write(
-            request, options, lambda tx: writes.replace(tx, submission, options, self._references(tx))
+            request,
+            options,
+            lambda tx: writes.replace(tx, submission, options, self._references(tx)),
+            _custom_write(request, ref),
         )
 
     async def _patch(self, request: Request, ref: Ref) -> Response:
@@ -159,16 +163,32 @@ class ResourceRoutes(RouteGroup):
             read, body = _envelope_reader(request, ref), await messages.body(request)
             submission = await messages.parse_with(lambda data: read(json_yaml.load_yaml(data)), body)
             return await self._write(
-                request, options, lambda tx: writes.apply(tx, submission, options, self._references(tx))
+                request,
+                options,
+                lambda tx: writes.apply(tx, submission, options, self._references(tx)),
+                _custom_write(request, ref),
             )
         if media not in patches.MEDIA:
             raise queries.unsupported_media(media, patches.MEDIA)
-        patch = patches.read_patch(media, await messages.parse(await messages.body(request)), kind_of(request))
+        document = await messages.parse(await messages.body(request))
+        patch = patches.read_patch(media, document, kind_of(request))
         return await self._write(
-            request, options, lambda tx: writes.change(tx, ref, patch, options, self._references(tx))
+            request,
+            options,
+            lambda tx: writes.change(tx, ref, patch, options, self._references(tx)),
+            _custom_write(request, ref),
+            only_labels=patches.changes_only_labels(document),
         )
 
-    async def _write(self, request: Request, options: WriteOptions, write: writes.Write) -> Response:
+    async def _write(
+        self,
+        request: Request,
+        options: WriteOptions,
+        write: writes.Write,
+        custom: CustomWrite | None,
+        *,
+        only_labels: bool = False,
+    ) -> Response:
         caller = messages.caller(request)
 
         def write_and_audit(tx: Tx) -> tuple[writes.WriteResult, Document, Warnings]:
@@ -178,12 +198,11 @@ class ResourceRoutes(RouteGroup):
             )
             return written, show(tx, written.resource), pause_warnings(tx)
 
-        rehearse = (
-            hooks_of(kind_of(request).name).always_rehearsed
-            or len(await messages.body(request)) > request_size.SMALL_BODY_BYTES
-        )
+        # What makes such a kind's writes expensive is a new spec, and no label changes how a spec is admitted or used.
+        is_expensive = hooks_of(kind_of(request).name).always_rehearsed and not only_labels
+        rehearse = is_expensive or len(await messages.body(request)) > request_size.SMALL_BODY_BYTES
         written, document, pause_notices = await self._threads.write(
-            write_and_audit, dry_run=options.dry_run, rehearse=rehearse
+            write_and_audit, dry_run=options.dry_run, rehearse=rehearse, custom=custom
         )
         code = 201 if written.outcome == "created" else 200
         response = await self._respond(
@@ -261,6 +280,13 @@ class ResourceRoutes(RouteGroup):
                 document, now=now, include=include, tiers=tiers, facts=facts, measured=measured
             )
         return messages.json_response(document, code, warnings=warnings)
+
+
+def _custom_write(request: Request, ref: Ref, propose: Callable[[], None] = lambda: None) -> CustomWrite | None:
+    """Return None for a built-in kind, and in a personal project, whose writes must not run a definition."""
+    if kind_of(request).propose is None or messages.caller(request).is_personal(ref.project):
+        return None
+    return CustomWrite(ref.kind, ref.project, propose)
 
 
 def _envelope_reader(request: Request, ref: Ref) -> Callable[[object], envelope.Submission]:

@@ -52,6 +52,15 @@ def read_patch(media: str, body: Any, kind: Kind) -> Patch:
     return patch
 
 
+def changes_only_labels(body: Any) -> bool:
+    """Return True for a merge patch that contains nothing but labels."""
+    match body:
+        case {"metadata": {"labels": _, **other_metadata}, **other_fields}:
+            return not other_metadata and not other_fields
+        case _:
+            return False
+
+
 def read_change(media: str, body: Any, keys: MergeKeys = MappingProxyType({})) -> Change:
     """Return a function that applies the patch to a document. Raises a 400 problem.
 

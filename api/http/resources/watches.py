@@ -30,6 +30,8 @@ LINES_PER_CHUNK = 32
 POLL_SECONDS = 5.0
 """The fallback interval for polling the change log, in case a commit notification is missed."""
 BOOKMARK_SECONDS = 30.0
+AGENT_REPORTED_KINDS = frozenset({"node", *unheard.WORKLOAD_KINDS})
+"""What a watch shows of these kinds can change in a commit that writes none of them."""
 Shape = Callable[[Document], Document]
 ANY_LABELS = Selector()
 
@@ -84,7 +86,7 @@ async def _lines(
     loop = asyncio.get_running_loop()
     deadline = None if watch.timeout is None else loop.time() + watch.timeout
     bookmarked_at = loop.time()
-    with hub.stream() as changed:
+    with hub.stream(None if watch.kind.name in AGENT_REPORTED_KINDS else watch.kind.name) as changed:
         for chunk in _chunks(watch, (("ADDED", document) for document in first)):
             yield chunk
         if watch.end_of_snapshot:

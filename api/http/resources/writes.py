@@ -58,7 +58,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command, quoted
 from rmctl.resources.defaults import EXTEND_MANAGER
 from rmctl.resources.durations import format_age
-from rmctl.resources.kind import Undefined, Unresolved
+from rmctl.resources.kind import Undefined
 from rmctl.resources.kinds.custom import Defined, status_of
 from rmctl.resources.kinds.manifest_rules import new_value_errors
 from rmctl.resources.labels import CHILD_LABELS, ID_LABEL, PERSONAL_LABEL, RELEASED_LABEL, SYSTEM
@@ -156,14 +156,11 @@ def create(tx: Tx, submission: Submission, options: WriteOptions, lookups: Refer
     return WriteResult(written, "created", (*warnings, *store_warnings, *_warn_of_pause(tx, written)))
 
 
-def resolve_ahead(submission: Submission) -> None:
-    """Have a new custom resource's spec validated now. Raising Unresolved would rerun a whole shared transaction."""
+def propose_ahead(submission: Submission) -> None:
+    """Raise Unresolved for a new custom resource now. Raising it later would rerun a whole shared transaction."""
     with suppress(Problem, Invalid, Undefined):  # the write reports them
         _check_size(submission.ref, submission.spec)
-        try:
-            _propose_status(submission.ref, merge.without_nulls(submission.spec))
-        except Unresolved as unresolved:
-            unresolved.resolve()
+        _propose_status(submission.ref, merge.without_nulls(submission.spec))
 
 
 def replace(tx: Tx, submission: Submission, options: WriteOptions, lookups: References) -> WriteResult:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import threading
-from collections import OrderedDict
-from collections.abc import Iterator
+from collections import OrderedDict, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 from typing import NamedTuple
@@ -25,11 +25,13 @@ from rmctl.resources.validation import FieldError, Invalid
 
 MAX_CACHED_PROPOSALS = 8192
 """A batch can only be stored while the proposals for all of its documents are cached."""
+MAX_SPECS_PER_QUERY = 32
 TURN_TIMEOUT_SECONDS = 2.0
 Key = tuple[Path, str, str]
 MAX_CACHED_SCHEMAS = 256
 MAX_CONCURRENT_SCHEMA_LOADS = 4
 _in_plan: ContextVar[Definitions | None] = ContextVar("definitions_in_plan", default=None)
+_readings: ContextVar[Readings | None] = ContextVar("definition_readings", default=None)
 
 
 class DefinitionFile(NamedTuple):
@@ -37,6 +39,44 @@ class DefinitionFile(NamedTuple):
 
     path: Path
     digest: str
+
+
+Readings = dict[tuple["Definitions", str, str], DefinitionFile]
+"""The definition files that have been read, by kind and project."""
+
+
+class _Unvalidated(Unresolved):
+    def __init__(self, definitions: Definitions, ref: Ref, file: DefinitionFile, spec: Document) -> None:
+        super().__init__(ref, lambda: definitions.validate(ref, file, [spec]))
+        self.definitions = definitions
+        self.file = file
+        self.spec = spec
+
+
+@contextmanager
+def sharing_readings(readings: Readings) -> Iterator[None]:
+    """Have this thread's proposals read each definition file only once.
+
+    Share `readings` only among requests that have already arrived, or a later one could miss an edit to the file.
+    """
+    token = _readings.set(readings)
+    try:
+        yield
+    finally:
+        _readings.reset(token)
+
+
+def validate_together(unresolved: Iterable[Unresolved]) -> None:
+    """Validate specs with few queries. A failed query blames nobody: each of its specs must still be resolved alone."""
+    by_file: defaultdict[tuple[Definitions, DefinitionFile], list[_Unvalidated]] = defaultdict(list)
+    for error in unresolved:
+        if isinstance(error, _Unvalidated):
+            by_file[error.definitions, error.file].append(error)
+    for (definitions, file), errors in by_file.items():
+        with suppress(Undefined):
+            for start in range(0, len(errors), MAX_SPECS_PER_QUERY):
+                specs = [error.spec for error in errors[start : start + MAX_SPECS_PER_QUERY]]
+                definitions.validate(errors[start].ref, file, specs)
 
 
 class Definitions:
@@ -124,26 +164,40 @@ class Definitions:
         return planned._get_proposal(ref, spec)  # noqa: SLF001
 
     def _get_proposal(self, ref: Ref, spec: Document) -> Document:
-        file = self.find(ref)
+        file = self._find_once(ref)
         with self._lock:
             cached = self._cache.get((file.path, file.digest, fingerprint(spec)))
         if cached is None:
-            raise Unresolved(ref, lambda: self._validate(ref, file, spec))
+            raise _Unvalidated(self, ref, file, spec)
         if "errors" in cached:
             raise Invalid([FieldError(**error) for error in cached["errors"]])
         status: Document = cached["status"]
         return status
 
-    def _validate(self, ref: Ref, file: DefinitionFile, spec: Document) -> None:
-        """Validate a spec in a runner and cache the result. Raises Undefined.
+    def _find_once(self, ref: Ref) -> DefinitionFile:
+        readings = _readings.get()
+        if readings is None:
+            return self.find(ref)
+        key = self, ref.kind, ref.project
+        if key not in readings:
+            readings[key] = self.find(ref)
+        return readings[key]
+
+    def validate(self, ref: Ref, file: DefinitionFile, specs: Sequence[Document]) -> None:
+        """Validate the specs that are not cached in one query, and cache the results. Raises Undefined.
 
         A failure is ignored if the file changed in the meantime.
         """
+        by_key = {(file.path, file.digest, fingerprint(spec)): spec for spec in specs}
         # Starting a runner costs as much as a thousand validations, so they take turns unless one hangs.
         turn = self._turns.setdefault(file.path, threading.Lock())
         has_turn = turn.acquire(timeout=TURN_TIMEOUT_SECONDS)
         try:
-            response = self.query(ref, file, {"do": "resolve", "specs": [spec]})
+            with self._lock:
+                missing = {key: spec for key, spec in by_key.items() if key not in self._cache}
+            if not missing:
+                return
+            response = self.query(ref, file, {"do": "resolve", "specs": list(missing.values())})
         except Undefined:
             if self.find(ref) != file:
                 return
@@ -151,11 +205,11 @@ class Definitions:
         finally:
             if has_turn:
                 turn.release()
-        proposal = _proposal(response)
-        if proposal is None:
+        proposals = response.get("proposals")
+        if not isinstance(proposals, list) or len(proposals) != len(missing) or not all(map(_is_proposal, proposals)):
             raise Undefined(ref, f"{file.path}: returned an invalid response while validating the spec")
         with self._lock:
-            self._cache[file.path, file.digest, fingerprint(spec)] = proposal
+            self._cache.update(zip(missing, proposals, strict=True))
             while len(self._cache) > MAX_CACHED_PROPOSALS:
                 self._cache.popitem(last=False)
 
@@ -183,14 +237,12 @@ class Definitions:
         return response
 
 
-def _proposal(response: Document) -> Document | None:
-    """Return a response's single proposal, or None if the response is invalid."""
-    proposals = response.get("proposals")
-    match proposals:
-        case [{"status": dict()} as proposal] | [{"errors": [*_]} as proposal]:
-            return dict(proposal)
+def _is_proposal(value: object) -> bool:
+    match value:
+        case {"status": dict()} | {"errors": [*_]}:
+            return True
         case _:
-            return None
+            return False
 
 
 class SchemaCache:
