@@ -287,9 +287,9 @@ class Threads:
     async def _write_all_custom(self, writes: list[tuple[Write, CustomWrite]]) -> list[object]:
         """Validate the new specs together and write. Then do the same for the specs that only the writes revealed."""
         readings: Readings = {}
-        functions = [partial(_with_readings, fn, readings) for fn, _ in writes]
+        functions: list[Write] = [partial(_with_readings, fn, readings) for fn, _ in writes]
         is_validated = await self._validate_in_time(partial(_validate_ahead, [each for _, each in writes], readings))
-        results = await self._write_all(list(functions))
+        results = await self._write_all(functions)
         unresolved = {index: result for index, result in enumerate(results) if isinstance(result, Unresolved)}
         if (
             unresolved
