@@ -15,7 +15,7 @@ from rmctl.store.db.transaction import Tx
 
 CLUSTER_PREFIX = "cluster/"
 """Names with this prefix describe the servers of one database, so backups omit them."""
-_find = prepared(select(meta.c.value).where(meta.c.name == bindparam("n")))
+_find = prepared(select(meta.c.value).where(meta.c.name == bindparam("n")), key=["name"])
 _by_prefix = prepared(
     select(meta.c.name, meta.c.value)
     .where(meta.c.name >= bindparam("low"), meta.c.name < bindparam("high"))
@@ -34,6 +34,11 @@ def find(tx: Tx, name: str) -> Any:
 
 def put(tx: Tx, name: str, value: Any) -> None:
     tx.write(_upsert, {"name": name, "value": canonical(value)})
+
+
+def put_later(tx: Tx, name: str, value: Any) -> None:
+    """Like `put`, but without flushing the write buffer."""
+    tx.defer(_upsert, {"name": name, "value": canonical(value)})
 
 
 def remove(tx: Tx, name: str) -> bool:

@@ -23,7 +23,7 @@ def find(tx: Tx, uid: str) -> DroppedFields | None:
 
 
 def put(tx: Tx, uid: str, fields: DroppedFields) -> None:
-    meta.put(tx, PREFIX + uid, list(fields))
+    meta.put_later(tx, PREFIX + uid, list(fields))
 
 
 def forget(tx: Tx, uid: str) -> None:

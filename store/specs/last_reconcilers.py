@@ -14,7 +14,7 @@ def is_this_server(tx: Tx, uid: str) -> bool:
 
 def record(tx: Tx, uid: str) -> None:
     if tx.server:
-        meta.put(tx, PREFIX + uid, tx.server)
+        meta.put_later(tx, PREFIX + uid, tx.server)
 
 
 def forget(tx: Tx, uid: str) -> None:

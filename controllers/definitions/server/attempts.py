@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
+from rmctl.controllers.definitions.server.definitions import Readings, sharing_readings, validate_together
 from rmctl.controllers.definitions.server.derivations import Derivation
 from rmctl.controllers.definitions.server.fairness import MAX_WAKE_UPS, RunnerQuota, WakeUps, poll_instead
 from rmctl.controllers.definitions.server.relations import Relations
@@ -102,15 +104,25 @@ class AttemptStore:
         # Output is a separate write, because it matters most when the result is rolled back.
         extras = [*others, *(attempt.store_output for attempt in attempts if attempt.store_output)]
         writes = [ending.write for ending in endings if ending.write]
-        requests = iter(self._write_all([*extras, *writes])[len(extras) :])
+        requests = iter(self._write_all(attempts, [*extras, *writes])[len(extras) :])
         for attempt, ending in zip(attempts, endings, strict=True):
             request = next(requests) if ending.write else WriteRequest(id)
             finish = partial(_finish, attempt, ending, request)
             self._outcomes.run(attempt.claim, finish, since=attempt.started_at)
 
-    def _write_all(self, writes: Sequence[Write]) -> list[WriteRequest]:
+    def _write_all(self, attempts: Sequence[Attempt], writes: Sequence[Write]) -> list[WriteRequest]:
+        """The children's specs are validated first, because raising Unresolved would rerun the shared transaction."""
+        decided = [attempt.result for attempt in attempts if isinstance(attempt.result, Decided)]
+        readings: Readings = {}
+
+        def with_readings(write: Write, tx: Tx) -> object:
+            with sharing_readings(readings):
+                return write(tx)
+
+        with suppress(Exception), sharing_readings(readings):  # only the write that meets an error again is blamed
+            validate_together([error for each in decided for error in each.relations.list_unresolved()])
         try:
-            return self._store.write_all(writes)
+            return self._store.write_all([partial(with_readings, write) for write in writes])
         except Exception as error:  # noqa: BLE001  each key records it
             requests = [WriteRequest(write) for write in writes]
             for request in requests:
@@ -132,10 +144,7 @@ class AttemptStore:
                     partial(_derive, claim=claim, derived=derived), lambda request: _check(request.result, request)
                 )
             case Decided() as decided:
-                try:
-                    return self._prepare_decision(attempt, decided)
-                except Exception as error:  # noqa: BLE001  the key records it
-                    return Ending(None, partial(_raise, error))
+                return self._prepare_decision(attempt, decided)
             case Raised(ExpectedFailure() as failure, relations) if relations is not None and relations.has_reads:
                 return Ending(partial(_subscribe, claim=claim, relations=relations), partial(_raise, failure))
             case Raised(cause):

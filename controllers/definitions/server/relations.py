@@ -12,6 +12,7 @@ from rmctl.controllers.definitions.ipc.masking import SecretMask
 from rmctl.controllers.definitions.refusal import Refusal
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.kind import Unresolved
 from rmctl.store.db.transaction import Tx
 from rmctl.store.db.writer import WriteRequest
 from rmctl.store.resource_rows import AnyResource
@@ -47,6 +48,9 @@ class Relations(Protocol):
 
     def subscribe(self, tx: Tx) -> None:
         """Store only the reads, for a reconcile that has failed."""
+
+    def list_unresolved(self) -> list[Unresolved]:
+        """Return the children's specs that a definition has yet to validate."""
 
     def prepare(
         self, decision: Decision, store_decision: StoreDecision, *, is_complete: bool
