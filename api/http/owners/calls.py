@@ -47,6 +47,13 @@ class Own(_Arguments):
     essential: bool = True
 
 
+class OwnAll(_Arguments):
+    """The calls of `own` that a runner has deferred. The answer is the `wanted` child."""
+
+    calls: list[Own]
+    wanted: Get | None
+
+
 class Prune(_Arguments):
     kind: Name
     with_data: bool
@@ -73,13 +80,14 @@ class Traits(_Arguments):
     dropped_fields: list[str] = Field(default_factory=list)
 
 
-Call = Get | List | Secret | SecretKeys | Own | Prune | Scale | Restart | Cause | Traits
+Call = Get | List | Secret | SecretKeys | Own | OwnAll | Prune | Scale | Restart | Cause | Traits
 BY_METHOD: dict[str, type[Call]] = {
     "get": Get,
     "list": List,
     "secret": Secret,
     "secret_keys": SecretKeys,
     "own": Own,
+    "own_all": OwnAll,
     "prune": Prune,
     "scale": Scale,
     "restart": Restart,
@@ -93,7 +101,7 @@ def parse(request: object) -> Call:
     model = BY_METHOD.get(str(request.get("method"))) if isinstance(request, dict) else None
     if model is None:
         raise bad_request("this server does not have that method")
-    if depth(request) > MAX_DEPTH:
+    if depth(request) > MAX_DEPTH + (2 if model is OwnAll else 0):
         raise bad_request(f"the arguments are nested more than {MAX_DEPTH} levels deep")
     try:
         return model.model_validate(request)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import cache
 from typing import Any, TypeVar, cast
+
+from rmctl.resources.canonical_json import Document
 
 T = TypeVar("T")
 
@@ -14,11 +17,13 @@ class Inspection:
     def __init__(self) -> None:
         self.fields: set[str] = set()
 
-    def watch(self, value: T, fields: tuple[str, ...]) -> T:
-        """Return a copy of a dataclass instance that reports any use of these fields."""
-        cls: type = type(value)
-        watched: Any = object.__new__(_watched_class(cls, fields))
-        object.__getattribute__(watched, "__dict__").update(vars(value))
+    def watch(
+        self, cls: type[T], values: Document, fields: tuple[str, ...], load: Callable[[], Document] | None = None
+    ) -> T:
+        """Return a dataclass instance that reports any use of these fields. `load` supplies them at their first use."""
+        watched: Any = object.__new__(_watched_class(cast("type", cls), fields))
+        object.__getattribute__(watched, "__dict__").update(values)
+        object.__setattr__(watched, "_load", load)
         object.__setattr__(watched, "_inspection", self)
         return cast("T", watched)
 
@@ -30,10 +35,13 @@ def _watched_class(base: type, fields: tuple[str, ...]) -> type:
             return base
         if name in fields or name == "__dict__":
             object.__getattribute__(self, "_inspection").fields.update([name] if name in fields else fields)
+            if (load := object.__getattribute__(self, "_load")) is not None:
+                object.__getattribute__(self, "__dict__").update(load())
+                object.__setattr__(self, "_load", None)
         return object.__getattribute__(self, name)
 
     def reduce(self: Any, _protocol: int) -> tuple[type, tuple[Any, ...]]:
-        return base, tuple(vars(self).values())
+        return base, tuple(getattr(self, name) for name in self.__dataclass_fields__)
 
-    namespace = {"__slots__": ("_inspection",), "__getattribute__": get_attribute, "__reduce_ex__": reduce}
+    namespace = {"__slots__": ("_inspection", "_load"), "__getattribute__": get_attribute, "__reduce_ex__": reduce}
     return type(base.__name__, (base,), namespace)

@@ -91,8 +91,10 @@ class RelatedResources:
         to be.
         """
         options = {"labels": labels or {}, "annotations": annotations or {}, "force": force, "essential": essential}
-        child = Object(**self._call("own", kind=kind, name=name, spec=spec, **options))
-        return child if self._inspection is None else self._inspection.watch(child, CHANGING_FIELDS)
+        response = self._request("own", kind=kind, name=name, spec=spec, **options)
+        if self._inspection is None:
+            return Object(**response["value"])
+        return self._inspection.watch(Object, response["value"], CHANGING_FIELDS, response.get("load"))
 
     def prune(self, kind: str, *, with_data: bool = False, keep: Sequence[str] = ()) -> None:
         """Delete the children of this kind that this reconcile does not `own`.
@@ -118,6 +120,9 @@ class RelatedResources:
         self._call("restart", bundle=bundle)
 
     def _call(self, method: str, **arguments: Any) -> Any:
+        return self._request(method, **arguments)["value"]
+
+    def _request(self, method: str, **arguments: Any) -> Document:
         request = {name: dict(value) if isinstance(value, Mapping) else value for name, value in arguments.items()}
         try:
             request = json.loads(canonical(request))
@@ -126,4 +131,4 @@ class RelatedResources:
         response = self._ask({"related": {"method": method, **request}})
         if "error" in response:
             raise ValueError(f"ctx.{method}: {response['error']}")
-        return response["value"]
+        return response

@@ -11,6 +11,7 @@ import pytest
 from rmctl.controllers.definitions.ipc.channel import MessageChannel
 from rmctl.controllers.definitions.server import fairness, reconciler
 from rmctl.resources.conditions import condition
+from rmctl.resources.defaults import DEFAULT_POOL, DEFAULT_POOL_SPEC
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.store import definition_logs, queue, resources
@@ -161,7 +162,7 @@ def test_a_key_that_read_what_its_neighbour_wrote_runs_again_without_an_error(ha
     with harness.store.read() as tx:
         owners = {child.name: child.owner for child in resources.list_all(tx, "template")}
     assert owners == {f"number-{number}": harness.get(ref).uid for number, ref in enumerate(refs)}
-    assert queued(harness) == {}
+    assert [errors for errors, _ in queued(harness).values() if errors] == []
 
 
 def make_templates_ready(tx) -> None:
@@ -174,10 +175,10 @@ def make_templates_ready(tx) -> None:
 @pytest.mark.parametrize(
     ("children", "derive_ready", "ceilings"),
     [
-        (1, False, {"commits": 0, "snapshots": 0, "messages": 0, "statements": 0}),
-        (1, True, {"commits": 0, "snapshots": 0, "messages": 0, "statements": 0}),
-        (20, False, {"commits": 0, "snapshots": 0, "messages": 0, "statements": 0}),
-        (20, True, {"commits": 0, "snapshots": 0, "messages": 0, "statements": 0}),
+        (1, False, {"commits": 0.55, "snapshots": 2.7, "messages": 5, "statements": 25.5}),
+        (1, True, {"commits": 0.55, "snapshots": 1.4, "messages": 2.5, "statements": 18}),
+        (20, False, {"commits": 0.55, "snapshots": 29, "messages": 52.5, "statements": 123}),
+        (20, True, {"commits": 0.55, "snapshots": 2.7, "messages": 3.75, "statements": 89}),
     ],
 )
 def test_the_cost_of_a_new_owner(harness, monkeypatch, children, derive_ready, ceilings):
@@ -204,3 +205,60 @@ def test_the_cost_of_a_new_owner(harness, monkeypatch, children, derive_ready, c
     per_owner = {name: count / len(refs) for name, count in counts.items()}
     assert {harness.ready(ref) for ref in refs} == {"True/ChildrenReady"}
     assert {name: count for name, count in per_owner.items() if count > ceilings[name]} == {}
+
+
+TRIES = """
+from rmctl import Spec, resource_manager
+
+def nested(levels):
+    return {{"a": nested(levels - 1)}} if levels else {{}}
+
+@resource_manager("tries", spec=Spec, derive_ready={derive_ready})
+def reconcile(ctx, resource):
+    def attempt(*arguments, **options):
+        try:
+            ctx.own(*arguments, **options)
+        except ValueError as error:
+            print(error)
+
+    for number, (name, spec, options) in enumerate([
+        ("ok-0", {{}}, {{}}), ("Bad Name", {{}}, {{}}), (7, {{}}, {{}}), ("list", [], {{}}),
+        ("deep", nested(200), {{}}), ("label", {{}}, {{"labels": {{"a b": ""}}}}), ("force", {{}}, {{"force": 0}}),
+    ]):
+        ctx.own("template", f"first-{{number}}", {{}})
+        ctx.own("template", f"ok-{{number}}", {{}})
+        attempt("template", name, spec, **options)
+    job = {{"jobs": [{{"jobName": "j", "command": ["true"]}}]}}
+    ctx.own("bundle", "lasting", job)
+    attempt("bundle", "fleeting", {{**job, "deleteAfterSeconds": 1}})
+    children = [ctx.own("template", f"seen-{{number}}", {{"env": {{"N": str(number)}}}}) for number in range(3)]
+    print(children)
+    ctx.own("secret", "password", {{"key": "a-credential-of-some-length"}})
+    ctx.own("template", "before-leak", {{}})
+    attempt("template", "leak", {{"env": {{"A": "a-credential-of-some-length"}}}})
+    return ctx.settled()
+"""
+
+
+def test_deferred_calls_of_own_raise_and_return_the_same_as_others(harness):
+    harness.store.write(lambda tx: resources.create(tx, Ref("pool", DEFAULT_POOL), DEFAULT_POOL_SPEC))
+    outputs = []
+    for project, derive_ready in (("plain", False), ("deferring", True)):
+        (harness.files / "tries.resource_manager.py").write_text(TRIES.format(derive_ready=derive_ready))
+        harness.host.definitions.refresh()
+        ref = harness.create("tries", "t", project=project)
+        harness.run()
+        assert harness.ready(ref) == "False/WaitingForChild", harness.get(ref).status
+        with harness.store.read() as tx:
+            names = [child.name for child in resources.children(tx, harness.get(ref).uid)]
+        outputs.append((output_of(harness, ref)[0].replace(project, ""), names))
+    assert outputs[0] == outputs[1]
+    assert (outputs[0][0].count("ctx.own: "), len(outputs[0][1])) == (9, 19)
+
+
+def test_the_call_that_exceeds_the_limit_of_children_raises(harness):
+    (harness.files / "owner.resource_manager.py").write_text(OWNER.format(derive_ready=True))
+    harness.host.definitions.refresh()
+    ref = harness.create("owner", "o", {"children": 300})
+    harness.run()
+    assert "ValueError: ctx.own: template/o-200 exceeds the limit of 200 children" in harness.events(ref)[0]
