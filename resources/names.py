@@ -23,6 +23,8 @@ MAX_DEPENDENCIES = 64
 CUSTOM_PREFIX = "custom-"
 BUILT_IN_PREFIX = "builtin-"
 """These prefixes distinguish a custom kind from a built-in kind with the same name."""
+TASK_KINDS = frozenset({"reservation", "migration", "drain", "interruption"})
+"""The kinds that are omitted from listings once they have ended. Jobs and bundles stay listed, for their results."""
 RESERVED_KINDS = frozenset({"pool", "node", "bundle", "job", "reservation", "template", "schedule", "webhook"})
 """The kinds in the first release. Never extend this set: users may already have defined any other name."""
 STORED_NAMES_HEADER = "Rmctl-Stored-Kinds"

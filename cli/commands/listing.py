@@ -96,10 +96,10 @@ def list_resources(
         return [
             summary
             for summary in summaries
-            if (named or everything or not summary.health.is_finished) and (summary.health.is_unready or not problems)
+            if (named or everything or not summary.is_finished) and (not problems or summary.is_unready)
         ]
 
-    finished = sum(summary.health.is_finished for summary in results)
+    finished = sum(summary.is_finished for summary in results)
     is_overview = not query and what[0].lower() in ALL_KINDS_ALIASES and (problems or output_format in ("", "wide"))
     results = select(results) + (_server_problems(session) if is_overview else [])
     if sort_by:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from rmctl.cli.views.wire import Document, metadata, namespace, owner_generation, ready, status, title
 from rmctl.resources.durations import format_age
 from rmctl.resources.instants import instant
-from rmctl.resources.status.health import ResourceHealth
+from rmctl.resources.names import TASK_KINDS
+
+if TYPE_CHECKING:
+    from rmctl.resources.status.health import ResourceHealth
 
 PROJECT = "PROJECT"
 HEADER = ("NAME", "READY", "REASON", "AGE", "WHERE", "DETAIL")
@@ -37,8 +40,20 @@ class Summary(NamedTuple):
 
     @property
     def health(self) -> ResourceHealth:
+        from rmctl.resources.status.health import ResourceHealth
+
         kind = str(self.document.get("kind"))
         return ResourceHealth(kind, self.ready, self.reason, self.detail, self.stalled, self.is_borrowed)
+
+    # These two avoid loading the reasons for a list of healthy resources.
+
+    @property
+    def is_finished(self) -> bool:
+        return self.document.get("kind") in TASK_KINDS and self.health.is_finished
+
+    @property
+    def is_unready(self) -> bool:
+        return self.ready != "True" and self.health.is_unready
 
     def scoped(self, scope: ScopeMessage) -> Summary:
         """Make the suggested commands refer to the resource's project."""
@@ -132,5 +147,5 @@ def _wide_cells(document: Document) -> tuple[str, ...]:
 
 def not_ready(summaries: Sequence[Summary]) -> list[Document]:
     """Return the resources that have a problem. Owned resources come first, since they explain their owners' state."""
-    unready = [summary.document for summary in summaries if summary.health.is_unready]
+    unready = [summary.document for summary in summaries if summary.is_unready]
     return sorted(unready, key=lambda document: not metadata(document).get("ownerReferences"))

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rmctl.resources.durations import format_age
 from rmctl.resources.instants import instant, utc_time
 from rmctl.resources.names import display_ref
-from rmctl.resources.status import health
+
+if TYPE_CHECKING:  # the reasons take a tenth of a short command's time to load
+    from rmctl.resources.status.health import ResourceHealth
 
 Document = dict[str, Any]
 
@@ -102,14 +104,18 @@ def is_condition_true(document: Document, kind: str) -> bool:
 
 def is_status_stale(document: Document) -> bool:
     """Return True if the status describes an older generation of the spec."""
+    from rmctl.resources.status import health
+
     generation = metadata(document).get("generation", 0)
     observed = status(document).get("observedGeneration", 0)
     is_valid = isinstance(generation, int) and isinstance(observed, int)
     return is_valid and health.is_wire_outdated(generation, observed, conditions(document))
 
 
-def ready(document: Document) -> health.ResourceHealth:
+def ready(document: Document) -> ResourceHealth:
     """Return the verdict on the resource's health."""
+    from rmctl.resources.status import health
+
     return health.assess(
         str(document.get("kind")),
         health.from_wire(conditions(document)),

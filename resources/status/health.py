@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from rmctl.resources.names import TASK_KINDS
 from rmctl.resources.reasons import (
     BLOCKED,
     QUEUED,
@@ -25,8 +26,6 @@ if TYPE_CHECKING:  # the CLI does not load the models
     from rmctl.resources.resource import ManagedResource
 
 CHANGE_GRACE_SECONDS = 300.0
-TASK_KINDS = frozenset({"reservation", "migration", "drain", "interruption"})
-"""The kinds that are omitted from listings once they have ended. Jobs and bundles stay listed, for their results."""
 NOT_RENEWED: Final = "NotRenewed"
 """The verdict on a route that is still serving, although it needs a new certificate."""
 SERVER_ERRORS: Final = "ServerErrors"

@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from sqlalchemy import update
 
 from rmctl.api.http import messages, queries
-from rmctl.api.http.resources import lists
+from rmctl.api.http.presenters.base import NO_TIERS
+from rmctl.api.http.resources import lists, tables
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources import registry
 from rmctl.resources.conditions import condition
@@ -157,3 +158,14 @@ def test_a_row_with_a_bad_checksum_is_never_listed(request):
                 read()
         tx.corrupt_rows = {}
         assert (listing.page(tx, "template", "elsewhere", None, 10), list(tx.corrupt_rows)) == ((), [ref])
+
+
+def test_a_table_of_rows_equals_the_table_of_their_documents(store):
+    with store.read() as tx:
+        for kind in registry.all_kinds():
+            rows = listing.list_rows(tx, kind.name)
+            presented = [tables.present_row(row, tx.now) for row in rows]
+            direct = tables.table_of(
+                presented, include="Metadata", metadata=None, tiers=NO_TIERS, measured=tables.UNMEASURED
+            )
+            assert direct == tables.table([json.loads(listing.text_of(row)) for row in rows], now=tx.now)

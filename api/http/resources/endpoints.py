@@ -84,9 +84,13 @@ class ResourceRoutes(RouteGroup):
         lists.check_revision(tx, queries.revision(query), exact=query.get("resourceVersionMatch") == "Exact")
         if queries.flag(query, "omitSettled"):
             listing = lists.without_settled(listing, kind, self._services.status_index.read(tx))
-        page = lists.page(tx, kind, project, listing)
-        if caller.is_limited and not kind.namespaced:
-            page = replace(page, items=tuple(messages.dumps(projects.redact(item, caller)) for item in page.documents))
+        page = lists.row_page(tx, kind, project, listing)
+        is_redacted = caller.is_limited and not kind.namespaced
+
+        def documents() -> list[Document]:
+            shown = lists.documents(tx, kind, page.rows)
+            return [projects.redact(document, caller) if is_redacted else document for document in shown]
+
         as_table = tables.accepts_table(request.headers.get("accept", ""))
         tiers = read_tiers(tx) if as_table and presenter_class(kind.name).needs_tiers else NO_TIERS
         warnings = [*pause_warnings(tx), *list_warnings(tx, kind.name, project)] if as_table else []
@@ -99,13 +103,16 @@ class ResourceRoutes(RouteGroup):
             metadata["remainingItemCount"] = page.remaining
         if not as_table:
             list_envelope = {"kind": f"{kind.name}List", "apiVersion": API_VERSION, "metadata": metadata}
-            return messages.list_response(list_envelope, page.items, warnings=warnings)
+            items = tuple(map(messages.dumps, documents())) if is_redacted else lists.to_json(tx, kind, page.rows)
+            return messages.list_response(list_envelope, items, warnings=warnings)
         is_measured = presenter_class(kind.name).measured_columns and listing.uids != ()
         measured = tables.read_measured(tx, kind.name) if is_measured else tables.UNMEASURED
         now, include = self._services.now(), included_objects(request)
-        table = tables.table(
-            page.documents, now=now, include=include, metadata=metadata, tiers=tiers, measured=measured
-        )
+        if include == "Object" or is_redacted or not lists.is_shown_as_stored(tx, kind):
+            presented = [tables.present_document(document, now) for document in documents()]
+        else:
+            presented = [tables.present_row(row, now) for row in page.rows]
+        table = tables.table_of(presented, include=include, metadata=metadata, tiers=tiers, measured=measured)
         return messages.json_response(table, warnings=warnings)
 
     async def resource(self, request: Request) -> Response:

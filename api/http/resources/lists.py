@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from rmctl.api.http import messages
 from rmctl.api.http.presentation import add_agent_facts, doubted, read_unheard
@@ -41,17 +41,31 @@ class Page:
         return [json.loads(item) for item in self.items]
 
 
+class RowPage(NamedTuple):
+    """A `Page` whose rows have not been serialized."""
+
+    rows: Sequence[Any]
+    revision: int
+    token: str = ""
+    remaining: int = 0
+
+
 def page(tx: Tx, kind: Kind, project: str | None, query: ListQuery) -> Page:
+    rows, revision, token, remaining = row_page(tx, kind, project, query)
+    return Page(to_json(tx, kind, rows), revision, token, remaining)
+
+
+def row_page(tx: Tx, kind: Kind, project: str | None, query: ListQuery) -> RowPage:
     """Return one page, ordered by project and name in code point order."""
     revision = query.revision if query.revision is not None else changes.head(tx)
     if not query.limit and query.after is None:
-        return Page(_to_json(tx, kind, _select(candidates(tx, kind, project, query), query)), revision)
+        return RowPage(_select(candidates(tx, kind, project, query), query), revision)
     rows, has_more = _rows_after(tx, kind, project, query)
     if not has_more:
-        return Page(_to_json(tx, kind, rows), revision)
+        return RowPage(rows, revision)
     last = (rows[-1].project, rows[-1].name)
     remaining = 0 if _has_selectors(query) else listing.count_after(tx, kind.name, project, last)
-    return Page(_to_json(tx, kind, rows), revision, continue_token(query, *last, revision), remaining)
+    return RowPage(rows, revision, continue_token(query, *last, revision), remaining)
 
 
 def without_settled(query: ListQuery, kind: Kind, statuses: StatusSnapshot) -> ListQuery:
@@ -108,8 +122,13 @@ def candidates(tx: Tx, kind: Kind, project: str | None, query: ListQuery) -> tup
     return listing.labelled(tx, kind.name, exact.key, str(exact.values[0]), project)
 
 
-def _to_json(tx: Tx, kind: Kind, rows: Sequence[Any]) -> tuple[str, ...]:
-    if kind.has_agent or read_unheard(tx, kind.name):
+def is_shown_as_stored(tx: Tx, kind: Kind) -> bool:
+    """Return False if `documents` may add to what the rows contain."""
+    return not kind.has_agent and not read_unheard(tx, kind.name)
+
+
+def to_json(tx: Tx, kind: Kind, rows: Sequence[Any]) -> tuple[str, ...]:
+    if not is_shown_as_stored(tx, kind):
         return tuple(map(messages.dumps, documents(tx, kind, rows)))
     return tuple(map(listing.text_of, rows))
 

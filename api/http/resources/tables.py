@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from typing import Any, Literal, NamedTuple
 
+from pydantic import ValidationError
+
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.presenters.base import NO_TIERS, Measurements, Presenter, Tiers, no_measurements
-from rmctl.api.http.presenters.registry import presenter_class
+from rmctl.api.http.presenters.registry import present, presenter_class
 from rmctl.api.http.summary import presenter_of
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_age
 from rmctl.resources.instants import instant
 from rmctl.resources.names import to_display_name
+from rmctl.resources.wire import metadata_of
+from rmctl.store import listing
 from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import resource_of
 
 Include = Literal["Metadata", "Object", "None"]
 MAX_CELL_LENGTH = 2000
@@ -51,6 +57,22 @@ def read_measured(tx: Tx, kind: str) -> Measured:
     return Measured(presenter.measured_columns, presenter.read_measurements(tx))
 
 
+Presented = tuple[Document, Presenter[Any]]
+
+
+def present_document(document: Document, now: float) -> Presented:
+    return document, presenter_of(document, now)
+
+
+def present_row(row: Any, now: float) -> Presented:
+    """Present a stored row without a round trip through JSON. The document has only a kind and metadata."""
+    try:
+        resource = resource_of(row)
+    except ValidationError:
+        return present_document(json.loads(listing.text_of(row)), now)
+    return {"kind": row.kind, "metadata": metadata_of(resource)}, present(resource, now)
+
+
 def table(
     documents: Sequence[Document],
     *,
@@ -61,6 +83,13 @@ def table(
     measured: Measured = UNMEASURED,
 ) -> Document:
     """Render resources as a Table. `now` is in Unix seconds."""
+    presented = [present_document(document, now) for document in documents]
+    return table_of(presented, include=include, metadata=metadata, tiers=tiers, measured=measured)
+
+
+def table_of(
+    presented: Sequence[Presented], *, include: Include, metadata: Document | None, tiers: Tiers, measured: Measured
+) -> Document:
     columns = (*COLUMNS, *((name, description, "") for name, description in measured.columns))
     return {
         "kind": "Table",
@@ -70,7 +99,7 @@ def table(
             {"name": name, "type": "string", "format": format_, "description": description, "priority": 0}
             for name, description, format_ in columns
         ],
-        "rows": [_row(document, presenter_of(document, now), include, tiers, measured) for document in documents],
+        "rows": [_row(document, presenter, include, tiers, measured) for document, presenter in presented],
     }
 
 
