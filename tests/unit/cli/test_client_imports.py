@@ -1,0 +1,28 @@
+"""The commonest list loads only what it needs."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+from tests.support.fake_api import FakeApi
+
+PROGRAM = """
+import sys
+from rmctl.cli.main import main
+
+main(sys.argv[1:])
+print([name for name in ("rmctl.resources.reasons", "pydantic", "typer") if name in sys.modules])
+"""
+
+
+def test_listing_ready_jobs_loads_neither_the_reasons_nor_the_models(api: FakeApi) -> None:
+    ready = {"type": "Ready", "status": "True", "reason": "Running"}
+    metadata = {"name": "web.primary.main", "namespace": "default"}
+    api.lists(
+        "jobs", {"apiVersion": "rmctl/v1", "kind": "job", "metadata": metadata, "status": {"conditions": [ready]}}
+    )
+    command = [sys.executable, "-c", PROGRAM, "--server", api.address, "get", "jobs"]
+    _header, row, loaded = subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
+    assert row.split()[:3] == ["job/web/primary/main", "True", "Running"]
+    assert loaded == "[]"
