@@ -45,6 +45,8 @@ class Own(_Arguments):
     annotations: dict[str, str] = Field(default_factory=dict)
     force: bool
     essential: bool = True
+    with_owner_labels: bool = False
+    """Whether a new child is returned with the labels that it will have, since no second reconcile may follow."""
 
 
 class OwnAll(_Arguments):

@@ -91,9 +91,9 @@ class RelatedResources:
         to be.
         """
         options = {"labels": labels or {}, "annotations": annotations or {}, "force": force, "essential": essential}
-        response = self._request("own", kind=kind, name=name, spec=spec, **options)
         if self._inspection is None:
-            return Object(**response["value"])
+            return Object(**self._call("own", kind=kind, name=name, spec=spec, **options))
+        response = self._request("own", kind=kind, name=name, spec=spec, with_owner_labels=True, **options)
         return self._inspection.watch(Object, response["value"], CHANGING_FIELDS, response.get("load"))
 
     def prune(self, kind: str, *, with_data: bool = False, keep: Sequence[str] = ()) -> None:

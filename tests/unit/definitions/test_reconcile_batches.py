@@ -232,7 +232,7 @@ def reconcile(ctx, resource):
     ctx.own("bundle", "lasting", job)
     attempt("bundle", "fleeting", {{**job, "deleteAfterSeconds": 1}})
     children = [ctx.own("template", f"seen-{{number}}", {{"env": {{"N": str(number)}}}}) for number in range(3)]
-    print(children)
+    print([(child.name, child.spec, child.ready) for child in children])
     ctx.own("secret", "password", {{"key": "a-credential-of-some-length"}})
     ctx.own("template", "before-leak", {{}})
     attempt("template", "leak", {{"env": {{"A": "a-credential-of-some-length"}}}})
