@@ -45,6 +45,15 @@ class Own(_Arguments):
     annotations: dict[str, str] = Field(default_factory=dict)
     force: bool
     essential: bool = True
+    with_owner_labels: bool = False
+    """Whether a new child is returned with the labels that it will have, since no second reconcile may follow."""
+
+
+class OwnAll(_Arguments):
+    """The calls of `own` that a runner has deferred. The answer is the `wanted` child."""
+
+    calls: list[Own]
+    wanted: Get | None
 
 
 class Prune(_Arguments):
@@ -73,13 +82,14 @@ class Traits(_Arguments):
     dropped_fields: list[str] = Field(default_factory=list)
 
 
-Call = Get | List | Secret | SecretKeys | Own | Prune | Scale | Restart | Cause | Traits
+Call = Get | List | Secret | SecretKeys | Own | OwnAll | Prune | Scale | Restart | Cause | Traits
 BY_METHOD: dict[str, type[Call]] = {
     "get": Get,
     "list": List,
     "secret": Secret,
     "secret_keys": SecretKeys,
     "own": Own,
+    "own_all": OwnAll,
     "prune": Prune,
     "scale": Scale,
     "restart": Restart,
@@ -93,7 +103,7 @@ def parse(request: object) -> Call:
     model = BY_METHOD.get(str(request.get("method"))) if isinstance(request, dict) else None
     if model is None:
         raise bad_request("this server does not have that method")
-    if depth(request) > MAX_DEPTH:
+    if depth(request) > MAX_DEPTH + (2 if model is OwnAll else 0):
         raise bad_request(f"the arguments are nested more than {MAX_DEPTH} levels deep")
     try:
         return model.model_validate(request)
