@@ -26,7 +26,7 @@ from rmctl.store.errors import Corrupt
 
 NOT_CONNECTED = "has not connected since the server started"
 NOT_READY = condition("Ready", None, UNHEARD, NOT_CONNECTED)
-WORKLOAD_KINDS = ("job", "bundle", "node-service")
+WORKLOAD_KINDS = ("job", "bundle", "node-service", "address")
 DOUBTED_CONDITIONS = ("Ready", "Available")
 ROUNDING_SECONDS = 0.001
 Workloads = Mapping[Ref, str]
@@ -42,6 +42,7 @@ _written_since = prepared(
     select(table.c.name, table.c.status).where(*_is_node, table.c.resource_version > bindparam("r"))
 )
 _revision_time = prepared(select(changes.c.at).where(changes.c.revision == bindparam("r")))
+_addresses = prepared(select(table.c.name, table.c.status).where(table.c.kind == "address", table.c.project == ""))
 _jobs = select(allocations.c.node, allocations.c.owner_name, allocations.c.owner_project, allocations.c.service)
 _jobs_on = prepared(_jobs.where(allocations.c.kind == "job", allocations.c.node == bindparam("n")))
 
@@ -58,7 +59,7 @@ def mark(tx: Tx, names: Iterable[str]) -> None:
 
 
 def workloads(tx: Tx) -> Workloads:
-    """Return the jobs on unheard nodes, and their owners."""
+    """Return the jobs on unheard nodes, their owners, and the addresses that those nodes hold."""
     return workloads_on(tx, [row.name for row in tx.execute(_unheard, _MARK)])
 
 
@@ -70,6 +71,9 @@ def workloads_on(tx: Tx, nodes: Collection[str]) -> Workloads:
             bundle = bundle_of(job)
             found.setdefault(job, node)
             found.setdefault(Ref("node-service", bundle.name) if is_service else bundle, node)
+    for row in tx.execute(_addresses, {}) if nodes else ():
+        with suppress(ValueError, LookupError, TypeError):  # the row's checksum has not been verified
+            found[Ref("address", row.name)] = min(set(json.loads(row.status)["holders"]).intersection(nodes))
     return found
 
 
@@ -99,5 +103,5 @@ def is_in_doubt(kind: str, status: str, reason: str) -> bool:
 
 def doubt(kind: str, node: str) -> dict[str, str]:
     """Return the fields that replace those of a workload's `DOUBTED_CONDITIONS`."""
-    subject = "was running" if kind == "job" else "a job was running"
-    return {"status": "Unknown", "reason": "NodeSilent", "message": f"{subject} on {node}, which {NOT_CONNECTED}"}
+    subject = {"job": "was running on", "address": "was held by"}.get(kind, "a job was running on")
+    return {"status": "Unknown", "reason": "NodeSilent", "message": f"{subject} {node}, which {NOT_CONNECTED}"}

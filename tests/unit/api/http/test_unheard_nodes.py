@@ -11,7 +11,7 @@ import pytest
 from rmctl.api.agents.messages import Hello
 from rmctl.api.http.explain.why import build_report
 from rmctl.api.http.pages.overview import overview
-from rmctl.api.http.presentation import show
+from rmctl.api.http.presentation import doubted, read_unheard, show
 from rmctl.api.http.presenters.node import NodePresenter
 from rmctl.api.http.queries import ListQuery
 from rmctl.api.http.resources import lists, watches
@@ -19,6 +19,7 @@ from rmctl.cli.views.wire import ready
 from rmctl.controllers.fleet.status_index import StatusIndex
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
+from rmctl.resources.conditions import condition
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory
@@ -199,3 +200,14 @@ def test_a_watch_that_starts_between_a_hello_and_the_next_reconcile_reports_the_
     with stage.store.read() as tx:
         events, _ = watches.next_events(tx, watch, watches.start(tx, watch)[0])
     assert [(type_, ready(bundle)[1:3]) for type_, bundle in events] == [("MODIFIED", HEALTHY)]
+
+
+@pytest.mark.parametrize(("holder", "expected"), [("m1", UNKNOWN), ("m2", ("True", "Held"))])
+def test_an_address_is_unknown_while_its_holder_is_unheard(stage: Stage, holder: str, expected: object) -> None:
+    def show_as_held(tx: Any) -> object:
+        address = resources.create(tx, Ref("address", "ingest"), {"ip": "192.0.2.10"})
+        status = {"holders": (holder,), "observed_generation": 1, "conditions": (condition("Ready", True, "Held", ""),)}
+        held = resources.replace_status(tx, address, address.status.model_copy(update=status))
+        return ready(doubted(show(tx, held), read_unheard(tx, "address")))[1:3]
+
+    assert stage.start_server().store.write(show_as_held) == expected
