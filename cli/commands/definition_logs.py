@@ -58,7 +58,8 @@ def print_output(session: Session, target: Target, request: OutputRequest) -> in
         _follow(session, path, response, request)
         print_info(f"{target} was deleted")
     elif not lines:
-        print_info(f"{target} has no output{' in this period' if request.query or request.until else ''}")
+        period = " in this period" if request.query or request.until else ""
+        print_info(f"{target} has no output{period}; for that of its jobs, name their bundle")
     return 0
 
 

@@ -254,3 +254,31 @@ def test_renaming_a_nested_sync_waits_until_it_is_orphaned(trial, repository):
     assert sync(trial).keys() == {"bundle/a", "git-sync/old", "git-sync/new"}
     assert trial.children("old").keys() == {"bundle/c"}
     assert "run `rmctl delete git-sync/old --cascade=orphan`" in ready(trial)
+
+
+@pytest.mark.parametrize("change", ["a sibling", "a sibling's child", "its directory", "a sibling's directory"])
+def test_a_nested_sync_that_is_ahead_of_its_owner_prunes_nothing_that_moves(trial, repository, change):
+    repository.commit({**nested(repository, "x", "x"), **nested(repository, "y", "other")})
+    repository.commit({f"x/{name}.json": bundle(name) for name in ("moved", "removed", "left")})
+    sync(trial)
+    uid = trial.find("bundle/moved").document["metadata"]["uid"]
+    paused = trial.get("prod").document
+    paused["metadata"]["annotations"] = {"rmctl/paused": ""}
+    trial.put(paused)
+
+    grandchild = {"z/z.json": manifest("git-sync", "home", url=repository.url, directory="new")}
+    home, files = {
+        "a sibling": ("home", nested(repository, "home", "new")),
+        "a sibling's child": ("home", {**nested(repository, "z", "z"), **grandchild}),
+        "its directory": ("x", nested(repository, "x", "new")),
+        "a sibling's directory": ("y", nested(repository, "y", "new")),
+    }[change]
+    repository.commit({"x/moved.json": None, "new/moved.json": bundle("moved"), "x/removed.json": None, **files})
+    assert sync(trial, "x").keys() == {"bundle/left"}
+
+    resumed = trial.get("prod").document
+    resumed["metadata"]["annotations"] = {}
+    trial.put(resumed)
+    sync(trial)
+    moved = sync(trial, home)["bundle/moved"]
+    assert (moved.document["metadata"]["uid"], moved.generation) == (uid, 1)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import PurePosixPath
 from typing import NamedTuple
@@ -205,10 +205,7 @@ def compare(ctx: Context, sync: Sync, commit: Commit) -> Changes:
     omitted = list_omitted(ctx, sync, directory.manifests)
     homes = dict.fromkeys(map(name_of, directory.manifests), sync.key)
     unknown_home = ""
-    for sibling, path in list_siblings(ctx, sync, directory.manifests) if omitted else ():
-        if f"{KIND}/{sibling}" in map(name_of, omitted):
-            continue
-        other = commit.read(path)
+    for sibling, other in read_siblings(ctx, sync, commit, omitted) if omitted else ():
         homes |= dict.fromkeys(map(name_of, other.manifests), sibling)
         if other.problem and not other.is_empty:
             unknown_home = f"it may have moved to {KIND}/{sibling}, whose manifests are invalid: {other.problem}"
@@ -267,18 +264,26 @@ def list_omitted(ctx: Context, sync: Sync, manifests: Sequence[Manifest]) -> lis
     return [child for child in candidates if child.owned and not child.deleting]
 
 
-def list_siblings(ctx: Context, sync: Sync, manifests: Sequence[Manifest]) -> list[tuple[str, str]]:
-    """Return the name and directory of each other sync of this repository, including those that this commit adds.
+def read_siblings(
+    ctx: Context, sync: Sync, commit: Commit, omitted: Sequence[Object]
+) -> Iterator[tuple[str, Directory]]:
+    """Yield the other directories of this repository that a sync deploys, or will once this commit has been applied.
 
     Their refs are ignored: a sibling that is behind, or a plan of a pull request, must not turn a move into a deletion.
     """
-    specs = {other.name: other.spec for other in ctx.list(KIND) if other.name != sync.key and not other.deleting}
-    declared = [(manifest.name, manifest.spec) for manifest in manifests if manifest.kind == KIND]
-    return [
-        (name, posixpath.normpath(str(spec.get("directory", "."))))
-        for name, spec in (*specs.items(), *declared)
-        if normalize_url(str(spec.get("url"))) == normalize_url(sync.spec.url)
-    ]
+    own, leaving = (sync.key, sync.spec.directory), {child.name for child in omitted if child.kind == KIND}
+    stored = [other for other in ctx.list(KIND) if not other.deleting and other.name not in leaving]
+    pending: list[Manifest | Object] = [*stored, *commit.read(sync.spec.directory).manifests]
+    seen = {own}
+    for other in pending:
+        if other.kind != KIND or normalize_url(str(other.spec.get("url"))) != normalize_url(sync.spec.url):
+            continue
+        path = posixpath.normpath(str(other.spec.get("directory", ".")))
+        if (other.name, path) not in seen:
+            seen.add((other.name, path))
+            directory = commit.read(path)
+            pending += directory.manifests
+            yield other.name, directory
 
 
 def find_owning_sync(labels: Mapping[str, str]) -> str | None:
