@@ -6,10 +6,13 @@ from collections.abc import Collection, Iterator, Sequence
 
 from rmctl.controllers.cloud.outdated import find_difference
 from rmctl.controllers.cloud.supply import Supply
+from rmctl.controllers.kinds.node.machine import REMOVED_TIER, is_managed
 from rmctl.controllers.messages import counted
 from rmctl.resources.commands import quoted
+from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
+from rmctl.resources.names import Ref
 from rmctl.store import catalogs, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft
@@ -21,6 +24,7 @@ def warn_of_instances(tx: Tx, live: Pool, written: Pool) -> Iterator[str]:
     if written.generation == live.generation:
         return
     yield from _warn_of_exceeded_limits(live, written)
+    yield from _warn_of_removed_tiers(tx, live, written)
     if outdated := _list_outdated(tx, live, written):
         name, why = next(iter(outdated.items()))
         yield f"will replace {counted(len(outdated), 'outdated instance')}, one at a time ({name}: {why})"
@@ -38,6 +42,33 @@ def _warn_of_exceeded_limits(live: Pool, written: Pool) -> Iterator[str]:
         if tier and tier.scale_out == "elastic" and tier.max_nodes is not None and tier.max_nodes < status.nodes:
             nodes = counted(status.nodes, "node")
             yield f"tier {tier.name} already has {nodes}, more than maxNodes ({tier.max_nodes}). {advice}"
+
+
+def _warn_of_removed_tiers(tx: Tx, live: Pool, written: Pool) -> Iterator[str]:
+    """A renamed tier is a removed one. A node without `spec.tier` belongs to whichever fixed tier comes first."""
+    for tier in live.spec.tiers:
+        if written.spec.tier(tier.name) is not None:
+            continue
+        if nodes := [node for node in _list_nodes(tx, written) if node.spec.tier == tier.name]:
+            problem = f"removed tier {tier.name} still has {counted(len(nodes), 'node')}"
+            outcome = ". ".join(_describe_outcomes(tx, written, nodes))
+            yield f"{problem}, on which no job will be scheduled. Running jobs are not stopped. {outcome}"
+
+
+def _describe_outcomes(tx: Tx, pool: Pool, nodes: Sequence[Node]) -> Iterator[str]:
+    instances = [node for node in nodes if is_managed(node)]
+    if len(instances) < len(nodes):
+        yield "To use a self-registered node, change its spec.tier"
+    spares = sum(node.is_spare for node in instances)
+    if spares < len(instances):
+        yield f"Each instance is terminated once it has been idle for {format_duration(REMOVED_TIER.idle_seconds)}"
+    if not spares:
+        return
+    spare_pool = Ref("spare-pool", pool.name)
+    if resources.contains(tx, spare_pool):
+        yield f"{spare_pool} will terminate {counted(spares, 'unused spare')} now, and refill from its remaining tiers"
+    else:
+        yield f"An unused spare keeps running until you run {quoted('drain NODE')}"
 
 
 def _warn_of_old_tags(tx: Tx, live: Pool, written: Pool, replaced: Collection[str]) -> Iterator[str]:

@@ -31,6 +31,8 @@ from rmctl.resources.kinds.spare_pool import (
 )
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
+from rmctl.store import resources
+from rmctl.store.db.transaction import Tx
 
 BACKOFF_SECONDS = 60.0
 """Delay before launching again after a failed launch."""
@@ -55,11 +57,19 @@ class SparePoolView:
     fleet: FleetView = field(default_factory=FleetView)
 
 
+def _spare_pool_for(tx: Tx, pool: Pool) -> list[Ref]:
+    ref = Ref("spare-pool", pool.name)
+    return [ref] if resources.contains(tx, ref) else []
+
+
 class SparePoolController:
     """Maintains a pool's spares. As with jobs, its launches appear in the fleet view before they are committed."""
 
     kind = "spare-pool"
-    watches = (Watches(Node, spare_pool_of, on=("status", "removal"), when=spare_changed),)
+    watches = (
+        Watches(Node, spare_pool_of, on=("status", "removal"), when=spare_changed),
+        Watches(Pool, _spare_pool_for, on=("spec",)),
+    )
 
     def observe(self, resource: SparePool, reader: FleetReader) -> SparePoolView:
         name = resource.spec.pool
@@ -92,8 +102,10 @@ class SparePoolController:
 def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision:
     spec = resource.spec
     status = _track_spares(resource, view, now)
-    effective = [spare for spare in view.spares if spare.effective]
+    stranded = _list_stranded(view)
+    effective = [spare for spare in view.spares if spare.effective and spare not in stranded]
     excess = surplus(effective, spec.target_count, view.images)
+    released = (*excess, *stranded)
     retained = [spare for spare in effective if spare not in excess]
     provisioning = sum(not (spare.ready or spare.is_silent) for spare in retained)
     awaited = [seconds for spare in view.spares if (seconds := spare.seconds_to_await(now))]
@@ -124,17 +136,25 @@ def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision
     return Decision(
         status,
         finalizers=(SPARES_FINALIZER,),
-        guards=tuple(RequireUnconsumed(spare.node.name) for spare in excess if spare.is_managed),
+        guards=tuple(RequireUnconsumed(spare.node.name) for spare in released if spare.is_managed),
         changes=(
             *map(AddNode, machines),
             *_untagged(excess),
-            *_retagged(resource, [spare for spare in view.spares if spare not in excess]),
+            *_retagged(resource, [spare for spare in view.spares if spare not in released]),
             *_drains(excess, f"{counted(len(excess), 'surplus spare')} in pool {spec.pool}"),
+            *_drains(stranded, f"the spare's tier was removed from pool {spec.pool}"),
         ),
-        events=report.events(resource, len(retained), len(_failed_launches(resource, view)), excess),
+        events=report.events(resource, len(retained), len(_failed_launches(resource, view)), excess, stranded),
         enqueue=(Ref("pool", spec.pool),) if changed else (),
         requeue_after=max(min((*checks, *awaited)), 0.0),
     )
+
+
+def _list_stranded(view: SparePoolView) -> list[ObservedSpare]:
+    """Return the spares that would count toward the target if the pool still had their tier."""
+    if view.provisioner is None:
+        return []
+    return [spare for spare in view.spares if spare.effective and spare.has_lost_tier(view.provisioner.pool.spec)]
 
 
 def _terminate_all(resource: SparePool, view: SparePoolView) -> Decision:

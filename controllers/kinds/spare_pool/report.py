@@ -96,7 +96,9 @@ def deleting(awaited: Sequence[ObservedSpare]) -> tuple[Condition, ...]:
     return (condition("Ready", False, "Deleting", f"is waiting for {names} to terminate"),)
 
 
-def events(resource: SparePool, available: int, failed: int, ended: Sequence[ObservedSpare]) -> tuple[Event, ...]:
+def events(
+    resource: SparePool, available: int, failed: int, excess: Sequence[ObservedSpare], stranded: Sequence[ObservedSpare]
+) -> tuple[Event, ...]:
     """Return the events. An unchanged shortage is not reported again.
 
     `available` is the number of spares before any new launches. `failed` is the number of launches that have failed
@@ -108,6 +110,10 @@ def events(resource: SparePool, available: int, failed: int, ended: Sequence[Obs
         new_events.append(Event("SpareUnderflow", f"has only {available} of {counted(target, 'spare')}", "Warning"))
     new_events += [
         Event("SpareEnded", f"{spare.node.name} was released because the pool is above its target of {target}")
-        for spare in ended
+        for spare in excess
+    ]
+    new_events += [
+        Event("SpareEnded", f"{spare.node.name} was released because tier {spare.node.spec.tier} was removed")
+        for spare in stranded
     ]
     return tuple(new_events)

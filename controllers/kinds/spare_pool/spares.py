@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from rmctl.controllers.fleet.node_loss import is_reclaimed
 from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.kinds.spare_pool import warmth
 from rmctl.resources.records.allocation import DRAINING
 
@@ -72,6 +73,10 @@ class ObservedSpare:
         if self.consumed or self.ending or self.block_reasons - {"unreachable"}:
             return False
         return self.ready or self.is_silent or is_booting
+
+    def has_lost_tier(self, pool: PoolSpec) -> bool:
+        """Return True if its instance's tier was renamed or removed, so that no job can be scheduled on it."""
+        return self.is_managed and pool.tier(self.node.spec.tier or "") is None
 
     @property
     def last_activity(self) -> float:

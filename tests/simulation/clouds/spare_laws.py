@@ -25,7 +25,9 @@ UNCORDON_GRACE_SECONDS = 10.0
 """Grace period after an uncordon, during which a reconcile may not count the spare yet."""
 UNSETTLED = frozenset({"Provisioning", "BackingOff"})
 
-RELEASED_SPARE = re.compile(r".*(surplus spares? in pool local|spare-pool/local is being deleted)")
+RELEASED_SPARE = re.compile(
+    r".*(surplus spares? in pool local|tier was removed from pool local|spare-pool/local is being deleted)"
+)
 
 
 class SpareLaws:
@@ -35,6 +37,7 @@ class SpareLaws:
         self._world = world
         self._target = self._launch_limit = self._failures = 0
         self._nodes: dict[str, Node] = {}
+        self._tiers: dict[str, set[str]] = {}
         self._uncordoned_at: dict[str, float] = {}
         self._halted: set[str] = set()
         """The new instances of halted tier rollouts. They take no jobs, so a spare among them must be replaced."""
@@ -42,6 +45,7 @@ class SpareLaws:
     def written(self, resource: ManagedResource[Any, Any]) -> None:
         match resource:
             case Pool():
+                self._tiers[resource.name] = {tier.name for tier in resource.spec.tiers}
                 self._launch_limit = resource.spec.limits.machines_per_job_per_hour
                 halted = (rollout for rollout in rollouts_of(resource) if rollout.halt is not None)
                 self._halted = {name for rollout in halted for name in rollout.instances}
@@ -80,8 +84,10 @@ class SpareLaws:
         if len(ready) > self._target:
             self._world.fail(f"{node.ref} exceeds the target of {self._target} spares: {sorted(ready)}")
 
-    @staticmethod
-    def _counts(node: Node) -> bool:
+    def _counts(self, node: Node) -> bool:
+        tiers = self._tiers.get(node.spec.pool)
+        if is_managed(node) and tiers is not None and node.spec.tier not in tiers:
+            return False  # no job can be scheduled on it
         schedulable = not (node.spec.cordoned or node.deleting or node.status.terminate)
         return node.is_spare and schedulable and node.status.phase not in ("lost", "terminated")
 
