@@ -62,6 +62,9 @@ def test_plan_prices_a_change_of_type_and_apply_refers_to_it(cloud: tuple[Fleet,
     until(lambda: len(site.world.live_instances) == 2)
     (during,) = json.loads(fleet.rmctl("plan", "-f", "-", "-o", "json", stdin=pool_with(DOUBLE)).out)["replacements"]
     assert (during["replaced"], during["perHour"]) == (1, {"before": 0.5, "peak": 0.5, "after": 0.4})
+    unchanged = fleet.rmctl("plan", "-f", "-", stdin=pool_with(DOUBLE))
+    assert "would replace 1 of 1" in unchanged.out
+    assert "Nothing would change, apart from the rollout in progress." in unchanged.err
 
 
 @pytest.mark.night
