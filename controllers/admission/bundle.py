@@ -26,7 +26,9 @@ from rmctl.placement.devices.matching import MAX_ASKS
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import timestamp
 from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_entry import member_name
+from rmctl.resources.kinds.job_fields.dependencies import EntryKey, Goal
 from rmctl.resources.kinds.job_fields.references import PREFIX
 from rmctl.resources.kinds.node_service import PROJECT
 from rmctl.resources.names import ROLES, Ref, to_display_name
@@ -50,7 +52,7 @@ def validate_bundle(ref: Ref, spec: BundleSpec, lookups: Lookups) -> ErrorsAndWa
         return [*problems, *invalid.errors]
     warnings += _awaited_jobs(ref, jobs, lookups) + _bundle_warnings(jobs) + _volume_owners(spec, lookups.stored(ref))
     warnings += _later_ends(spec) + _relative_directories(spec) + _missing_volumes(ref, spec, lookups)
-    warnings += _overlaps_on_lost_nodes(spec, jobs)
+    warnings += _overlaps_on_lost_nodes(spec, jobs) + _followers_without_time(spec, jobs)
     return [*problems, *warnings, *preemption_warnings(jobs, lookups), *check_claims(ref, spec, lookups)]
 
 
@@ -128,6 +130,34 @@ def _later_ends(spec: BundleSpec) -> list[str]:
         for index, entry in enumerate(spec.jobs)
         if spec.end_date_time and entry.end_date_time and timestamp(entry.end_date_time) > spec.end_date_time
     ]
+
+
+def _followers_without_time(spec: BundleSpec, jobs: Iterable[ExpectedJob]) -> list[str]:
+    """Warn about a job that awaits the end of another job in its bundle, but whose own end is no later."""
+    entries = {EntryKey(job.spec.bundle, job.spec.entry): job for job in jobs}
+    warnings = []
+    for job in entries.values():
+        for name, goal in job.spec.after.items():
+            awaited = entries.get(EntryKey.parse(name, job.spec.bundle))
+            if awaited is None or not _ends_while_waiting(job.spec, awaited.spec, goal):
+                continue
+            if spec.jobs[job.entry].end_date_time:
+                remedy = f"remove or postpone spec.jobs[{job.entry}].endDateTime"
+            else:
+                remedy = f'move endDateTime from the bundle to "{name}", and to any other job that should end then'
+            warnings.append(
+                f'spec.jobs[{job.entry}].after.{name}: this job never starts if "{name}" runs until its endDateTime,'
+                f" because it has ended by then; {remedy}"
+            )
+    return warnings
+
+
+def _ends_while_waiting(job: JobSpec, awaited: JobSpec, goal: Goal) -> bool:
+    """A job that always restarts completes only at its end time, and is not meant to run after the bundle's end."""
+    if job.end_date_time is None or awaited.end_date_time is None or job.restart_on == "always":
+        return False
+    awaits_end = goal == "ended" or (goal == "completed" and awaited.restart_on == "always")
+    return awaits_end and job.end_date_time <= awaited.end_date_time
 
 
 def _overlaps_on_lost_nodes(spec: BundleSpec, jobs: Iterable[ExpectedJob]) -> list[str]:

@@ -18,7 +18,7 @@ from tests.support.builders import a_bundle, a_job_entry
 from tests.support.elastic_fleet import ElasticFleet, a_tier, ref_of
 from tests.support.improving import POOL
 
-BUNDLE, PRIMARY = "bundle/a", "job/a/primary/web"
+BUNDLE, PRIMARY, RECORD = "bundle/a", "job/a/primary/web", "job/a/primary/record"
 RETRY = {"requiredCapacity": 2, "onRuntimeFailure": "preferSpare", "afterRestartLimit": "retry"}
 BACKUP = {"resiliencePolicy": {"sameNode": "forbid"}}
 SPARES = {"pool": "local", "targetCount": 1, "shape": {"instanceType": "m5.large", "region": "eu-central-1"}}
@@ -28,6 +28,10 @@ STEP_SECONDS = 60
 BACK_SECONDS = 300 + 2 * STEP_SECONDS
 REPLACEMENT_SECONDS = 120 + 2 * STEP_SECONDS
 """Noticing that an instance is gone, and booting another."""
+TIME_LIMIT_WARNING = (
+    'spec.jobs[0].requirements.afterRestartLimit: `retry` does not apply once "record" reaches its time limit,'
+    " because that breaks the bundle; set spec.jobs[1].requirements.essential to false"
+)
 
 
 @dataclass
@@ -221,6 +225,84 @@ def test_apply_names_the_exception_if_a_template_sets_retry(studio: Studio) -> N
     bundle = a_bundle({"jobName": "web", "command": ["encode"]}, deleteAfterSeconds=60)
     (warning,) = ApiUser(studio.fleet).apply(BUNDLE, bundle).warnings
     assert "`retry` does not apply, because its bundle sets deleteAfterSeconds" in warning
+
+
+def reach_time_limit(fleet: ElasticFleet, job: str) -> None:
+    status = fleet.get(job).status
+    fleet.agents[status.node].report(status.instance_id, state="exited", code=143, cause="timeLimit", ran_seconds=600.0)
+    fleet.advance(1)
+
+
+@pytest.mark.parametrize("case", ["alone", "with a backup", "in a broken bundle"])
+def test_the_suggested_restart_tries_every_waiting_job_now(studio: Studio, case: str) -> None:
+    fleet = studio.fleet
+    others = [a_job_entry("record", timeLimitSeconds=3600)] if "broken" in case else []
+    studio.apply(*others, endDateTime=studio.after(7200), **(BACKUP if "backup" in case else {}))
+    studio.run(660)
+    if others:
+        reach_time_limit(fleet, RECORD)
+    assert fleet.condition(PRIMARY, "Stalled")[1].endswith("to try now, run `rmctl restart bundle/a --failed`")
+    assert fleet.get(PRIMARY).status.retry.at > fleet.clock.time + 10
+    ApiUser(fleet).apply(BUNDLE, fleet.get(BUNDLE).document | {"retriedAt": studio.after(0)})
+    fleet.advance(3)
+    assert {job.status.phase for job in fleet.list("job")} == {"running"}
+
+
+@pytest.mark.parametrize("essential", [True, False])
+def test_apply_warns_that_the_time_limit_of_an_essential_job_ends_the_retries(studio: Studio, essential: bool) -> None:
+    studio.source = "first"
+    requirements = {"requiredCapacity": 1} | ({} if essential else {"essential": False})
+    warnings = studio.apply(a_job_entry("record", timeLimitSeconds=600, requirements=requirements))
+    assert warnings == ((TIME_LIMIT_WARNING,) if essential else ())
+    studio.run(600)
+    reach_time_limit(studio.fleet, RECORD)
+    studio.fleet.exit(PRIMARY, 1)
+    studio.run(120)
+    assert studio.fleet.condition(PRIMARY)[0] == ("Broken" if essential else "Running")
+
+
+@pytest.mark.parametrize(
+    ("record", "encoder", "end_seconds", "warns"),
+    [
+        pytest.param({}, {}, 7200, True, id="before the end"),
+        pytest.param({"after": {"web": "ready"}}, {}, 7200, True, id="follows the start"),
+        pytest.param({}, {}, 300, False, id="after the end"),
+        pytest.param({"after": {"web": "ended"}}, {}, 7200, False, id="follows the end"),
+        pytest.param({}, {"after": {"record": "completed"}}, 7200, False, id="precedes the start"),
+        pytest.param({"schedule": {"cron": "0 * * * *"}}, {}, 7200, False, id="cron job"),
+    ],
+)
+def test_a_time_limit_matters_only_while_the_service_runs(studio: Studio, record, encoder, end_seconds, warns) -> None:
+    entry = encoder | {"endDateTime": studio.after(end_seconds)}
+    warnings = studio.apply(a_job_entry("record", timeLimitSeconds=600, **record), entry=entry, **BACKUP)
+    assert warnings == ((TIME_LIMIT_WARNING,) if warns else ())
+
+
+@pytest.mark.parametrize("goal", ["ended", "completed"])
+@pytest.mark.parametrize("ends", ["bundle", "both entries", "encoder"])
+def test_apply_warns_of_a_job_that_ends_with_the_job_that_it_awaits(studio: Studio, goal: str, ends: str) -> None:
+    studio.source = "first"
+    end = {"endDateTime": studio.after(600)}
+    upload = a_job_entry("upload", after={"web": goal}, **(end if ends == "both entries" else {}))
+    warnings = studio.apply(upload, **end) if ends == "bundle" else studio.apply(upload, entry=end)
+    problem = (
+        'spec.jobs[1].after.web: this job never starts if "web" runs until its endDateTime,'
+        " because it has ended by then"
+    )
+    expected = {
+        "bundle": (f'{problem}; move endDateTime from the bundle to "web", and to any other job that should end then',),
+        "both entries": (f"{problem}; remove or postpone spec.jobs[1].endDateTime",),
+        "encoder": (),
+    }
+    assert warnings == expected[ends]
+    studio.run(900)
+    assert studio.fleet.get("job/a/primary/upload").status.ever_ran == (not warnings)
+
+
+def test_apply_does_not_warn_of_a_job_that_can_start_before_its_end(studio: Studio) -> None:
+    upload = a_job_entry("upload", after={"web": "ended", "setup": "completed"})
+    entry = {"endDateTime": studio.after(600), "after": {"setup": "ended"}}
+    assert studio.apply(upload, a_job_entry("setup"), entry=entry, endDateTime=studio.after(3600)) == ()
 
 
 def test_an_upgrade_revives_no_job_that_has_failed_for_good(studio: Studio) -> None:
