@@ -202,6 +202,24 @@ def test_a_pull_request_cannot_redirect_another_owner_in_the_same_plan(site, vie
     assert planned_refs(tmp_path / "other") == []
 
 
+def test_the_plan_of_a_pull_request_names_the_nested_owners_that_it_omits(site, tmp_path):
+    inner = {"mirror/lower": {"url": repository(tmp_path / "inner", main={}, pull={})}}
+    outer = repository(tmp_path / "outer", main=inner, pull=inner)
+    create(site, manifest("mirror", "upper", url=outer), "mirrors/lower")
+    upper, lower = (manifest("mirror", name, ref="pull") for name in ("upper", "lower"))
+    assert "any children of mirror/lower" in warnings(plan(site, upper, fieldManager="ci", force=True))
+    assert "any children of" not in warnings(plan(site, upper, lower, fieldManager="ci", force=True))
+
+
+def test_a_plan_names_the_children_that_a_later_stage_may_change(site):
+    code = """first = ctx.own("template", "first-stage", {"env": {"V": probe.spec.note}})
+if first.ready: ctx.own("template", "second-stage", {"env": {"V": probe.spec.note}})"""
+    create(site, manifest("probe", "staged", code=code, note="1"), "templates/second-stage")
+    response = plan(site, manifest("probe", "staged", code=code, note="2"))
+    assert outcomes(response) == ["probe/staged configured", "template/first-stage configured"]
+    assert "probe/staged would not declare template/second-stage yet, so more may follow" in warnings(response)
+
+
 def test_a_viewer_who_changes_anything_else_runs_nothing(site, viewer, tmp_path):
     url = repository(tmp_path, main={"template/viewed": {}}, pull={})
     create(site, manifest("mirror", "viewed", url=url), "templates/viewed")

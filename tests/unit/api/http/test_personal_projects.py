@@ -144,7 +144,7 @@ ROUTES = {
         GET:/{plural}/{name}/history GET:/{plural}/{name}/why GET:/routes/{name}/log
     """,
     "operator admin": """
-        POST:/{plural}/{name}/control
+        POST:/{plural}/{name}/control GET:/{plural}/{name}/output
         PATCH:/api/v1/nodes/{name} POST:/nodes/drain POST:/nodes/interrupt POST:/nodes/uncordon
         DELETE,PATCH,PUT:/{plural}/{name} POST:/{plural}/{name}/operation POST:/{plural}/{name}/promote
         POST:/{plural}/{name}/reconcile POST:/{plural}/{name}/scale POST:/{plural}/{name}/stream
@@ -165,6 +165,7 @@ ROUTES = {
         POST:/namespaces/{project}/{plural}/{name}/operation POST:/namespaces/{project}/{plural}/{name}/promote
         POST:/namespaces/{project}/{plural}/{name}/scale POST:/namespaces/{project}/{plural}/{name}/switch
         POST:/namespaces/{project}/{plural}/{name}/renew PATCH:/namespaces/{project}/secrets/{name}
+        GET:/namespaces/{project}/{plural}/{name}/output
     """,
 }
 """Who gets past each route's guard, given ana's project. What a request's body may change is tested below."""
