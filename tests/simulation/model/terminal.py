@@ -164,7 +164,7 @@ class InlineThreads:
     async def read(self, fn: Callable[[Tx], Any]) -> Any:
         return fn(self.snapshot)
 
-    async def write(self, fn: Callable[[Tx], Any], *, dry_run: bool = False, rehearse: bool = False) -> Any:
+    async def write(self, fn: Callable[[Tx], Any], *, dry_run: bool = False, **_scheduling: object) -> Any:
         if dry_run:
             return fn(self._copy_draft())
         self.draft = self.draft or self._new_draft()
