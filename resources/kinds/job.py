@@ -261,6 +261,12 @@ class JobSpec(EntryFields, Work, Spec):
         return self.network is not None or bool(self.bundle_volumes)
 
     @property
+    def may_run_twice(self) -> bool:
+        """Whether the job may run alongside itself under a new name. It must not if both would use the same data."""
+        writes_to_node = self.container is not None and bool(self.container.writable_directories)
+        return self.on_disconnect == "replace" and not self.shares_replica and not writes_to_node
+
+    @property
     def keeps_image_volumes(self) -> bool:
         """Whether the data in its image's `VOLUME` paths outlives an instance. No two instances can share it."""
         return self.persistent_volumes and self.migration_strategy == "stopThenStart" and self.tasks is None

@@ -127,12 +127,13 @@ class _Attempt:
         dropped = self._track_dropped_fields()
         due_keys = self._write_secrets()
         left_out = omitted.find(tx, owner, changes.pruned if may_prune else {}, changes.children, changes.kept)
-        written = self._write_children(left_out, may_lose_data=not dropped)
-        waits = self._scale_and_restart()
+        frozen = self._list_changing() if dropped else []
+        written = self._write_children(left_out, frozen, may_lose_data=not dropped)
+        waits = self._scale_and_restart(frozen)
         removed_keys: Mapping[Ref, Sequence[str]] = {}
         staying = list(left_out.doomed.values())
         if dropped:
-            self._report_withheld(left_out, dropped)
+            self._report_withheld(left_out, frozen, dropped)
         elif may_prune and (self.is_complete or changes.traits.independent_children):
             staying = self._prune(left_out)
             if SECRET in changes.pruned:
@@ -180,6 +181,14 @@ class _Attempt:
             self.authority.journal.notes.append(f"would be reconciled without {abridged(new, MAX_NAMED)}")
         return new
 
+    def _list_changing(self) -> list[Ref]:
+        """Return the resources that the reconcile would update, perhaps only because a field has its default."""
+        tx, changes = self.tx, self.changes
+        observe = partial(children.observe, tx, self.authority)
+        updated = (ref for ref, child in changes.children.items() if isinstance(observe(child), Outdated))
+        scaled = (ref for (ref, job), count in changes.counts.items() if count != commands.get_count(tx, ref, job))
+        return list(dict.fromkeys((*updated, *scaled)))
+
     def _write_secrets(self) -> dict[Ref, list[str]]:
         due_keys = {}
         for ref, secret in self.changes.secrets.items():
@@ -197,11 +206,11 @@ class _Attempt:
                 self.obstacles.append(readiness.overridden(f"{change}, {holds}"))
         return due_keys
 
-    def _write_children(self, left_out: Omitted, *, may_lose_data: bool) -> children.Written:
+    def _write_children(self, left_out: Omitted, frozen: Sequence[Ref], *, may_lose_data: bool) -> children.Written:
         tx, changes = self.tx, self.changes
         with_data = [kind for kind, is_allowed in changes.pruned.items() if is_allowed and may_lose_data]
         leaving = {each.ref for each in pruning.with_cascades(tx, left_out.doomed.values())}
-        free = (child for ref, child in changes.children.items() if ref not in self.held)
+        free = (child for ref, child in changes.children.items() if ref not in self.held and ref not in frozen)
         written = children.write(tx, self.authority, free, with_data, leaving)
         self.premature += written.waits
         if changes.traits.independent_children:
@@ -212,13 +221,13 @@ class _Attempt:
             omitted.hold_predecessors(left_out, held, uncreated)
         return written
 
-    def _scale_and_restart(self) -> list[Obstacle]:
+    def _scale_and_restart(self, frozen: Sequence[Ref]) -> list[Obstacle]:
         """Set the counts that can be set now. If anything must wait, return why, and drop the result."""
         tx, changes = self.tx, self.changes
         waits = [commands.find_restart_obstacle(tx, ref) for ref in sorted(changes.restarts.difference(self.held))]
         contests = []
         for (ref, job), count in changes.counts.items():
-            if ref in self.held:
+            if ref in self.held or ref in frozen:
                 continue
             try:
                 waits.append(commands.scale(tx, self.authority, ref, job, count))
@@ -235,8 +244,9 @@ class _Attempt:
             self.decision = readiness.with_contests(self.decision, list(filter(None, contests)))
         return list(filter(None, waits))
 
-    def _report_withheld(self, left_out: Omitted, dropped: Sequence[str]) -> None:
-        if names := list(map(name_of, (*left_out.doomed.values(), *left_out.released))):
+    def _report_withheld(self, left_out: Omitted, frozen: Sequence[Ref], dropped: Sequence[str]) -> None:
+        unchanged = (resources.get(self.tx, ref) for ref in frozen)
+        if names := list(map(name_of, (*left_out.doomed.values(), *left_out.released, *unchanged))):
             kept = f"keeping {abridged(names, MAX_NAMED)} until {name_of(self.authority.owner)} is applied again"
             self.obstacles.append(readiness.refused(f"{kept}, because {_describe_dropped(dropped)}"))
 

@@ -18,7 +18,7 @@ from rmctl.controllers.workloads.rollout.inputs import is_exempt, is_exempt_afte
 from rmctl.placement import Placed, place
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import Job, JobSpec
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.rollout import RolloutProgress
 from rmctl.resources.names import Ref, job_display_name
@@ -88,7 +88,7 @@ def keep_surplus(
         candidates = [job for job in surplus if job.spec.entry == entry]
         remaining = [desired for desired in expected if desired.spec.entry == entry]
         if not remaining:
-            kept += [job for job in candidates if rollout.is_active and _may_run_twice(job.spec)]
+            kept += [job for job in candidates if rollout.is_active and job.spec.may_run_twice]
         elif entry in rollout.groups:
             kept += candidates
         else:
@@ -142,12 +142,6 @@ def _may_serve(bundle: Bundle, job: Job, jobs: Collection[Job]) -> bool:
         ready is not None and ready.status == "Unknown"
     )
     return may_recover and job.spec.active and ending_of(job) is None
-
-
-def _may_run_twice(spec: JobSpec) -> bool:
-    """Return False if the job must not run alongside itself under a new name, because both would use the same data."""
-    writes_to_node = spec.container is not None and bool(spec.container.writable_directories)
-    return spec.on_disconnect == "replace" and not spec.shares_replica and not writes_to_node
 
 
 def _is_lacking(desired: ExpectedJob, jobs: Mapping[str, Job]) -> bool:

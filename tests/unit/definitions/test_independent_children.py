@@ -27,6 +27,7 @@ from tests.support.api_user import CALLER
 from tests.support.disruptions import alive
 from tests.support.elastic_fleet import ref_of
 from tests.support.owners import AppUser
+from tests.support.shop_bundle import delay_stops
 
 KEEP = {KEEP_ANNOTATION: "true"}
 
@@ -228,6 +229,19 @@ class TestRenamesAndMoves:
         assert list(bundles(fleet)) == ["new"]
         assert fleet.get("route/shop.test").spec.bundle == "new"
 
+    def test_a_renamed_bundles_job_with_hold_starts_after_the_old_one_has_exited(self, user, fleet, monkeypatch):
+        sync(user, old=web(onDisconnect="hold"))
+        (job,) = fleet.list("job")
+        delay_stops(fleet, job.status.node, str(job.ref), monkeypatch)
+        sync(user, new=web(onDisconnect="hold"))
+        assert starts(fleet) == 1
+        fleet.advance(5)
+        sync(user, new=web(onDisconnect="hold"), unrelated=web(onDisconnect="hold"))
+        assert starts(fleet) == 2
+        fleet.agents[job.status.node].report(job.status.instance_id, state="exited", signal=15, cause="stopped")
+        fleet.advance(1)
+        assert starts(fleet) == 3
+
     def test_a_released_bundle_keeps_its_route(self, user, fleet):
         sync(user, old=ROUTED)
         annotate(user, "bundle/old", KEEP)
@@ -417,6 +431,23 @@ def test_a_dropped_field_prunes_nothing_until_the_owner_is_applied_again(user, f
     user.apply("app/a", {"owned": {"bundle/b": web()}})
     assert list(bundles(fleet)) == ["b"]
     assert starts(fleet) == 2
+
+
+def test_a_dropped_field_does_not_give_a_child_the_models_defaults(user, fleet):
+    def body(ctx, _app):
+        ctx.own("bundle", "b", web("default"))
+        ctx.scale("scaled", 1)
+
+    user.apply("bundle/scaled", web(count=3))
+    sync(user, b=web("7"))
+    before = alive(fleet)
+    user.body = body
+    user.redefine(spec=Renamed)
+    wake(user)
+    assert alive(fleet) == before
+    assert stall(fleet).startswith("ChildRefused: keeping bundle/b, bundle/scaled until app/a is applied again")
+    user.apply("app/a", {"note": "again"})
+    assert bundles(fleet) == {"b": web("default"), "scaled": web(count=1)}
 
 
 def test_a_field_that_was_already_dropped_at_the_upgrade_changes_nothing(user, fleet):

@@ -27,6 +27,7 @@ from rmctl.controllers.workloads.dependencies import (
     replica_dependencies,
 )
 from rmctl.controllers.workloads.disruption.policy import Budget, co_located, is_same_group, is_serving
+from rmctl.controllers.workloads.predecessors import find_predecessor
 from rmctl.controllers.workloads.retry_rules import Proof, explain_final_limit, find_proof
 from rmctl.controllers.workloads.rollout.inputs import latest_restart
 from rmctl.controllers.workloads.start_needs import find_missing_secret
@@ -253,6 +254,8 @@ class JobView:
     """The co-located jobs that were started with `onDisconnect: stop`. Read only on a lost node."""
     volume_rival: Ref | None = None
     """A job that is being deleted, and may still be writing to one of this job's volumes."""
+    predecessor: Job | None = None
+    """A job that is going away, and may be this one under its old name."""
     final_limit: str = "it has not been restarted"
     """Why the restart limit is final for this job, or empty. Read only if the job may reach its limit."""
     proof: Proof | None = None
@@ -301,6 +304,8 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
         if any(node.lost for node in own.nodes.values()):
             partners = (other.ref for other in co_located(job, siblings) if fenced(_find_start(other, reader)))
             own = changed(own, fenced_partners=frozenset(partners))
+    if not job.status.ever_ran and (predecessor := find_predecessor(job, siblings, reader)) is not None:
+        own = changed(own, predecessor=predecessor)
     if job.spec.routed or job.spec.address or job.spec.proxy:
         own = changed(
             own,

@@ -13,6 +13,7 @@ from rmctl.controllers.kinds.job.stop.stopping import silent_condition
 from rmctl.resources.conditions import Condition, condition, find
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Move
+from rmctl.resources.names import job_display_name
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import are_planned
 
@@ -141,6 +142,14 @@ def _volumes(builder: DecisionBuilder, start: PendingStart) -> DecisionBuilder |
     return waiting.report(ready, placed_on=node, cite=cite, next_reconcile=builder.now if builder.reserved else None)
 
 
+def _predecessor(builder: DecisionBuilder, start: PendingStart) -> DecisionBuilder | None:
+    if (old := builder.view.predecessor) is None:
+        return None
+    awaited = f"{job_display_name(old.name)} to stop, which may be this job under its old name"
+    message = f"is assigned to {start.node} and is waiting for {awaited}"
+    return builder.holding("WaitingForJob", message, old.ref, node=start.node, cite=start.cite)
+
+
 def booting(builder: DecisionBuilder, node: str) -> Condition:
     machine = builder.view.node(node).machine or "its machine"
     return condition("Ready", False, "Provisioning", f"is waiting for {node}: {machine} is starting")
@@ -156,4 +165,5 @@ START_CHECKS = (
     StartCheck(_floating_address, target=None),
     StartCheck(_rank_addresses, target=None),  # a gang does not move
     StartCheck(_volumes, target=None),  # a job with volumes is pinned to their node
+    StartCheck(_predecessor, target=None),  # only a job that has started can move
 )

@@ -20,6 +20,7 @@ from tests.support.cloud_stage import Clouds
 from tests.support.controllers_bundle import BundleStage
 from tests.support.elastic_fleet import Agent
 from tests.support.http_serving import a_document
+from tests.support.shop_bundle import declare_lost, delay_stops
 
 WEB, RUN = "job/w/primary/web", "job/w/primary/run"
 KEPT = "w/primary/web-2, w/primary/web-3 are no longer in the spec, but keep running until the rollout is complete"
@@ -245,6 +246,45 @@ def test_a_renamed_job_that_must_not_run_twice_is_deleted_immediately(fleet: Arr
     fleet.becomes_ready = False
     apply(fleet, a_job_entry("database", **database), volumes=["data"])
     assert [job.spec.job_name for job in fleet.list("job")] == ["database"]
+
+
+ROUTED = {**sized(0.5, "80+/tcp"), "routes": [{"host": "shop.test", "tls": False}]}
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"onDisconnect": "hold"},
+        {"onDisconnect": "stop"},
+        {"onDisconnect": "hold", **ROUTED},
+        {"image": "db:1", "container": {"volumes": {"/data": "/srv/data"}}},
+    ],
+)
+def test_a_renamed_job_that_must_not_run_twice_starts_after_the_old_one_has_exited(fleet, monkeypatch, fields):
+    apply(fleet, a_job_entry(**fields))
+    old = fleet.get(WEB).status.instance_id
+    delay_stops(fleet, "n1", WEB, monkeypatch)
+    apply(fleet, a_job_entry("www", **fields))
+    fleet.advance(5)
+    reason, message = fleet.condition("job/w/primary/www")
+    assert (starts(fleet), reason) == (1, "WaitingForJob")
+    assert "waiting for w/primary/web to stop" in message
+    fleet.agents["n1"].report(old, state="exited", signal=15, cause="stopped")
+    fleet.advance(30, step=5)
+    assert serving(fleet) == ["www"]
+
+
+def test_a_renamed_job_with_hold_waits_for_a_silent_node_but_delays_no_other_entry(fleet: ArrayFleet) -> None:
+    apply(fleet, a_job_entry(onDisconnect="hold"))
+    fleet.join("n2", vcpu=4)
+    fleet.disconnect("n1")
+    fleet.advance(120, step=5)
+    apply(fleet, a_job_entry("www", onDisconnect="hold"), a_job_entry("cache"))
+    fleet.advance(600, step=20)
+    assert serving(fleet) == ["cache"]
+    declare_lost(fleet, "n1")
+    fleet.advance(5)
+    assert serving(fleet) == ["cache", "www"]
 
 
 def test_a_proxy_keeps_its_ready_list_until_the_renamed_entry_is_ready() -> None:
