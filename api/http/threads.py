@@ -302,7 +302,7 @@ class Threads:
                 results[index] = result
         return results
 
-    async def _validate_in_time(self, validate: Callable[[], None]) -> bool:
+    async def _validate_in_time(self, validate: Callable[[], object]) -> bool:
         """Return False on a timeout or an error, which each write then meets again on its own."""
         validation = asyncio.get_running_loop().run_in_executor(self._writers, validate)
         await asyncio.wait({validation}, timeout=GROUP_VALIDATION_SECONDS)

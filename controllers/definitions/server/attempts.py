@@ -65,6 +65,11 @@ class Decided:
 
 
 @dataclass(frozen=True)
+class Unvalidated:
+    """The batch could not validate its children's specs. As after a conflict, the key runs again, alone."""
+
+
+@dataclass(frozen=True)
 class Raised:
     error: Exception
     relations: Relations | None = None
@@ -76,7 +81,7 @@ class Attempt:
 
     claim: QueueClaim
     started_at: float
-    result: NotStarted | Gone | Held | Derived | Decided | Raised = field(default_factory=NotStarted)
+    result: NotStarted | Gone | Held | Derived | Decided | Unvalidated | Raised = field(default_factory=NotStarted)
     fields: LogFields = field(default_factory=dict)
     store_output: Write | None = None
 
@@ -100,27 +105,27 @@ class AttemptStore:
 
     def store_all(self, attempts: Sequence[Attempt], *others: Write) -> None:
         """End the attempts' claims. The `others` share the commit, and their errors are ignored."""
+        readings: Readings = {}
+        with sharing_readings(readings):
+            unvalidated = _validate_children(attempts)
+        if len(attempts) + len(others) > 1:  # otherwise, nothing waits for its own validation
+            for attempt in unvalidated:
+                attempt.result = Unvalidated()
         endings = [self._prepare(attempt) for attempt in attempts]
         # Output is a separate write, because it matters most when the result is rolled back.
         extras = [*others, *(attempt.store_output for attempt in attempts if attempt.store_output)]
         writes = [ending.write for ending in endings if ending.write]
-        requests = iter(self._write_all(attempts, [*extras, *writes])[len(extras) :])
+        requests = iter(self._write_all([*extras, *writes], readings)[len(extras) :])
         for attempt, ending in zip(attempts, endings, strict=True):
             request = next(requests) if ending.write else WriteRequest(id)
             finish = partial(_finish, attempt, ending, request)
             self._outcomes.run(attempt.claim, finish, since=attempt.started_at)
 
-    def _write_all(self, attempts: Sequence[Attempt], writes: Sequence[Write]) -> list[WriteRequest]:
-        """The children's specs are validated first, because raising Unresolved would rerun the shared transaction."""
-        decided = [attempt.result for attempt in attempts if isinstance(attempt.result, Decided)]
-        readings: Readings = {}
-
+    def _write_all(self, writes: Sequence[Write], readings: Readings) -> list[WriteRequest]:
         def with_readings(write: Write, tx: Tx) -> object:
             with sharing_readings(readings):
                 return write(tx)
 
-        with suppress(Exception), sharing_readings(readings):  # only the write that meets an error again is blamed
-            validate_together([error for each in decided for error in each.relations.list_unresolved()])
         try:
             return self._store.write_all([partial(with_readings, write) for write in writes])
         except Exception as error:  # noqa: BLE001  each key records it
@@ -145,6 +150,8 @@ class AttemptStore:
                 )
             case Decided() as decided:
                 return self._prepare_decision(attempt, decided)
+            case Unvalidated():
+                return Ending(partial(queue.rerun, claim=claim, delay=0.0), partial(_check, "conflict"))
             case Raised(ExpectedFailure() as failure, relations) if relations is not None and relations.has_reads:
                 return Ending(partial(_subscribe, claim=claim, relations=relations), partial(_raise, failure))
             case Raised(cause):
@@ -173,6 +180,20 @@ class AttemptStore:
             return _describe(attempt, decision)
 
         return Ending(relations.prepare(decision, store_decision, is_complete=decided.is_complete), finish)
+
+
+def _validate_children(attempts: Sequence[Attempt]) -> list[Attempt]:
+    """Validate ahead, since Unresolved would rerun the shared transaction. On failure, return the owners."""
+    owners = []
+    unresolved = []
+    with suppress(Exception):  # only the write that meets an error again is blamed
+        for attempt in attempts:
+            if isinstance(attempt.result, Decided) and (errors := attempt.result.relations.list_unresolved()):
+                owners.append(attempt)
+                unresolved += errors
+        if validate_together(unresolved):
+            return []
+    return owners
 
 
 def _finish(attempt: Attempt, ending: Ending, request: WriteRequest, fields: LogFields) -> str:

@@ -6,7 +6,7 @@ import threading
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
 from typing import NamedTuple
@@ -66,17 +66,20 @@ def sharing_readings(readings: Readings) -> Iterator[None]:
         _readings.reset(token)
 
 
-def validate_together(unresolved: Iterable[Unresolved]) -> None:
-    """Validate specs with few queries. A failed query blames nobody: each of its specs must still be resolved alone."""
+def validate_together(unresolved: Iterable[Unresolved]) -> bool:
+    """Validate specs with few queries. Returns False at the first failed query, and the rest must be resolved alone."""
     by_file: defaultdict[tuple[Definitions, DefinitionFile], list[_Unvalidated]] = defaultdict(list)
     for error in unresolved:
         if isinstance(error, _Unvalidated):
             by_file[error.definitions, error.file].append(error)
     for (definitions, file), errors in by_file.items():
-        with suppress(Undefined):
-            for start in range(0, len(errors), MAX_SPECS_PER_QUERY):
-                specs = [error.spec for error in errors[start : start + MAX_SPECS_PER_QUERY]]
+        for start in range(0, len(errors), MAX_SPECS_PER_QUERY):
+            specs = [error.spec for error in errors[start : start + MAX_SPECS_PER_QUERY]]
+            try:
                 definitions.validate(errors[start].ref, file, specs)
+            except Undefined:
+                return False
+    return True
 
 
 class Definitions:

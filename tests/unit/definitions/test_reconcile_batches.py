@@ -9,7 +9,10 @@ from functools import partial
 import pytest
 
 from rmctl.controllers.definitions.ipc.channel import MessageChannel
+from rmctl.controllers.definitions.ipc.runner_process import RunnerProcess
+from rmctl.controllers.definitions.runner.dev_session import DevRunner
 from rmctl.controllers.definitions.server import fairness, reconciler
+from rmctl.controllers.definitions.server.definitions import Definitions
 from rmctl.resources.conditions import condition
 from rmctl.resources.defaults import DEFAULT_POOL, DEFAULT_POOL_SPEC
 from rmctl.resources.model import updated
@@ -30,8 +33,26 @@ BODY = """key, directory = resource.key, Path(resource.spec.directory)
         time.sleep(0.01)
     if key.endswith("shares"):
         ctx.own("template", "shared", {"env": {"BY": key}})
+    if key.endswith("parent"):
+        ctx.own("fragile", key, {"name": key})
     if key.endswith("counts") and not any(each.owned for each in ctx.list("template")):
         ctx.own("template", f"number-{len(ctx.list('template'))}", {})"""
+FRAGILE = """
+import os
+from pydantic import field_validator
+from rmctl import Spec, resource_manager
+
+class FragileSpec(Spec):
+    name: str
+
+    @field_validator("name")
+    def check(cls, name):
+        return os._exit(3) if name.startswith("bad") else name
+
+@resource_manager("fragile", spec=FragileSpec)
+def reconcile(ctx, resource):
+    return ctx.settled()
+"""
 OWNER = """
 from rmctl import Spec, resource_manager
 
@@ -139,6 +160,32 @@ def test_a_hung_key_does_not_hold_its_neighbours(harness, monkeypatch):
     assert harness.ready(hangs) == "True/Fine"
 
 
+def test_a_batch_waits_for_one_failed_validation_and_then_its_owners_run_alone(harness, monkeypatch):
+    (harness.files / "fragile.resource_manager.py").write_text(FRAGILE)
+    harness.host.definitions.refresh()
+    queries = []
+    query = Definitions.query
+    monkeypatch.setattr(Definitions, "query", lambda *args: queries.append(args) or query(*args))
+    bad, good, childless = create(harness, "bad-parent", "good-parent", "childless")
+    harness.host.reconciler.run(claim(harness))
+    assert len(queries) == 1
+    assert harness.ready(childless) == "True/Fine"
+    assert queued(harness) == {"bad-parent": (0, False), "good-parent": (0, False)}
+    run_all(harness)
+    assert harness.ready(bad) == "False/ChildRefused"
+    assert harness.get(Ref("fragile", "good-parent", "default")).owner == harness.get(good).uid
+    assert harness.events(good) == harness.events(childless)
+
+
+def test_a_dev_session_gets_one_key_at_a_time(harness, monkeypatch):
+    monkeypatch.setattr(RunnerProcess, "runs_batches", DevRunner.runs_batches)
+    a, *_ = create(harness, "a", "b", "c")
+    harness.host.reconciler.run(claim(harness))  # claimed before the session was known
+    assert harness.ready(a) == "True/Fine"
+    assert queued(harness) == {"b": (0, False), "c": (0, False)}
+    assert names_in(claim(harness)) == ["b"]
+
+
 def test_a_servers_death_counts_against_no_follower(harness):
     create(harness, "a", "b", "c")
     claim(harness)
@@ -175,10 +222,10 @@ def make_templates_ready(tx) -> None:
 @pytest.mark.parametrize(
     ("children", "derive_ready", "ceilings"),
     [
-        (1, False, {"commits": 0.55, "snapshots": 2.7, "messages": 5, "statements": 25.5}),
-        (1, True, {"commits": 0.55, "snapshots": 1.4, "messages": 2.5, "statements": 18}),
-        (20, False, {"commits": 0.55, "snapshots": 29, "messages": 52.5, "statements": 123}),
-        (20, True, {"commits": 0.55, "snapshots": 2.7, "messages": 3.75, "statements": 89}),
+        (1, False, {"reconciles": 2.5, "commits": 0.55, "snapshots": 2.7, "messages": 5, "statements": 25.5}),
+        (1, True, {"reconciles": 1.25, "commits": 0.55, "snapshots": 1.4, "messages": 2.5, "statements": 18}),
+        (20, False, {"reconciles": 2.5, "commits": 0.55, "snapshots": 29, "messages": 52.5, "statements": 123}),
+        (20, True, {"reconciles": 1.25, "commits": 0.55, "snapshots": 2.7, "messages": 3.75, "statements": 89}),
     ],
 )
 def test_the_cost_of_a_new_owner(harness, monkeypatch, children, derive_ready, ceilings):
@@ -190,6 +237,7 @@ def test_the_cost_of_a_new_owner(harness, monkeypatch, children, derive_ready, c
     refs = [harness.create("owner", f"o{number}", {"children": children}) for number in range(16)]
     counts = Counter()
     for cls, method, name in (
+        (reconciler, "reconcile_message", "reconciles"),
         (Store, "read", "snapshots"),
         (MessageChannel, "send", "messages"),
         (Statement, "run", "statements"),
@@ -204,6 +252,7 @@ def test_the_cost_of_a_new_owner(harness, monkeypatch, children, derive_ready, c
     counts["commits"] = harness.store.writer.commits - commits
     per_owner = {name: count / len(refs) for name, count in counts.items()}
     assert {harness.ready(ref) for ref in refs} == {"True/ChildrenReady"}
+    assert per_owner.keys() == ceilings.keys()
     assert {name: count for name, count in per_owner.items() if count > ceilings[name]} == {}
 
 
