@@ -27,7 +27,6 @@ class DeferredChildren:
         self._accepted_options = ""
         self._accepted_kind = ""
         self._allowance = 0
-        self._is_closed = False
 
     def ask(self, message: Document) -> Document:
         """The response to a deferred call has `load`, which returns the child's fields."""
@@ -49,7 +48,6 @@ class DeferredChildren:
         """Call this before sending a result."""
         with self._lock:
             self._allowance = 0
-            self._is_closed = True
             self._flush()
 
     def _can_defer(self, call: Document) -> bool:
@@ -72,8 +70,6 @@ class DeferredChildren:
 
     def _load(self, child: Document) -> Document:
         with self._lock:
-            if self._is_closed:
-                raise RuntimeError(f"{child['kind']}/{child['name']} was declared by a reconcile that has finished")
             return self._send(child)
 
     def _flush(self) -> None:

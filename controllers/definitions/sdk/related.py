@@ -48,7 +48,7 @@ class RelatedResources:
     These methods are never awaited. They raise ValueError for an invalid argument.
     """
 
-    def __init__(self, ask: Ask, traits: OwnerTraits, inspection: Inspection | None = None) -> None:
+    def __init__(self, ask: Ask, traits: OwnerTraits, inspection: Inspection) -> None:
         self._ask = ask
         self._inspection = inspection
         if traits != OwnerTraits():
@@ -91,9 +91,10 @@ class RelatedResources:
         to be.
         """
         options = {"labels": labels or {}, "annotations": annotations or {}, "force": force, "essential": essential}
-        if self._inspection is None:
-            return Object(**self._call("own", kind=kind, name=name, spec=spec, **options))
-        response = self._request("own", kind=kind, name=name, spec=spec, with_owner_labels=True, **options)
+        derive_ready = self._inspection.derive_ready
+        response = self._request("own", kind=kind, name=name, spec=spec, with_owner_labels=derive_ready, **options)
+        if not derive_ready and "load" not in response:
+            return Object(**response["value"])
         return self._inspection.watch(Object, response["value"], CHANGING_FIELDS, response.get("load"))
 
     def prune(self, kind: str, *, with_data: bool = False, keep: Sequence[str] = ()) -> None:

@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 
+from rmctl.api.http.owners.write_path import ReconcileRelations
 from rmctl.controllers.definitions.ipc.channel import MessageChannel
 from rmctl.controllers.definitions.ipc.runner_process import RunnerProcess
 from rmctl.controllers.definitions.runner.dev_session import DevRunner
@@ -224,7 +225,7 @@ def make_templates_ready(tx) -> None:
     [
         (1, False, {"reconciles": 2.5, "commits": 0.55, "snapshots": 2.7, "messages": 5, "statements": 25.5}),
         (1, True, {"reconciles": 1.25, "commits": 0.55, "snapshots": 1.4, "messages": 2.5, "statements": 18}),
-        (20, False, {"reconciles": 2.5, "commits": 0.55, "snapshots": 29, "messages": 52.5, "statements": 123}),
+        (20, False, {"reconciles": 2.5, "commits": 0.55, "snapshots": 5.2, "messages": 7.5, "statements": 123}),
         (20, True, {"reconciles": 1.25, "commits": 0.55, "snapshots": 2.7, "messages": 3.75, "statements": 89}),
     ],
 )
@@ -289,12 +290,15 @@ def reconcile(ctx, resource):
 """
 
 
-def test_deferred_calls_of_own_raise_and_return_the_same_as_others(harness):
+@pytest.mark.parametrize("derive_ready", [False, True])
+def test_deferred_calls_of_own_raise_and_return_the_same_as_others(harness, monkeypatch, derive_ready):
     harness.store.write(lambda tx: resources.create(tx, Ref("pool", DEFAULT_POOL), DEFAULT_POOL_SPEC))
     outputs = []
-    for project, derive_ready in (("plain", False), ("deferring", True)):
-        (harness.files / "tries.resource_manager.py").write_text(TRIES.format(derive_ready=derive_ready))
-        harness.host.definitions.refresh()
+    (harness.files / "tries.resource_manager.py").write_text(TRIES.format(derive_ready=derive_ready))
+    harness.host.definitions.refresh()
+    for project in ("deferring", "plain"):
+        if project == "plain":
+            monkeypatch.setattr(ReconcileRelations, "_count_similar", lambda *_: 0)
         ref = harness.create("tries", "t", project=project)
         harness.run()
         assert harness.ready(ref) == "False/WaitingForChild", harness.get(ref).status
@@ -303,6 +307,23 @@ def test_deferred_calls_of_own_raise_and_return_the_same_as_others(harness):
         outputs.append((output_of(harness, ref)[0].replace(project, ""), names))
     assert outputs[0] == outputs[1]
     assert (outputs[0][0].count("ctx.own: "), len(outputs[0][1])) == (9, 19)
+
+
+KEEPS = """for child in KEPT:
+        print(child.name, child.spec, child.ready)
+    KEPT[:] = [ctx.own("template", f"{resource.key}-{number}", {"env": {"N": str(number)}}) for number in range(2)]
+    if resource.key == "raises":
+        raise RuntimeError("no")"""
+
+
+@pytest.mark.parametrize("key", ["returns", "raises"])
+def test_a_deferred_child_can_be_used_after_its_reconcile(harness, key):
+    harness.put("keeper", KEEPS, head="KEPT = []")
+    harness.create("keeper", key)
+    harness.run()
+    reader = harness.create("keeper", "reader")
+    harness.run()
+    assert output_of(harness, reader) == ["".join(f"{key}-{n} {{'env': {{'N': '{n}'}}}} False\n" for n in range(2))]
 
 
 def test_the_call_that_exceeds_the_limit_of_children_raises(harness):
