@@ -80,8 +80,11 @@ def select_paths(document: Mapping[str, Any], paths: Iterable[Path]) -> Document
 
 def without_paths(document: Mapping[str, Any], paths: Iterable[Path]) -> Document:
     """Return the document without the leaves that overlap any of these paths."""
+    removed = tuple(paths)
+    if not removed:
+        return dict(document)
     present = leaves(document)
-    return select_paths(document, present.keys() - _overlapping(present, paths))
+    return select_paths(document, present.keys() - _overlapping(present, removed))
 
 
 def three_way(

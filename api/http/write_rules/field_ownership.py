@@ -51,6 +51,8 @@ def partition_conflicts(
     A field is skipped if the manager applies the same value as last time, and taken over if it applies a new value. A
     field that the manager has not applied before is rejected.
     """
+    if not conflicts:
+        return (), (), ()
     before, after = merge.leaves(last_applied), merge.leaves(desired)
     skipped, taken, rejected = [], [], []
     for conflict in conflicts:
@@ -92,7 +94,7 @@ def after_apply(owners: Owners, manager: str, desired: Document, taken: Iterable
     """
     paths = tuple(taken)
     others = {name: merge.without_paths(fields, paths) for name, fields in owners.items() if name != manager}
-    return {**others, manager: merge.select_paths(desired, merge.leaves(desired))}
+    return {**others, manager: desired}
 
 
 def store_update(tx: Tx, uid: str, manager: str, old: Document, new: Document, owners: Mapping[str, Document]) -> None:
