@@ -8,8 +8,6 @@ from rmctl.controllers.runtime.reader import Reader
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 
-ROUNDING_SECONDS = 0.001
-
 
 def find_predecessor(job: Job, siblings: Sequence[Job], reader: Reader) -> Job | None:
     """Call this for a job that has never run. Any removed entry may be its old name, since a rename looks the same."""
@@ -29,8 +27,5 @@ def _list_in_pruned_bundles(job: Job, reader: Reader) -> Iterator[Job]:
     if bundle is None or bundle.owner is None:
         return
     for other in reader.owned(Bundle, bundle.owner):
-        if (
-            other.deletion_timestamp is not None
-            and abs(other.deletion_timestamp - bundle.created_at) < ROUNDING_SECONDS
-        ):
+        if other.deletion_timestamp == bundle.created_at:
             yield from (old for old in reader.owned(Job, other.uid) if old.spec.entry == job.spec.entry)

@@ -262,6 +262,7 @@ ROUTED = {**sized(0.5, "80+/tcp"), "routes": [{"host": "shop.test", "tls": False
 )
 def test_a_renamed_job_that_must_not_run_twice_starts_after_the_old_one_has_exited(fleet, monkeypatch, fields):
     apply(fleet, a_job_entry(**fields))
+    fleet.join("n2", vcpu=4)
     old = fleet.get(WEB).status.instance_id
     delay_stops(fleet, "n1", WEB, monkeypatch)
     apply(fleet, a_job_entry("www", **fields))
