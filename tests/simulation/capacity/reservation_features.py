@@ -85,8 +85,9 @@ def damaged_booking(mix: Mix) -> None:
     mix.apply_manifest(occupants, a_bundle(_entry(mix, "occupant", count=world.profile.nodes - 1)))
     world.scheduler.sleep(2.0)
     mix.apply_manifest(latecomer, a_bundle(_entry(mix, "latecomer", count=2), priority=mix.pick(0, 100)))
-    for node in [claim.node for claim in world.watcher.allocations.values() if claim.owner == ref]:
-        link = world.node(node).link
+    booked = [world.find_node(claim.node) for claim in world.watcher.allocations.values() if claim.owner == ref]
+    for agent in filter(None, booked):  # an instance that is still booting has none
+        link = agent.link
         link.cut()
         world.disturb()
         world.scheduler.sleep(world.lost_seconds + 8)
