@@ -12,15 +12,6 @@ from tests.support.waiting import until
 
 pytestmark = MARKS
 REQUEST = "curl -sm 20 -o /dev/null -w '%{http_code}\\n' -H Host:app.example.com http://203.0.113.1"
-ADD_KIND = """set -e
-mkdir /opt/kinds && cd /opt/kinds
-rmctl init resource-manager note
-chmod -R a+rX .
-printf '[definitions.projects]\\ndefault = "/opt/kinds"\\n' >server.toml
-sed -i 's|^RMCTL_SERVER_FLAGS="\\?|&--config /opt/kinds/server.toml |' /etc/rmctl/server.env
-systemctl restart rmctl-server
-rmctl server status --wait
-"""
 NOTE = "/var/lib/rmctl/one.txt"
 WITH_SECRET = {"secretEnv": {"PASSWORD": {"secret": "shop", "key": "password"}}}
 
@@ -43,7 +34,7 @@ def test_upgrade() -> None:
 
         old_client("rmctl setup root@a root@b root@c --edge a; echo swordfish | rmctl secret set shop password")
         assert node_field(site, "agentVersion") == [PREVIOUS] * 3
-        site["a"].ok("root", ADD_KIND)
+        old_client("rmctl init resource-manager note; rmctl setup root@a --definitions .rm")
         web = {"jobs": [WEB | {"routes": [{"host": "app.example.com", "tls": False}]}]}
         apply("bundle", "web", web)
         apply("bundle", "sleeper", {"jobs": [SLEEPER | WITH_SECRET | {"count": 3, "onDisconnect": "stop"}]})

@@ -30,5 +30,6 @@ def set_up(fleet: Fleet, *capacities: int, zones: str = "a", **pool: Any) -> Non
 
 
 def fetch(fleet: Fleet, path: str) -> str:
-    with httpx.Client(transport=httpx.HTTPTransport(uds=str(fleet.directory / "rmctl.sock"), verify=False)) as client:
+    transport = httpx.HTTPTransport(uds=str(fleet.directory / "rmctl.sock"), verify=False)
+    with httpx.Client(transport=transport, timeout=60) as client:
         return client.get(f"http://localhost{path}").raise_for_status().text

@@ -107,6 +107,7 @@ class TruthLaws(Laws):
     def _follow_servers(self, now: float) -> None:
         """A stalled server sees nothing, and the nodes of a dead or hung one are its own until its lease expires.
 
+        A server that wakes up counts a node's silence from then, since it could not hear anything before.
         No node is declared lost during a mass failure, and a server's start resets that timeout.
         """
         world = self.world
@@ -121,7 +122,7 @@ class TruthLaws(Laws):
                 self._blind_until = max(self._blind_until, now + LEASE_SECONDS)
             self._servers = list(world.cluster.servers)
             for began, ends in world.cluster.hangs:
-                self._blind_until = max(self._blind_until, min(ends, began + LEASE_SECONDS))
+                self._blind_until = max(self._blind_until, ends if ends <= now else min(ends, began + LEASE_SECONDS))
         is_mass_failure = sum(node.connected_at is None or not node.link.open for node in world.nodes) >= MASS_FAILURE
         held_until = now + BRAKE_RELEASE_SECONDS if is_mass_failure else world.server.booted_at
         self._losses_held_until = max(self._losses_held_until, held_until)
