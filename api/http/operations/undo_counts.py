@@ -41,12 +41,15 @@ class ScaledCounts:
         if not self.counts:
             return earlier
         has_other_version = any(each.name not in KEPT_IN_ROLLOUT_FIELDS for each in changed_fields(earlier, current))
-        jobs = []
+        jobs, current_entries = [], entries("", current)
         for name, entry in entries("", earlier).items():
             count = entry.get("count", 1)
-            is_raised = self.counts.get(name, 0) > count and "tasks" not in entry | entries("", current)[name]
-            is_kept = is_raised and (has_other_version or (count == 0 and name in self.automatic))
-            jobs.append({**entry, "count": self.counts[name]} if is_kept else entry)
+            if self.counts.get(name, 0) <= count or "tasks" in entry or "tasks" in current_entries[name]:
+                jobs.append(entry)
+            elif has_other_version or (count == 0 and name in self.automatic):
+                jobs.append({**entry, "count": self.counts[name]})
+            else:
+                jobs.append(entry)
         return {**earlier, "jobs": jobs}
 
 

@@ -28,9 +28,13 @@ def find_kept(
     kept = {}
     for name, count in omitted.items():
         dropped = [old[name]["count"] for old in earlier if "count" in old.get(name, ())]
-        default_is_higher = count == 0 or "tasks" in stored[name]
-        if not dropped or (is_independent and (count not in dropped or not default_is_higher)):
+        if not dropped:
             kept[name] = count
+        elif is_independent:
+            was_scaled = count not in dropped
+            default_is_higher = count == 0 or "tasks" in stored[name]
+            if was_scaled or not default_is_higher:
+                kept[name] = count
     return kept
 
 

@@ -26,7 +26,7 @@ POLL_SECONDS = 5.0
 MAX_TRACKED_READERS = 10_000
 MAX_BATCH_SIZE = 32
 BATCH_SECONDS = 0.1
-"""After this long, a batch's results are stored and its other keys are released. Batches are sized for half of it."""
+"""A batch's time limit, at which its results are stored and its other keys are released. It is sized for half."""
 MAX_PACED_KINDS = 1000
 
 

@@ -13,12 +13,13 @@ from rmctl.controllers.fleet import drains
 from rmctl.controllers.kinds.bundle.view import Peers
 from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.instants import rfc3339
+from rmctl.store import queue
 from tests.support.array_fleet import ArrayFleet, array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.bundle_writes import V2, apply, apply_all, patch, serving, set_ready, sized
 from tests.support.cloud_stage import Clouds
 from tests.support.controllers_bundle import BundleStage
-from tests.support.elastic_fleet import Agent
+from tests.support.elastic_fleet import Agent, ref_of
 from tests.support.http_serving import a_document
 from tests.support.shop_bundle import declare_lost, delay_stops
 
@@ -286,6 +287,20 @@ def test_a_renamed_job_with_hold_waits_for_a_silent_node_but_delays_no_other_ent
     declare_lost(fleet, "n1")
     fleet.advance(5)
     assert serving(fleet) == ["cache", "www"]
+
+
+def test_a_renamed_primary_still_waits_once_its_backup_has_started(fleet, monkeypatch):
+    fleet.join("n2", vcpu=4)
+    apply(fleet, a_job_entry(onDisconnect="hold"), resiliencePolicy={})
+    old = fleet.get(WEB).status
+    delay_stops(fleet, old.node, WEB, monkeypatch)
+    apply(fleet, a_job_entry("www", onDisconnect="hold"), resiliencePolicy={})
+    fleet.advance(5)
+    fleet.write(lambda tx: queue.enqueue(tx, ref_of("job/w/primary/www")))
+    assert serving(fleet) == ["backup.www"]
+    fleet.agents[old.node].report(old.instance_id, state="exited", signal=15, cause="stopped")
+    fleet.advance(5)
+    assert sorted(serving(fleet)) == ["backup.www", "www"]
 
 
 def test_a_proxy_keeps_its_ready_list_until_the_renamed_entry_is_ready() -> None:
