@@ -170,6 +170,9 @@ class ApiStatusError(CliError):
     `EXIT_CODES` maps the HTTP status to an exit code, except that a corrupt resource always results in exit code 5.
     """
 
+    required_role = ""
+    """If a deployer was refused, the role of a person who can run the same command."""
+
     def __init__(
         self, code: int, reason: str, message: str, causes: Sequence[RejectedField] = (), *, hint: str = ""
     ) -> None:
@@ -198,6 +201,7 @@ class SeveralErrors(ApiStatusError):
     def __init__(self, errors: Sequence[ApiStatusError]) -> None:
         super().__init__(errors[0].code, errors[0].reason, errors[0].message, hint=errors[0].hint)
         self._errors = errors
+        self.required_role = errors[0].required_role
 
     def lines(self) -> Sequence[str]:
         return [line for error in self._errors for line in error.lines()]

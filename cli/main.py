@@ -128,6 +128,12 @@ def _run(args: list[str]) -> int:
         from rmctl.cli.client.name_lookup import mention_shadowed_job
 
         mention_shadowed_job(session, rest, error)
+        is_preview_of_apply = verb in ("plan", "diff", "place") and error.hint
+        if error.required_role and not is_preview_of_apply:
+            from rmctl.resources.commands import quoted
+
+            line = quoted(verb, *rest, project=session.explicit_project or "")  # without the deployer's --context
+            error.hint = f"ask an {error.required_role} to run {line}"
         raise
 
 

@@ -11,6 +11,8 @@ from typing import Any
 
 EXTEND_MANAGER = "rmctl-extend"
 """The field manager whose change to a time limit does not retry failed jobs."""
+OVERRIDE_MANAGER = "rmctl-plan"
+"""The field manager of `plan --set`. It never owns a field, so omitting one does not remove it."""
 DEFAULT_POOL = "default"
 DEFAULT_POOL_SPEC = {"tiers": [{"name": "local", "kind": "local-servers", "scaleOut": "fixed"}]}
 DEFAULT_REQUIREMENTS: Mapping[str, Any] = {"requiredCapacity": 0.1, "onRuntimeFailure": "avoidSpare"}

@@ -41,6 +41,7 @@ from rmctl.controllers.planning.loss_forecast import find_new_failures
 from rmctl.controllers.planning.loss_preview import Loss
 from rmctl.controllers.scheduling.current_catalogs import Catalogs
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.defaults import OVERRIDE_MANAGER
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import label_problem
@@ -106,7 +107,9 @@ class PlanRoutes(RouteGroup):
             if has_documents
             else batch.ApplyBatch(write_options(request), [], rehearse=False, prune=None)
         )
-        options = replace(options, dry_run=True)
+        if caller.is_deployer and options.manager == OVERRIDE_MANAGER:  # it asks about a commit, not about an apply
+            caller = replace(caller, role="viewer")
+        options = replace(options, dry_run=True, caller=caller)
         if queries.flag(request.query_params, "feasibility"):
             return await self._feasibility(submissions, options)
 

@@ -94,8 +94,16 @@ class Problem(Exception):
 class Denied(Problem):
     """The caller's role or project scope does not permit the request. The denial is recorded in the audit log."""
 
-    def __init__(self, message: str, *, hint: str = "") -> None:
+    def __init__(self, message: str, *, hint: str = "", required_role: str = "") -> None:
+        """`required_role` tells a deployer's client who can run the same command."""
         super().__init__(403, "Forbidden", message, hint=hint)
+        self.required_role = required_role
+
+    def status(self) -> Document:
+        status = super().status()
+        if self.required_role:
+            status["details"]["requiredRole"] = self.required_role
+        return status
 
 
 class RequestTimedOut(Problem):

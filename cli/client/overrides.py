@@ -16,9 +16,6 @@ from rmctl.cli.views.editable import editable
 from rmctl.cli.views.wire import Document
 from rmctl.resources.canonical_json import without
 
-OVERRIDE_MANAGER = "rmctl-plan"
-"""A plan stores nothing, so this field manager never owns a field, and omitting one does not remove it."""
-
 
 def reject_files(words: list[str] | None) -> list[str] | None:
     """A file without -f gets the same hint as with the other commands that read manifests."""

@@ -23,7 +23,7 @@ from rmctl.cli.views.wire import ReferenceClock
 app = command_group()
 Name = Annotated[str, typer.Argument(metavar="NAME", help="user name, as recorded in the audit log")]
 ContextName = Annotated[str, typer.Argument(metavar="NAME", help="name of the context")]
-Role = Annotated[str, typer.Option("--role", metavar="ROLE", help="viewer, operator, admin or member")]
+Role = Annotated[str, typer.Option("--role", metavar="ROLE", help="viewer, deployer, operator, admin or member")]
 Lifetime = Annotated[str, typer.Option("--ttl", metavar="DURATION", help="lifetime [default: unlimited]")]
 SERVER_NAME = "server.rmctl"
 """A name included in every server certificate, regardless of the server's address."""

@@ -54,9 +54,9 @@ def guarded(route: Route, refused_requests: DeniedRequestLog) -> Route:
 def authorize(caller: Caller, permission: Permission, path: Mapping[str, str], query: Mapping[str, str]) -> None:
     """Check the caller's access, given the request's path and query parameters. Raises Denied."""
     plural = printable(path.get("plural", ""))
-    if not roles.allows(caller, permission):
-        raise roles.denied(caller, permission, plural)
     kind = kind_of_plural(path["plural"]) if "plural" in path else kind_named(path.get("kind", ""))
+    if not roles.allows(caller, permission, "" if kind is None else kind.name):
+        raise roles.denied(caller, permission, plural)
     _check_reach(caller, permission, kind, path, query)
     if permission.role != "viewer" and permission.reach in (Reach.PATH, Reach.QUERY):
         project = (path if permission.reach is Reach.PATH else query).get("project", "")

@@ -10,7 +10,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from rmctl.api.http.problems import Denied
-from rmctl.api.http.services import Caller
+from rmctl.api.http.services import DEPLOYER, Caller
 
 ROOT = "/apis/rmctl/v1"
 SECRETS = f"{ROOT}/namespaces/{{project}}/secrets"
@@ -19,11 +19,13 @@ BLOB = f"{ROOT}/namespaces/{{project}}/blobs/sha256:{{hash}}"
 ACCESS_REVIEWS = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
 RULES_REVIEWS = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews"
 USER_REVIEWS = "/apis/authentication.k8s.io/v1/selfsubjectreviews"
-ROLES = ("viewer", "operator", "admin")
+ROLES = ("viewer", DEPLOYER, "operator", "admin")
 """Ordered from least to most privileged. Each role includes the previous ones. The `agent` role has no access.
 
 A `member` is an operator whose token is limited to a personal project, which `personal.py` restricts further.
+A `deployer` is a viewer who can also call the routes with `deploys`, within the limits in `deployers.py`.
 """
+DEPLOYED_KINDS = ("bundle", "template")
 PUBLIC_PATHS = ("/healthz", "/livez", "/readyz", "/ui/static/{name}", "/webhooks/{project}/{name}")
 """Paths that need no authentication. Static files are public because the login error page needs its stylesheet."""
 
@@ -60,6 +62,8 @@ class Permission(NamedTuple):
 
     It must be unable to run code there, or check for itself, as every route does that uses `resources/writes.py`.
     """
+    deploys: bool = False
+    """Whether a deployer can call this operator's route. Its writes must pass the checks in `deployers.py`."""
 
     def action(self, plural: str) -> str:
         """Return the verb, followed by the plural name of the requested kind, if any."""
@@ -68,12 +72,12 @@ class Permission(NamedTuple):
 
 COLLECTION = {
     "GET": Permission("viewer", "list", Reach.FILTERED),
-    "POST": Permission("operator", "create", Reach.FILTERED, dry_run=True),
+    "POST": Permission("operator", "create", Reach.FILTERED, dry_run=True, deploys=True),
 }
 RESOURCE = {
     "GET": Permission("viewer", "get", Reach.PATH, redacts=True),
-    "PUT": Permission("operator", "update", Reach.PATH, dry_run=True, oversees=True),
-    "PATCH": Permission("operator", "patch", Reach.PATH, dry_run=True, oversees=True),
+    "PUT": Permission("operator", "update", Reach.PATH, dry_run=True, oversees=True, deploys=True),
+    "PATCH": Permission("operator", "patch", Reach.PATH, dry_run=True, oversees=True, deploys=True),
     "DELETE": Permission("operator", "delete", Reach.PATH, dry_run=True, oversees=True),
 }
 READ = Permission("viewer", "read this")
@@ -134,12 +138,12 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
     f"{ROOT}/namespaces/{{project}}/{{plural}}": COLLECTION,
     f"{ROOT}/{{plural}}/{{name}}": RESOURCE,
     f"{ROOT}/namespaces/{{project}}/{{plural}}/{{name}}": RESOURCE,
-    f"{ROOT}/batch": {"POST": Permission("operator", "apply", Reach.FILTERED, dry_run=True)},
+    f"{ROOT}/batch": {"POST": Permission("operator", "apply", Reach.FILTERED, dry_run=True, deploys=True)},
     f"{ROOT}/batch/delete": {"POST": Permission("operator", "delete resources", Reach.FILTERED, dry_run=True)},
-    f"{ROOT}/batch/pull": {"POST": Permission("operator", "pull images", Reach.FILTERED)},
+    f"{ROOT}/batch/pull": {"POST": Permission("operator", "pull images", Reach.FILTERED, deploys=True)},
     f"{ROOT}/plan": {"POST": Permission("viewer", "plan", Reach.FILTERED, dry_run=True)},
     f"{ROOT}/survival": {"GET": READ},
-    f"{ROOT}/undo": {"POST": Permission("operator", "undo changes", Reach.FILTERED, dry_run=True)},
+    f"{ROOT}/undo": {"POST": Permission("operator", "undo changes", Reach.FILTERED, dry_run=True, deploys=True)},
     f"{ROOT}/undo/guards/{{id}}": {"GET": READ._replace(reach=Reach.FILTERED)},
     "/api/v1/nodes": {"GET": READ, **dict.fromkeys(("POST", "PUT", "DELETE"), UNSUPPORTED)},
     "/api/v1/nodes/{name}": {
@@ -159,7 +163,10 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
     **_action("renew", "operator", "renew the certificates of"),
     **_action("control", "operator", "control", oversees=True),
     **{path: {"POST": Permission("operator", "switch", Reach.PATH, dry_run=True)} for path in action_paths("switch")},
-    **{path: {"POST": Permission("operator", "promote", Reach.PATH, dry_run=True)} for path in action_paths("promote")},
+    **{
+        path: {"POST": Permission("operator", "promote", Reach.PATH, dry_run=True, deploys=True)}
+        for path in action_paths("promote")
+    },
     **{
         path: {"POST": Permission("operator", "change the data of", Reach.PATH, dry_run=True)}
         for path in action_paths("operation")
@@ -188,7 +195,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
         "PUT": Permission("operator", "set secrets", Reach.PATH),
         "DELETE": Permission("operator", "delete secrets", Reach.PATH, oversees=True),
     },
-    BLOB: dict.fromkeys(("GET", "PUT"), Permission("operator", "upload files", Reach.PATH, streams=True)),
+    BLOB: dict.fromkeys(("GET", "PUT"), Permission("operator", "upload files", Reach.PATH, streams=True, deploys=True)),
     f"{ROOT}/diagnosis": {"GET": Permission("admin", "diagnose the server")},
     f"{ROOT}/server/authority/extend": {"POST": Permission("admin", "extend the CA")},
     f"{ROOT}/server/stop": {"POST": Permission("admin", "stop the server")},
@@ -198,7 +205,7 @@ PERMISSIONS: Mapping[str, Mapping[str, Permission]] = {
     f"{ROOT}/tokens/users/{{name}}": {"DELETE": Permission("admin", "revoke tokens")},
     **{
         path: {
-            "POST": Permission("operator", "scale", Reach.PATH, dry_run=True),
+            "POST": Permission("operator", "scale", Reach.PATH, dry_run=True, deploys=True),
             **dict.fromkeys(("GET", "PUT", "PATCH"), UNSUPPORTED),
         }
         for path in action_paths("scale")
@@ -219,7 +226,10 @@ def permission_for(path: str, method: str) -> Permission:
     return methods.get("GET" if method == "HEAD" else method, UNLISTED)
 
 
-def allows(caller: Caller, permission: Permission) -> bool:
+def allows(caller: Caller, permission: Permission, kind: str = "") -> bool:
+    """`kind` is the one that the request's path names, if any."""
+    if caller.is_deployer and permission.deploys:
+        return not kind or kind in DEPLOYED_KINDS
     if caller.is_member:
         return permission.role != "admin"
     return caller.role in ROLES and ROLES.index(caller.role) >= ROLES.index(permission.role)
@@ -228,4 +238,5 @@ def allows(caller: Caller, permission: Permission) -> bool:
 def denied(caller: Caller, permission: Permission, plural: str = "") -> Denied:
     """Return the 403 for a caller without the required role. `plural` is the plural name of the requested kind."""
     action = permission.action(plural)
-    return Denied(f'{caller.role} "{caller.name}" may not {action}: this requires the {permission.role} role')
+    message = f'{caller.role} "{caller.name}" may not {action}: this requires the {permission.role} role'
+    return Denied(message, required_role=permission.role if caller.is_deployer else "")

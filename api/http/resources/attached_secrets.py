@@ -7,9 +7,10 @@ from copy import deepcopy
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from rmctl.api.http.access import audit
+from rmctl.api.http.access import audit, deployers
 from rmctl.api.http.envelope import AttachedSecret, Submission, printable
 from rmctl.api.http.problems import bad_request, conflict, invalid
+from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.secret_validation import name_errors, value_problem
 from rmctl.api.http.services import Caller
 from rmctl.controllers.fleet.traffic import secret_changed
@@ -138,10 +139,11 @@ def _revisions(tx: Tx, project: str, secret: AttachedSecret) -> dict[str, str]:
     }
 
 
-def record(tx: Tx, submission: Submission, *, force: bool, audited: Caller | None) -> SecretChange | None:
+def record(tx: Tx, submission: Submission, options: WriteOptions, *, audited: Caller | None) -> SecretChange | None:
     """Add a document's new and changed keys to the secret index. Returns None if there are none.
 
-    Raises a conflict if that would overwrite a value from `rmctl secret set`, unless `force` is true.
+    Raises a conflict if that would overwrite a value from `rmctl secret set`, unless it is forced. Raises Denied if a
+    deployer would overwrite any value.
     """
     secret, project = submission.secret, submission.ref.project
     if secret is None:
@@ -149,12 +151,12 @@ def record(tx: Tx, submission: Submission, *, force: bool, audited: Caller | Non
     indexed = {key: secrets.find_digest(tx, project, secret.name, key) for key in secret.digests}
     revisions = _revisions(tx, project, secret)
     changed = [key for key, digest in revisions.items() if indexed[key] != digest or key in secret.unstored]
-    manual = [
-        key
-        for key in changed
-        if indexed[key] not in (None, revisions[key]) and not secrets.is_managed(tx, project, secret.name, key)
-    ]
-    if manual and not force:
+    replaced = [key for key in changed if indexed[key] not in (None, revisions[key])]
+    if replaced and deployers.is_deployer(options.caller):
+        reason = f"it has a different value for {abridged(replaced, MAX_NAMED_KEYS)}"
+        raise deployers.denied(options.caller, f"secret {secret.name}", reason, project)
+    manual = [key for key in replaced if not secrets.is_managed(tx, project, secret.name, key)]
+    if manual and not options.force:
         keys = abridged(manual, MAX_NAMED_KEYS)
         message = f"secret {secret.name} has a different value for {keys}, which was set with `rmctl secret set`"
         raise conflict(submission.ref, message, hint="use --force-conflicts to overwrite it")

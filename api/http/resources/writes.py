@@ -10,7 +10,7 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple
 
-from rmctl.api.http.access import audit, personal, projects
+from rmctl.api.http.access import audit, deployers, personal, projects
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.problems import (
     Problem,
@@ -216,6 +216,8 @@ def apply(
 
 def is_still_admitted(ref: Ref, options: WriteOptions, lookups: References) -> bool:
     """Return True if the lookups made while rehearsing this write are still current."""
+    if deployers.is_deployer(options.caller):  # its limits also depend on jobs, and on the users of a template
+        return False
     return options.memo.is_valid(("spec", ref), lookups)
 
 
@@ -408,6 +410,7 @@ def _store(
     """
     if options.caller is not None:
         personal.check_write(options.caller, ref, live, desired)
+    before = deployers.check_before_write(tx, options.caller, ref, live, desired)
     spec, labels, annotations = (desired.get(part) or {} for part in ("spec", "labels", "annotations"))
     if moved is None:
         moved = live is None or not merge.same(live.document, spec)
@@ -451,6 +454,7 @@ def _store(
             generation=generation,
             spec=checked.parsed,
         )
+        deployers.check_after_write(tx, before, lookups)
         return created, warnings + ownership.warn_of_annotations(tx, None, created)
     if options.manager == VERBS_MANAGER:  # an apply or an undo may repeat an earlier restart
         deadlines.check_restart(live, checked.parsed, tx.now)
@@ -464,6 +468,7 @@ def _store(
         annotations = {**annotations, USER_ANNOTATION: live.user}
     document = spec if moved else None
     stored = resources.replace(tx, live, document=document, labels=labels, annotations=annotations, spec=checked.parsed)
+    deployers.check_after_write(tx, before, lookups)
     reserved_jobs.check_preemptible(tx, live, stored)
     warnings += ownership.warn_of_annotations(tx, live, stored)
     return stored, warnings + reserved_jobs.check_protection(tx, live, stored)

@@ -605,7 +605,9 @@ def error_from_status(code: int, status: dict[str, Any]) -> ApiStatusError:
         for c in details.get("causes") or ()
     ]
     message = str(status.get("message") or f"the server returned HTTP {code}")
-    return ApiStatusError(code, str(status.get("reason") or ""), message, causes, hint=str(details.get("hint") or ""))
+    error = ApiStatusError(code, str(status.get("reason") or ""), message, causes, hint=str(details.get("hint") or ""))
+    error.required_role = str(details.get("requiredRole") or "")
+    return error
 
 
 def _may_be_restarting(address: ServerAddress, error: OSError) -> bool:

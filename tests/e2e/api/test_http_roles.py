@@ -75,6 +75,7 @@ def test_every_route_enforces_the_role_table(served, role):
             allowed = route.path in roles.PUBLIC_PATHS or (
                 role != "agent" and CALLERS.index(role) >= CALLERS.index(required.role)
             )
+            allowed = allowed or (role == "deployer" and required.deploys)
             if (code == 403) == allowed or code == 401:
                 wrong.append((method, route.path, code))
     assert wrong == []
@@ -92,6 +93,7 @@ def test_a_viewer_can_plan_a_reservation_but_not_create_it(served):
 
 def test_an_unlisted_route_requires_admin(served):
     assert [roles.allows(roles.Caller("x", role), roles.permission_for("/new", "GET")) for role in (*CALLERS, "")] == [
+        False,
         False,
         False,
         True,
@@ -250,9 +252,9 @@ def test_an_idle_watch_ends_too_when_its_token_is_revoked():
 @pytest.mark.parametrize(
     ("body", "message"),
     [
-        ({}, "name: required; role: required: one of viewer, operator, admin"),
-        ({"name": "ana", "role": "root"}, 'role: "root" is not one of viewer, operator, admin'),
-        ({"name": "ana", "role": "agent"}, 'role: "agent" is not one of viewer, operator, admin'),
+        ({}, "name: required; role: required: one of viewer, deployer, operator, admin"),
+        ({"name": "ana", "role": "root"}, 'role: "root" is not one of viewer, deployer, operator, admin'),
+        ({"name": "ana", "role": "agent"}, 'role: "agent" is not one of viewer, deployer, operator, admin'),
         (
             {"name": "A b", "role": "viewer"},
             "name: expected lower-case letters, digits and hyphens, starting and ending with a letter or digit",

@@ -56,10 +56,15 @@ def test_ci_plans_a_pull_request_and_waits_for_its_commit(site, repository, tmp_
 
     address = site.rmctl("server", "status", "-o", "jsonpath={.listeners[1]}").strip()
     viewer = {"RMCTL_SERVER": address, "RMCTL_TOKEN": site.rmctl("config", "token", "ci", "--role", "viewer").strip()}
+    deployer = site.rmctl("config", "token", "cd", "--role", "deployer").strip()
     with a_served_repository(tmp_path / "elsewhere") as elsewhere, patch.dict(fleet.environment, viewer):
         second = manifest("git-sync", "second", url=elsewhere.url)
         repository.propose(1, {"a.json": bundle("a", "2"), "b.json": None, "second.json": second})
         plan = site.rmctl("plan", "git-sync/prod", "--set", "ref=refs/pull/1/head")
+        fleet.environment["RMCTL_TOKEN"] = deployer
+        assert site.rmctl("plan", "git-sync/prod", "--set", "ref=refs/pull/1/head") == plan
+        assert fleet.rmctl("apply", "-f", "-", stdin=json.dumps(second)).code == 3
+        assert fleet.rmctl("patch", "git-sync/prod", "--type=merge", "--patch", '{"spec": {"ref": "x"}}').code == 3
         assert elsewhere.requests == []
     assert "restarts: a/primary/web\n" in plan
     assert "bundle/b would be pruned\n" in plan

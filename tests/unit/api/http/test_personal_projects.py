@@ -36,6 +36,7 @@ CALLERS = {
     "ana": Caller("ana", "member", frozenset({"user--ana"})),
     "ben": Caller("ben", "member", frozenset({"user--ben"})),
     "viewer": Caller("vic", "viewer"),
+    "deployer": Caller("ci", "deployer"),
     "shop": Caller("sam", "operator", frozenset({"shop"})),
     "operator": Caller("olga", "operator"),
     "admin": Caller("ada"),
@@ -107,7 +108,7 @@ def test_every_account_has_a_valid_project_of_its_own(accounts):
 
 
 ROUTES = {
-    "ana ben viewer shop operator admin": """
+    "ana ben viewer deployer shop operator admin": """
         GET:/ GET:/api GET:/api/v1 DELETE,GET,PATCH,POST,PUT:/api/v1/namespaces
         DELETE,GET,PATCH,POST,PUT:/api/v1/namespaces/{project} GET:/api/v1/namespaces/{project}/pods
         GET:/api/v1/namespaces/{project}/pods/{name} GET:/api/v1/namespaces/{project}/services
@@ -120,7 +121,7 @@ ROUTES = {
         GET:/server/hold POST:/tokens/pages GET:/ui/static/{name} GET:/version POST:/webhooks/{project}/{name}
         GET,PATCH,PUT:/{plural}/{name}/scale
     """,
-    "ana viewer operator admin": """
+    "ana viewer deployer operator admin": """
         GET:/api/v1/events GET:/api/v1/namespaces/{project}/events GET:/definitions/{kind}/schema GET:/effects
         GET:/events GET:/jobs/usage GET:/namespaces/{project}/jobs/{name}/log
         GET:/namespaces/{project}/jobs/{name}/tasks GET:/namespaces/{project}/{plural}
@@ -130,14 +131,15 @@ ROUTES = {
         GET:/ui/job/{name}/log GET:/ui/job/{name}/log/text GET:/ui/kinds GET:/ui/runs GET:/ui/runs/{run}
         GET:/ui/{kind}/{name} GET:/ui/{plural} GET:/undo/guards/{id} GET:/workload GET:/{plural}
     """,
+    "ana deployer operator admin": "POST:/batch POST:/batch/pull POST:/undo",
     "ana operator admin": """
-        POST:/namespaces/{project}/{plural}/{name}/control POST:/batch/pull
-        POST:/batch POST:/batch/delete GET:/namespaces/{project}/secrets DELETE:/namespaces/{project}/secrets/{name}
+        POST:/namespaces/{project}/{plural}/{name}/control
+        POST:/batch/delete GET:/namespaces/{project}/secrets DELETE:/namespaces/{project}/secrets/{name}
         DELETE:/namespaces/{project}/secrets/{name}/{key} POST:/namespaces/{project}/{plural}
         DELETE,PATCH,PUT:/namespaces/{project}/{plural}/{name} POST:/namespaces/{project}/{plural}/{name}/reconcile
-        POST:/namespaces/{project}/{plural}/{name}/stream GET,POST:/ui/{kind}/{name}/{action} POST:/undo POST:/{plural}
+        POST:/namespaces/{project}/{plural}/{name}/stream GET,POST:/ui/{kind}/{name}/{action} POST:/{plural}
     """,
-    "viewer operator admin": """
+    "viewer deployer operator admin": """
         GET:/api/v1/nodes GET:/api/v1/nodes/{name} GET:/audit/capacity GET:/audit/records GET:/backup
         GET:/decisions/{event} GET:/jobs/{name}/log GET:/jobs/{name}/tasks GET:/metrics GET:/metrics/jobs
         GET:/server/members GET:/survival GET:/ui/cost GET:/ui/fleet GET:/ui/moves GET:/{plural}/{name}
@@ -185,6 +187,29 @@ def test_every_route_admits_only_the_listed_callers(fresh):
             )
     rows = [(who, *row.split(":", 1)) for who, text in ROUTES.items() for row in text.split()]
     assert actual == {f"{method} {path}": who for who, methods, path in rows for method in methods.split(",")}
+
+
+DEPLOYER_ROUTES = """
+    POST:/batch POST:/batch/pull POST:/undo HEAD,PUT:/namespaces/{project}/blobs/sha256:{hash}
+    POST:/{plural} PATCH,PUT:/{plural}/{name} POST:/{plural}/{name}/promote POST:/{plural}/{name}/scale
+    POST:/namespaces/{project}/{plural} PATCH,PUT:/namespaces/{project}/{plural}/{name}
+    POST:/namespaces/{project}/{plural}/{name}/promote POST:/namespaces/{project}/{plural}/{name}/scale
+"""
+"""What a deployer can call and a viewer cannot, given a bundle in an ordinary project."""
+
+
+def test_a_deployer_gets_past_the_guard_of_only_the_listed_routes(fresh):
+    values = {"project": "shop", "plural": "bundles", "kind": "bundle", "name": "x", "hash": "0" * 64}
+    values |= {"id": "x", "key": "k", "event": "1", "run": "r", "action": "undo"}
+    actual = set()
+    for route in fresh.served.app.routes:
+        for method in route.methods - {"HEAD"} or {"HEAD"}:
+            path = route.path.format(**values)
+            refused = {who for who in ("viewer", "deployer") if fresh.send(who, method, path).status_code == 403}
+            if len(refused) == 1:
+                actual.add((*refused, method, route.path.removeprefix(API)))
+    rows = [row.split(":", 1) for row in DEPLOYER_ROUTES.split()]
+    assert actual == {("viewer", method, path) for methods, path in rows for method in methods.split(",")}
 
 
 def test_a_members_bundle_runs_as_them_with_the_pools_defaults(lab):

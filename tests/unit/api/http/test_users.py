@@ -20,9 +20,9 @@ def test_a_token_has_no_ttl_unless_the_request_sets_one() -> None:
 @pytest.mark.parametrize(
     ("body", "errors"),
     [
-        ({}, ["name: required", "role: required: one of viewer, operator, admin"]),
-        ({"name": "ana", "role": "king"}, ['role: "king" is not one of viewer, operator, admin']),
-        ({"name": "ana", "role": 1}, ["role: 1 is not one of viewer, operator, admin"]),
+        ({}, ["name: required", "role: required: one of viewer, deployer, operator, admin"]),
+        ({"name": "ana", "role": "king"}, ['role: "king" is not one of viewer, deployer, operator, admin']),
+        ({"name": "ana", "role": 1}, ["role: 1 is not one of viewer, deployer, operator, admin"]),
         (
             {"name": "ana", "role": "admin", "ttlSeconds": -1},
             ["ttlSeconds: expected a number greater than 0 and at most 316224000"],

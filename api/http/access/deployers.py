@@ -1,0 +1,140 @@
+"""The limits of the `deployer` role that depend on what a request writes. `roles` decides which routes it can call.
+
+They stop a pipeline's mistakes, not an attack: a deployer's job can still erase its own volume.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple, TypeGuard
+
+from rmctl.api.http.access.roles import DEPLOYED_KINDS
+from rmctl.api.http.problems import Denied
+from rmctl.api.http.services import Caller
+from rmctl.api.http.write_rules.field_ownership import owned_fields
+from rmctl.api.http.write_rules.references import References
+from rmctl.api.http.write_rules.volumes import MAX_NAMED, list_jobs
+from rmctl.controllers.admission.expanded_jobs import expected_jobs
+from rmctl.controllers.fleet.protected_jobs import find_protection
+from rmctl.controllers.fleet.volumes import image_volumes
+from rmctl.controllers.workloads.expansion.bundle_jobs import template_names
+from rmctl.resources import merge
+from rmctl.resources.commands import quoted
+from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job_fields.protection import protection_of
+from rmctl.resources.labels import SYSTEM
+from rmctl.resources.names import ROLES, Ref, to_display_name
+from rmctl.resources.records.messages import abridged
+from rmctl.resources.records.workload import TITLE_ANNOTATION
+from rmctl.resources.resource import USER_ANNOTATION
+from rmctl.resources.validation import Invalid
+from rmctl.store import referrers, resources
+from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
+
+NOTES = (USER_ANNOTATION, TITLE_ANNOTATION, "rmctl/built-from", "rmctl/ignored-limits", "rmctl/expect")
+"""The system annotations that no controller acts on. Any other may pause, protect or release a resource."""
+
+
+class AffectedBundle(NamedTuple):
+    """A bundle and its volumes, as they were before a deployer wrote the bundle or one of its templates."""
+
+    caller: Caller
+    written: Ref
+    bundle: Bundle
+    volumes: set[str]
+
+
+def is_deployer(caller: Caller | None) -> TypeGuard[Caller]:
+    return caller is not None and caller.is_deployer
+
+
+def denied(caller: Caller, subject: object, reason: str, project: str) -> Denied:
+    """An apply can make any of these changes. The CLI replaces the hint's command with the one that was refused."""
+    hint = f"ask an operator to run {quoted('apply', '-f', 'FILE', project=project)}"
+    return Denied(f'deployer "{caller.name}" may not change {subject}: {reason}', hint=hint, required_role="operator")
+
+
+def check_before_write(
+    tx: Tx, caller: Caller | None, ref: Ref, live: AnyResource | None, desired: Mapping[str, Any]
+) -> list[AffectedBundle]:
+    """Raise Denied, or return what `check_after_write` has to compare. `desired` has not been validated yet."""
+    if not is_deployer(caller) or _is_unchanged(live, desired):
+        return []
+    is_new_empty_volume = ref.kind == "volume" and live is None and not desired.get("spec")
+    if not is_new_empty_volume:  # a compose file's volume with a `name` needs one
+        check_target(tx, caller, ref)
+    old = {} if live is None else live.annotations
+    new = desired.get("annotations") or {}
+    for key in sorted({*old, *new}):
+        if key.startswith(SYSTEM) and key not in NOTES and old.get(key) != new.get(key):
+            raise denied(caller, ref, f"this sets or removes the annotation {key}", ref.project)
+    stored = References(tx)
+    return [AffectedBundle(caller, ref, each, _list_volumes(tx, each, stored)) for each in _list_bundles(tx, ref)]
+
+
+def check_after_write(tx: Tx, affected: Sequence[AffectedBundle], lookups: References) -> None:
+    """Raise Denied, which rolls the write back. `lookups` also has the templates that the request writes later."""
+    for caller, ref, before, volumes in affected:
+        after = resources.get(tx, before.ref)
+        if _lifetime_seconds(after) < _lifetime_seconds(before):
+            raise denied(caller, ref, "to set deleteAfterSeconds, or to lower it, would delete it", ref.project)
+        loses_persistence = before.spec.persistent_volumes and not after.spec.persistent_volumes
+        kept = set() if loses_persistence or not volumes else _list_volumes(tx, after, lookups)
+        if lost := sorted(to_display_name("volume", name) for name in volumes - kept):
+            raise denied(caller, ref, f"{before.ref} would give up volumes: {abridged(lost, MAX_NAMED)}", ref.project)
+
+
+def check_target(tx: Tx, caller: Caller, ref: Ref) -> None:
+    """Raise Denied if the caller is a deployer who may not change this resource in any way."""
+    if not caller.is_deployer:
+        return
+    if ref.kind not in DEPLOYED_KINDS:
+        raise denied(caller, ref, "the role is limited to bundles and templates", ref.project)
+    for user in referrers.find(tx, ref):
+        if user.kind == "node-service":
+            raise denied(caller, ref, f"{user} uses it", ref.project)
+    for bundle in _list_bundles(tx, ref):
+        jobs = list_jobs(tx, bundle.uid)
+        annotated = (each for each in map(protection_of, (bundle, *jobs)) if each and each.until > tx.now)
+        for protection in filter(None, (*annotated, *(find_protection(tx, job) for job in jobs))):
+            reason = f"{protection.by} is protected until {rfc3339(protection.until)}"
+            clear = quoted("protect", protection.by, "--clear", project=ref.project)
+            message = f'deployer "{caller.name}" may not change {ref}: {reason}'
+            raise Denied(message, hint=f"wait, or ask an operator to run {clear}")
+
+
+def _is_unchanged(live: AnyResource | None, desired: Mapping[str, Any]) -> bool:
+    """A pipeline applies all of its manifests, including those that only a person may change."""
+    if live is None:
+        return False
+    return all(merge.same(value, desired.get(part) or {}) for part, value in owned_fields(live).items())
+
+
+def _list_bundles(tx: Tx, ref: Ref) -> list[Bundle]:
+    """Return the stored bundle itself, or those that use a template. The template need not exist yet."""
+    stored = (resources.find(tx, each) for each in (ref, *referrers.find(tx, ref)) if each.kind == "bundle")
+    bundles = (bundle for bundle in stored if isinstance(bundle, Bundle))
+    return [bundle for bundle in bundles if bundle.ref == ref or ref.name in template_names(bundle.spec)]
+
+
+def _lifetime_seconds(bundle: AnyResource) -> float:
+    seconds: float | None = bundle.spec.delete_after_seconds
+    return math.inf if seconds is None else seconds
+
+
+def _list_volumes(tx: Tx, bundle: AnyResource, lookups: References) -> set[str]:
+    """Return stored names. Include the volumes that have no data yet, since a job may be about to write some."""
+    jobs = [job for job in list_jobs(tx, bundle.uid) if not job.deleting]
+    try:
+        specs = {job.key.wire: job.spec for job in expected_jobs(bundle.ref, bundle.spec, lookups)}
+    except Invalid:  # such a bundle keeps the jobs that it has
+        specs = {job.name: job.spec for job in jobs}
+    names = {name for spec in specs.values() for name in spec.volumes.values()}
+    for job in jobs:
+        if job.spec.keeps_image_volumes and not image_volumes.describe_update(job, specs.get(job.name), restarts=False):
+            names |= {image_volumes.ref_of(job, path).name for path in job.status.image_volumes}
+    declared = [volume.name for volume in bundle.spec.volumes if volume.use is None]
+    return names | {f"{bundle.name}.{role}.{name}" for role in ROLES[: bundle.spec.replica_count] for name in declared}
