@@ -89,11 +89,11 @@ def test_a_refusal_names_the_command_for_a_person(fleet, tmp_path):
 @pytest.mark.night
 @pytest.mark.needs(*CONTAINER_PROGRAMS)
 def test_a_deployer_builds_releases_and_reads_logs(fleet, site, tmp_path):
-    def write(version, *, password="first-password", volumes=BOTH_VOLUMES):
+    def write(version, *, env="DB_PASSWORD=first-password", volumes=BOTH_VOLUMES):
         (tmp_path / "compose.yaml").write_text(COMPOSE.format(architecture=architecture(), volumes=volumes))
         (tmp_path / "Dockerfile").write_text(f"FROM scratch\nCOPY busybox {'version' if version else ''} /\n")
         (tmp_path / "version").write_text(f"version {version}\n")
-        (tmp_path / ".env").write_text(f"DB_PASSWORD={password}\n")
+        (tmp_path / ".env").write_text(env)
 
     fleet.agent("docked", "--engine", f"unix:{site.socket}", "--capacity", "2")
     programs = tmp_path / "programs"
@@ -117,7 +117,7 @@ def test_a_deployer_builds_releases_and_reads_logs(fleet, site, tmp_path):
     assert "version two" in ci("logs shop/web")
 
     for change, reason in (
-        ({"password": "second-password"}, "secret shop-compose: it has a different value for web.DB_PASSWORD"),
+        ({"env": "DB_PASSWORD=second-password"}, "secret shop-compose: it has a different value for web.DB_PASSWORD"),
         ({"volumes": "files:/files"}, "would give up volumes: shop/primary/data"),
         ({"volumes": "data:/data"}, "would give up volumes: shop-files"),
     ):
