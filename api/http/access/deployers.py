@@ -98,8 +98,11 @@ def check_target(tx: Tx, caller: Caller, ref: Ref) -> None:
             raise denied(caller, ref, f"{user} uses it", ref.project)
     for bundle in _list_bundles(tx, ref):
         jobs = list_jobs(tx, bundle.uid)
-        annotated = (each for each in map(protection_of, (bundle, *jobs)) if each and each.until > tx.now)
-        for protection in filter(None, (*annotated, *(find_protection(tx, job) for job in jobs))):
+        annotated = [protection_of(bundle), *map(protection_of, jobs)]  # these count even if no job is running
+        protections = [each for each in annotated if each is not None and each.until > tx.now]
+        protections += filter(None, (find_protection(tx, job) for job in jobs))
+        if protections:
+            protection = max(protections, key=lambda each: each.until)
             reason = f"{protection.by} is protected until {rfc3339(protection.until)}"
             clear = quoted("protect", protection.by, "--clear", project=ref.project)
             message = f'deployer "{caller.name}" may not change {ref}: {reason}'
