@@ -95,7 +95,7 @@ class NodeView:
     tier: str = ""
     zone: str = ""
     cloud: str = ""
-    """The kind of the node's tier: aws, oci or local-servers."""
+    """The kind of the node's tier: aws, oci, local-servers, or the name of a provider file."""
     interruptible: bool = False
     booted: bool = True
     labels: Mapping[str, tuple[str, str]] = field(default_factory=dict)

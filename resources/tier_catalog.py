@@ -8,7 +8,7 @@ from typing import Literal
 
 from pydantic import Field
 
-from rmctl.resources.kinds.launch_rules import SSM_PREFIX
+from rmctl.resources.kinds.cloud_traits import SSM_PREFIX, traits_of
 from rmctl.resources.kinds.oci_shapes import USABLE_MEMORY_FRACTION
 from rmctl.resources.kinds.pool import InstanceShape, Machine, Tier
 from rmctl.resources.model import Frozen
@@ -96,9 +96,12 @@ def query_of(tier: Tier, default_region: str) -> CatalogQuery | None:
     machine = tier.machine
     if tier.scale_out != "elastic" or machine is None:
         return None
-    is_parameter = tier.kind == "aws" and (machine.image or "").startswith(SSM_PREFIX)
+    traits = traits_of(tier.kind)
+    is_parameter = traits.resolves_image_parameters and (machine.image or "").startswith(SSM_PREFIX)
     image = machine.stock_image or (machine.image if is_parameter else "") or ""
-    declared = tuple(shape.instance_type for shape in tier.candidate_instance_types) if tier.kind == "oci" else ()
+    declared = (
+        tuple(shape.instance_type for shape in tier.candidate_instance_types) if traits.has_flexible_shapes else ()
+    )
     if not (tier.instance_types or declared or tier.launch_subnets or image):
         return None
     return CatalogQuery(

@@ -56,6 +56,7 @@ from rmctl.controllers.definitions.workflows.store_engine import StoreEngine, se
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.retry import RetryingWriter
+from rmctl.provider_check import check_provider
 from rmctl.resources import registry
 from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.conditions import Condition, custom_condition, find
@@ -80,7 +81,7 @@ STEP_SECONDS = 0.001
 """A run's history is ordered by time, so the clock advances this much with each of a workflow's requests."""
 REPLAY_DELAY_SECONDS = 400 * 86_400 + 3661
 TESTER = Caller("test")
-__all__ = ["Clock", "Invalid", "Seen", "Trial", "check_replay"]
+__all__ = ["Clock", "Invalid", "Seen", "Trial", "check_provider", "check_replay"]
 PROCESS_ENDED: Document = {"next": "over", "after": 0.0, "reason": "the process has exited", "unready": ""}
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -9,10 +11,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn, cast
 
 from rmctl.api.listeners import listener
-from rmctl.cli.server.settings import Aws, OciSettings, ServerSettings
+from rmctl.cli.server.settings import Aws, OciSettings, ProviderSettings, ServerSettings
+from rmctl.controllers.plugins.provider_process import ProviderProcess
 from rmctl.controllers.providers.machines.catalog_source import CatalogSource
 from rmctl.controllers.providers.machines.cloud import Cloud
 from rmctl.controllers.providers.machines.driver import MachineDriver
+from rmctl.controllers.providers.machines.file_cloud import FileCloud
 from rmctl.resources.extras import Extra, install_hint
 from rmctl.resources.validation import FieldError, Invalid
 from rmctl.store.db import meta
@@ -29,8 +33,8 @@ FLEET_ID_KEY = "fleet"
 """The meta key of the fleet ID, with which this store's instances are tagged. Backups include it."""
 
 
-def connect(settings: ServerSettings) -> tuple[Cloud, ...]:
-    """Create clients for the configured clouds, without making any requests.
+def connect(settings: ServerSettings, config: Path | None = None) -> tuple[Cloud, ...]:
+    """Create clients for the configured clouds, without making any requests. `config` is the settings file.
 
     Raises Invalid if an SDK is missing or the credentials are unusable.
     """
@@ -41,7 +45,22 @@ def connect(settings: ServerSettings) -> tuple[Cloud, ...]:
     if settings.oci is not None:
         with _as_settings_error("oci", "oci"):
             clouds.append(_oci(settings.oci))
+    for name, table in settings.providers.items():
+        clouds.append(FileCloud(name, table.region, provider_process(name, table, config), time.monotonic))
     return tuple(clouds)
+
+
+def provider_process(name: str, table: ProviderSettings, config: Path | None) -> ProviderProcess:
+    """Raises Invalid if a file is missing. The provider is not imported, since its failures must not stop a server."""
+
+    def resolve(field: str, named: str) -> Path:
+        path = ((Path() if config is None else config.parent) / Path(named).expanduser()).absolute()
+        if not path.is_file() or not os.access(path, os.R_OK):
+            _raise_invalid(f"providers.{name}.{field}", f'"{path}" is not a readable file')
+        return path
+
+    credentials = None if table.credentials is None else resolve("credentials", table.credentials)
+    return ProviderProcess(resolve("file", table.file), credentials, table.options)
 
 
 def check_agent_address(settings: ServerSettings) -> None:
@@ -78,14 +97,14 @@ def drivers(
 
 
 def catalog_sources(clouds: Sequence[Cloud]) -> list[CatalogSource]:
-    """Return a catalog source for each cloud. An SDK is imported only if its cloud is configured."""
+    """Return a catalog source for AWS and for OCI. An SDK is imported only if its cloud is configured."""
     sources: list[CatalogSource] = []
     for cloud in clouds:
         if cloud.provider == "aws":
             from rmctl.controllers.providers.machines.aws_catalog import AwsCatalog
 
             sources.append(AwsCatalog(cast("Ec2", cloud)))
-        else:
+        elif cloud.provider == "oci":
             from rmctl.controllers.providers.machines.oci_catalog import OciCatalog
 
             sources.append(OciCatalog(cast("OciCompute", cloud)))

@@ -26,6 +26,7 @@ from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.membership import Membership
 from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING
+from rmctl.resources.kinds.cloud_traits import settings_table
 from rmctl.resources.names import Ref
 from rmctl.resources.version import VERSION
 from rmctl.store import listing, nodes, queue
@@ -117,7 +118,9 @@ class Cluster:
             address=settings.peer_address or address,
             duties=duties,
             settings=fleet_settings.digests_of(settings, self.secrets.derive),
-            regions={cloud: region for cloud, region in self._scheduling.regions.items() if cloud in duties},
+            regions={
+                cloud: region for cloud, region in self._scheduling.regions.items() if settings_table(cloud) in duties
+            },
             agent_address=self._scheduling.agents,
             authority=authority.digest if authority else "",
             clock_skew_seconds=self._measure_clock_skew(0),

@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Iterable, Mapping
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.runtime.driver import EffectDriver, Safety
+from rmctl.controllers.runtime.driver import EffectDriver, RemoteCheck, Safety
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.effect import ApplyResult, EffectRecord, Observation
 from rmctl.store.notifications import EffectDue, EffectFinished, Reserved, ResourceWritten
@@ -69,7 +69,7 @@ class FailpointDriver:
         self.creates = driver.creates
         self.safe: Mapping[str, Safety] = driver.safe
 
-    def observe(self, effect: EffectRecord, reader: FleetReader) -> Observation:
+    def observe(self, effect: EffectRecord, reader: FleetReader) -> Observation | RemoteCheck:
         return self._driver.observe(effect, reader)
 
     def apply(self, effect: EffectRecord) -> ApplyResult:

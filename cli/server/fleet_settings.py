@@ -9,11 +9,14 @@ from pathlib import Path
 from rmctl.cli.server.settings import ServerSettings
 from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.resources.canonical_json import Document, canonical, without
+from rmctl.resources.kinds.cloud_traits import BUILT_IN, settings_table
 from rmctl.store.cluster.roster import ClusterMember
 
-DUTIES = ("backup", "mail", "aws", "oci")
+DUTIES = ("backup", "mail")
 FLEET_WIDE = (
     *DUTIES,
+    *BUILT_IN,
+    "providers",
     "placement",
     "cadence",
     "blobs",
@@ -28,7 +31,9 @@ LOCAL_FIELDS = ("passwordFile", "oldPasswordFile", "keysFile", "credentials", "p
 
 
 def duties_of(settings: ServerSettings) -> list[str]:
-    return [duty for duty in DUTIES if getattr(settings, duty) is not None] if settings.effects == "apply" else []
+    if settings.effects != "apply":
+        return []
+    return [*(duty for duty in DUTIES if getattr(settings, duty) is not None), *map(settings_table, settings.clouds)]
 
 
 def digests_of(settings: ServerSettings, derive: Callable[[str], str]) -> dict[str, str]:
@@ -41,6 +46,9 @@ def digests_of(settings: ServerSettings, derive: Callable[[str], str]) -> dict[s
 def _comparable(settings: ServerSettings) -> Document:
     document = settings.model_dump(mode="json", by_alias=True)
     document["placement"]["plugins"] = [Path(path).name for path in settings.placement.plugins]
+    document["providers"] = {
+        name: without(table, "file", *LOCAL_FIELDS) for name, table in document["providers"].items()
+    }
     values = {name: document[name] for name in FLEET_WIDE}
     return {name: without(value, *LOCAL_FIELDS) if isinstance(value, dict) else value for name, value in values.items()}
 
@@ -54,7 +62,7 @@ def with_clouds_of(members: Iterable[ClusterMember], own: Scheduling) -> Schedul
                 own,
                 agents=own.agents if own.clouds else member.agent_address,
                 clouds=own.clouds.union(added),
-                catalogs=own.catalogs.union(added),
+                catalogs=own.catalogs.union(added.keys() & BUILT_IN),
                 regions={**own.regions, **added},
             )
     return own

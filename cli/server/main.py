@@ -90,11 +90,13 @@ def run(
     with closing(PluginHost(settings.placement.plugins, time.monotonic)) as plugins:
         try:
             scheduling = server_settings.scheduling(settings, plugins.load())
-            clouds = connect(settings)
+            clouds = connect(settings, config)
             if clouds:
                 check_agent_address(settings)
                 regions = {cloud.provider: cloud.region for cloud in clouds}
-                scheduling = replace(scheduling, regions=regions, catalogs=frozenset(regions))
+                scheduling = replace(
+                    scheduling, regions=regions, catalogs=frozenset(regions.keys() - settings.providers)
+                )
         except Invalid as invalid:
             return _fail("; ".join(map(str, invalid.errors)), 2)
         return _serve(data, settings, scheduling, plugins, clouds, origin)

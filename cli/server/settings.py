@@ -27,6 +27,7 @@ from rmctl.resources.backups import BackupPolicy
 from rmctl.resources.documents.toml import NotToml, toml_value
 from rmctl.resources.extras import install_hint
 from rmctl.resources.field_uses import Use
+from rmctl.resources.kinds.cloud_traits import BUILT_IN, provider_name_problem
 from rmctl.resources.kinds.job_entry import JobName, SecretKey
 from rmctl.resources.kinds.node_service import NodeServiceSpec
 from rmctl.resources.model import Bool, Frozen, Int, Number, Text
@@ -129,6 +130,23 @@ class OciSettings(Frozen):
     config: Text = "~/.oci/config"
     profile: Text = "DEFAULT"
     endpoint: Text | None = None
+
+
+class ProviderSettings(Frozen):
+    """A provider file. Relative paths start at the directory of the settings file."""
+
+    file: Annotated[Text, Field(min_length=1)]
+    credentials: Annotated[Text, Field(min_length=1)] | None = None
+    """The file whose text the provider receives as `config.credentials`."""
+    region: Annotated[Text, Field(pattern=r"^\S+$")] = "default"
+    """The region for tiers that do not specify one."""
+    options: dict[str, Any] = Field(default_factory=dict)
+
+
+def _check_provider_name(name: str) -> str:
+    if problem := provider_name_problem(name):
+        raise ValueError(f'the name "{name}" {problem}')
+    return name
 
 
 class Mail(Frozen):
@@ -243,6 +261,9 @@ class ServerSettings(Frozen):
     workflows: Workflows = Workflows()
     aws: Aws | None = None
     oci: OciSettings | None = None
+    providers: dict[Annotated[str, AfterValidator(_check_provider_name)], ProviderSettings] = Field(
+        default_factory=dict
+    )
     mail: Mail | None = None
     backup: Backup | None = None
     experimental: Experimental = Experimental()
@@ -254,6 +275,11 @@ class ServerSettings(Frozen):
     @property
     def directory(self) -> Path:
         return Path(self.data)
+
+    @property
+    def clouds(self) -> list[str]:
+        """The tier kinds for which these settings give access to a provider."""
+        return [*(name for name in BUILT_IN if getattr(self, name) is not None), *self.providers]
 
 
 class SettingsOrigin(NamedTuple):
@@ -277,6 +303,12 @@ def read(
     if problems:
         raise Invalid(problems)
     return settings
+
+
+def read_providers(config: Path) -> Mapping[str, ProviderSettings]:
+    """Read only the provider files, since other settings may be valid only on the server's host. Raises Invalid."""
+    tables = _read_file(config).get("providers", {})
+    return parse(ServerSettings, {"data": "", "providers": tables}, path="settings").providers
 
 
 def _read_file(config: Path | None) -> dict[str, Any]:
@@ -407,7 +439,7 @@ def scheduling(server: ServerSettings, plugins: Sequence[Plugin] = ()) -> Schedu
         settings.max_attempts,
         settings.placer,
         settings.max_batch,
-        frozenset(name for name in ("aws", "oci") if getattr(server, name) is not None),
+        frozenset(server.clouds),
         server.agent_address or next(iter(server.agents), ""),
         server.remove_stopped_nodes_after,
         server.cadence.spare_seconds,

@@ -93,6 +93,10 @@ def read_settings(path: Path) -> UserSettings:
             values[table][key] = attach(named, f"{table}.{key}", f"{table}.{key}")
     for index, plugin in enumerate(settings.placement.plugins):
         values["placement"]["plugins"][index] = attach(plugin, "placement.plugins", f"{index}/{Path(plugin).name}")
+    for name, table in values.get("providers", {}).items():
+        table["file"] = attach(table["file"], f"providers.{name}.file", f"providers.{name}/{Path(table['file']).name}")
+        if named := table.get("credentials"):
+            table["credentials"] = attach(named, f"providers.{name}.credentials", f"providers.{name}.credentials")
     if settings.oci and (config := values["oci"].get("config")) in files:
         profile = _read_oci_profile(files[config], settings.oci.profile)
         profile["key_file"] = attach(profile["key_file"], "the key_file of oci.config", "oci.key")

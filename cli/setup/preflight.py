@@ -10,7 +10,7 @@ from contextlib import closing
 from pathlib import Path
 
 from rmctl.cli.server import settings as server_settings
-from rmctl.cli.server.clouds import check_agent_address, connect
+from rmctl.cli.server.clouds import check_agent_address, connect, provider_process
 from rmctl.cli.server.restic import Repository
 from rmctl.cli.setup.host.env_files import last_flag, list_flags
 from rmctl.cli.setup.settings import read_setting_flags
@@ -18,6 +18,7 @@ from rmctl.controllers.definitions.files.discovery import SearchPath
 from rmctl.controllers.definitions.files.loading import InvalidDefinition, source
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.controllers.plugins.host import PluginHost
+from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.resources.installation import DEFINITIONS, SERVER_DATA
 from rmctl.resources.validation import Invalid
 from rmctl.store.errors import Refused
@@ -35,10 +36,19 @@ def list_problems(env: str, *, has_definitions: bool, opens_repository: bool) ->
     except Invalid as invalid:
         yield from map(str, invalid.errors)
         return
+    yield from _provider_problems(settings)
     if settings.backup:
         yield from _backup_problems(settings.backup, opens_repository=opens_repository)
     if has_definitions:
         yield from _definition_problems(settings.definitions)
+
+
+def _provider_problems(settings: server_settings.ServerSettings) -> Iterator[str]:
+    for name, table in settings.providers.items():
+        try:
+            provider_process(name, table, None).check()
+        except CallFailed as error:
+            yield f"settings.providers.{name}: {error}"
 
 
 def _backup_problems(backup: server_settings.Backup, *, opens_repository: bool) -> Iterator[str]:

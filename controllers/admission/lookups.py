@@ -57,6 +57,10 @@ class Lookups(Protocol):
         """Return the valid ranking criteria. Empty if they are unknown, for example when validating offline."""
         ...
 
+    def providers(self) -> Collection[str]:
+        """Return the names of the provider files in the settings of any server."""
+        ...
+
     def stored(self, ref: Ref) -> Spec | None:
         """Return the resource's spec before this write, or None if the resource is new."""
         ...

@@ -6,14 +6,15 @@ from collections.abc import Collection
 
 from rmctl.controllers.admission.expanded_jobs import FENCE_MARGIN_TEXT, MIN_LOST_SECONDS_TEXT
 from rmctl.controllers.admission.lookups import ErrorsAndWarnings, Lookups
+from rmctl.resources.kinds.cloud_traits import is_provider_file, settings_table
 from rmctl.resources.kinds.launch_rules import launch_warnings
-from rmctl.resources.kinds.pool import PoolSpec
+from rmctl.resources.kinds.pool import BUILT_IN_KINDS, PoolSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import FieldError, first_errors
 
 
 def validate_pool(ref: Ref, spec: PoolSpec, lookups: Lookups) -> ErrorsAndWarnings:
-    errors = _lost_timeout(ref, spec, lookups) + _criteria(spec, lookups.criteria())
+    errors = _lost_timeout(ref, spec, lookups) + _criteria(spec, lookups.criteria()) + _kinds(ref, spec, lookups)
     return [*errors, *_tiers_without_machine(spec), *_unused_ages(spec), *launch_warnings(spec)]
 
 
@@ -26,6 +27,25 @@ def _lost_timeout(ref: Ref, spec: PoolSpec, lookups: Lookups) -> list[FieldError
         f"which needs {FENCE_MARGIN_TEXT} before a node is declared lost"
     )
     return [FieldError("spec.disconnect.lostSeconds", problem, "")]
+
+
+def _kinds(ref: Ref, spec: PoolSpec, lookups: Lookups) -> list[FieldError]:
+    """Refuse a new provider that no server has. A pool whose provider was removed can still be changed."""
+    named = {index: tier.kind for index, tier in enumerate(spec.tiers) if is_provider_file(tier.kind)}
+    if not named:
+        return []
+    stored = lookups.stored(ref)
+    existing = {tier.kind for tier in stored.tiers} if isinstance(stored, PoolSpec) else set()
+    known = (*BUILT_IN_KINDS, *lookups.providers())
+    return [
+        FieldError(
+            f"spec.tiers[{index}].kind",
+            f'"{kind}" is not one of {", ".join(known)}',
+            f"to use a provider file, add [{settings_table(kind)}] to the server's settings",
+        )
+        for index, kind in named.items()
+        if kind not in known and kind not in existing
+    ]
 
 
 def _criteria(spec: PoolSpec, known: Collection[str]) -> list[FieldError]:

@@ -24,6 +24,7 @@ from rmctl.placement import (
 )
 from rmctl.resources.agent_features import FEATURE_DRIVERS
 from rmctl.resources.devices import Device
+from rmctl.resources.kinds.cloud_traits import traits_of
 from rmctl.resources.kinds.node import InstanceDescription, Node, NodeSpec
 from rmctl.resources.kinds.oci_shapes import FlexibleSize, flexible_size, is_flexible
 from rmctl.resources.kinds.pool import InstanceShape, Machine, PoolSpec, Tier
@@ -102,7 +103,7 @@ def planned_devices(shape: InstanceShape, prefix: str = PLANNED) -> tuple[Device
 
 def place_of(spec: NodeSpec) -> str:
     """Return the `Tier.launch_locations` entry that the instance is launched in."""
-    return (spec.zone if spec.provider == "oci" else spec.subnet or spec.zone) or ""
+    return (spec.zone if traits_of(spec.provider).has_regional_subnets else spec.subnet or spec.zone) or ""
 
 
 def agent_flags(node: Node, instance: InstanceDescription) -> tuple[str, ...]:
@@ -119,15 +120,13 @@ def agent_flags(node: Node, instance: InstanceDescription) -> tuple[str, ...]:
         flags += ["--allow", permission]
     if instance.machine.containers_only:
         flags.append("--containers-only")
-    if node.spec.provider == "aws":
-        flags += ["--metadata", "ec2"]
-    return tuple(flags)
+    return (*flags, *traits_of(node.spec.provider).agent_flags)
 
 
 def launch_request(node: Node, instance: InstanceDescription, server: str, default_region: str) -> MachineRequest:
     """Build the launch request for the provider. `server` is the address that the agent connects to."""
     spec, machine, shape = node.spec, instance.machine, instance.shape
-    flexible = spec.provider == "oci" and is_flexible(shape.instance_type, instance.flexible)
+    flexible = traits_of(spec.provider).has_flexible_shapes and is_flexible(shape.instance_type, instance.flexible)
     size = flexible_size(shape) if flexible else FlexibleSize(0, 0)
     return MachineRequest(
         node=node.name,

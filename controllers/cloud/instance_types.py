@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 from enum import Enum, auto
 
+from rmctl.resources.kinds.cloud_traits import traits_of
 from rmctl.resources.kinds.pool import InstanceShape, Tier
 from rmctl.resources.tier_catalog import Offering, TierCatalog
 from rmctl.resources.type_patterns import is_pattern, matches
@@ -143,4 +144,6 @@ def _awaited_data(tier: Tier) -> str:
         return "instance types and prices"
     if tier.machine is not None and tier.machine.stock_image is not None:
         return "stock image"
-    return "subnets' zones" if tier.launch_subnets else "shapes" if tier.kind == "oci" else "image"
+    if tier.launch_subnets:
+        return "subnets' zones"
+    return "shapes" if traits_of(tier.kind).has_flexible_shapes else "image"

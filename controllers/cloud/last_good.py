@@ -10,7 +10,7 @@ from rmctl.controllers.cloud.join_backoff import is_untried
 from rmctl.controllers.cloud.outdated import has_type, settings_of
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.resources.instants import whole_milliseconds
-from rmctl.resources.kinds.launch_rules import SSM_PREFIX
+from rmctl.resources.kinds.cloud_traits import SSM_PREFIX
 from rmctl.resources.kinds.node import InstanceDescription, Node
 from rmctl.resources.kinds.pool import InstanceShape, JoinHistory, Pool, Tier
 from rmctl.resources.kinds.tier_rollout import LastGoodSettings, TierRollout

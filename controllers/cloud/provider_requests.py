@@ -107,7 +107,7 @@ class CloudInstance:
     """The id of the effect that launched the instance."""
     state: Literal["starting", "running", "stopped", "ending", "ended"]
     """An `ending` instance can no longer be kept, but its processes may still be running."""
-    launched_at: float
+    launched_at: float = 0.0
     reason: RejectionCode | None = None
     """Why the instance ended, unless it was terminated on request. Capacity errors can surface after the launch."""
     message: str = ""

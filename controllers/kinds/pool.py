@@ -26,6 +26,7 @@ from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import rfc3339, whole_milliseconds
+from rmctl.resources.kinds.cloud_traits import settings_table
 from rmctl.resources.kinds.interruption import INTERRUPTION_LABEL, Interruption
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import (
@@ -243,8 +244,8 @@ def _audit_state(view: PoolView) -> Iterable[Condition]:
     if refusal is not None:
         message = (
             f"{refusal.provider} is refusing to list the instances in {refusal.region}: {refusal.message.rstrip('.')}; "
-            f"renew the credentials that the server's [{refusal.provider}] settings name, or allow them to list "
-            "instances. A key in a file is read without a restart"
+            f"renew the credentials that the server's [{settings_table(refusal.provider)}] settings name, or allow "
+            "them to list instances. A key in a file is read without a restart"
         )
         yield condition("AuditRefused", True, "BadCredentials", message)
 
@@ -497,8 +498,8 @@ def _describe_waiting(view: PoolView) -> str:
 
 
 def _no_access(tiers: Sequence[Tier]) -> str:
-    kinds = dict.fromkeys(tier.kind for tier in tiers)
-    return f"the server settings have no {' or '.join(f'[{kind}]' for kind in kinds)} section"
+    tables = dict.fromkeys(f"[{settings_table(tier.kind)}]" for tier in tiers)
+    return f"the server settings have no {' or '.join(tables)} section"
 
 
 def _describe_backoffs(entries: Sequence[LaunchBackoff]) -> Iterator[str]:

@@ -35,6 +35,7 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import latest, rfc3339
+from rmctl.resources.kinds.cloud_traits import traits_of
 from rmctl.resources.kinds.drain import DrainSpec, DrainStatus, ObstacleReason, StayingAddress
 from rmctl.resources.kinds.edge import SERVICE
 from rmctl.resources.kinds.job import Job, JobStatus
@@ -262,6 +263,9 @@ def _with_warnings(planned: _Planned, victims: Mapping[str, str]) -> DrainedJobP
 def _cuts_grace_short(planned: _Planned, job: Job) -> bool:
     """Return True if a forced drain would evict a job that has asked for more than the default time to stop."""
     is_evicted = planned.terms.forced and planned.preview.obstacle is not None
+    node = planned.terms.node
+    if node is not None and traits_of(node.spec.provider).cuts_power:
+        return False
     return is_evicted and job.spec.stop_grace_seconds > DEFAULT_STOP_GRACE_SECONDS
 
 

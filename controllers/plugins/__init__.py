@@ -1,1 +1,1 @@
-"""Runs placement plugins in a separate process, with a timeout on every call."""
+"""Runs placement plugins and provider files in separate processes, with a timeout on every call."""

@@ -10,6 +10,9 @@ from rmctl.resources.records.effect import ApplyResult, EffectRecord, Observatio
 Safety = Literal["token", "condition", "observation"]
 """The reason why retrying an effect is safe. `token`: the provider deduplicates by `effect.id`. `condition`: the
 request has a precondition. `observation`: the driver finds an earlier result by tag or key."""
+RemoteCheck = Callable[[], Observation]
+"""The part of an observation that asks the provider. It runs after the reader's database connection is released, so
+that a provider that hangs cannot exhaust the connections."""
 
 
 class EffectDriver(Protocol):
@@ -23,7 +26,7 @@ class EffectDriver(Protocol):
     safe: Mapping[str, Safety]
     """Maps each supported effect kind to the reason why it is safe to retry."""
 
-    def observe(self, effect: EffectRecord, reader: Any) -> Observation:
+    def observe(self, effect: EffectRecord, reader: Any) -> Observation | RemoteCheck:
         """Check whether the effect has been applied, without changing anything. The domain supplies `reader`."""
         ...
 

@@ -308,7 +308,8 @@ class EffectWorkers:
     def _observe(self, effect: EffectRecord) -> Observation:
         try:
             with self._store.read() as tx:
-                return self._driver.observe(effect, self._domain.reader(tx, self._started_at))
+                observed = self._driver.observe(effect, self._domain.reader(tx, self._started_at))
+            return observed() if callable(observed) else observed
         except Exception as error:  # leave the record unchanged
             raise ObserveFailed(f"{type(error).__name__}: {error}") from error
 

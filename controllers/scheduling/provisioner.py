@@ -25,6 +25,7 @@ from rmctl.placement.claims import granted_devices
 from rmctl.placement.context import context_of
 from rmctl.placement.zones import choose_zone
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.kinds.cloud_traits import traits_of
 from rmctl.resources.kinds.job import Job, JobStatus
 from rmctl.resources.kinds.pool import InstanceShape, Pool, Tier
 from rmctl.resources.names import label_problem
@@ -245,7 +246,7 @@ def _spec(pool: Pool, tier: Tier, shape: InstanceShape, place: str, supply: Supp
     if tier.region is not None:
         spec["region"] = tier.region
     subnets = () if tier.machine is None else tier.machine.subnets
-    if tier.kind == "oci" and subnets:
+    if traits_of(tier.kind).has_regional_subnets and subnets:
         spec["subnet"] = subnets[0]
     if place in tier.launch_subnets:
         spec["subnet"] = place

@@ -6,13 +6,12 @@ import re
 from collections.abc import Hashable, Iterator, Mapping
 from types import MappingProxyType
 
+from rmctl.resources.kinds.cloud_traits import SSM_PREFIX, is_provider_file, traits_of
 from rmctl.resources.kinds.oci_shapes import flexible_size, is_flexible
 from rmctl.resources.kinds.pool import InstanceShape, Machine, PoolSpec, RootVolume, Tier
 from rmctl.resources.model import SpecFinding
 from rmctl.resources.quoting import quoted
 
-SSM_PREFIX = "resolve:ssm:"
-"""Marks an image that is given as a Systems Manager parameter."""
 EBS_SIZES_GIB: Mapping[str, tuple[int, int]] = MappingProxyType(
     {"gp3": (1, 65_536), "gp2": (1, 16_384), "io2": (4, 65_536), "io1": (4, 16_384), "standard": (1, 1024)}
 )
@@ -23,15 +22,6 @@ EBS_IOPS: Mapping[str, tuple[int, int]] = MappingProxyType(
 OCI_SIZES_GIB = (50, 32_768)
 AWS_MAX_TAG_KEY, AWS_MAX_TAG_VALUE = 127, 256
 TEMPLATE_ID = re.compile(r"lt-[0-9a-f]+")
-RESERVATION_FORMATS: Mapping[str, tuple[re.Pattern[str], str]] = MappingProxyType(
-    {
-        "aws": (
-            re.compile(r"cr-[0-9a-f]+|arn:aws[a-z-]*:resource-groups:[a-z0-9-]+:\d+:group/\S+"),
-            "an ID such as cr-0123456789abcdef0, or the ARN of a resource group",
-        ),
-        "oci": (re.compile(r"ocid1\.capacityreservation\.\S+"), "an OCID such as ocid1.capacityreservation.oc1.…"),
-    }
-)
 
 
 def launch_findings(tier: Tier) -> Iterator[SpecFinding]:
@@ -41,6 +31,8 @@ def launch_findings(tier: Tier) -> Iterator[SpecFinding]:
         yield from _aws(machine, tier.root_volume)
     elif tier.kind == "oci":
         yield from _oci(machine, tier.root_volume)
+    elif is_provider_file(tier.kind):
+        yield from _provider_file(tier, machine)
     yield from _reservation(tier, machine.capacity_reservation)
 
 
@@ -53,7 +45,7 @@ def launch_warnings(spec: PoolSpec) -> Iterator[str]:
 
 def size_key(tier: Tier, shape: InstanceShape) -> Hashable:
     """Return the key used to detect duplicate instance types: the name, plus the size for a flexible OCI shape."""
-    if tier.kind == "oci" and is_flexible(shape.instance_type):
+    if traits_of(tier.kind).has_flexible_shapes and is_flexible(shape.instance_type):
         return shape.instance_type, int(shape.total_capacity * 1000), shape.total_cores, shape.memory_mib
     return shape.instance_type
 
@@ -105,11 +97,30 @@ def _oci(machine: Machine, volume: RootVolume | None) -> Iterator[SpecFinding]:
         yield _aws_only("rootVolume.iops", volume.iops, "set only sizeGiB")
 
 
+def _provider_file(tier: Tier, machine: Machine) -> Iterator[SpecFinding]:
+    """Refuse the settings that a provider file never receives."""
+    volume = tier.root_volume or RootVolume(size_gib=1)
+    in_options = "pass it in the provider's options"
+    for field, value, hint in (
+        ("instanceTypes", next(iter(tier.instance_types), None), "declare the types in candidateInstanceTypes"),
+        ("launchMode", "reserved" if tier.launch_mode == "reserved" else None, "use on-demand or spot"),
+        ("rootVolume.type", volume.type if "type" in volume.model_fields_set else None, "set only sizeGiB"),
+        ("rootVolume.iops", volume.iops, "set only sizeGiB"),
+        ("machine.stockImage", machine.stock_image, "set machine.image, and machine.install: {url: server}"),
+        ("machine.subnets[1]", next(iter(machine.subnets[1:]), None), "use one subnet per tier"),
+        ("machine.launchTemplate", machine.launch_template and machine.launch_template.id, in_options),
+        ("machine.instanceProfile", machine.instance_profile, in_options),
+        ("machine.capacityReservation", machine.capacity_reservation, in_options),
+    ):
+        if value is not None:
+            yield SpecFinding(field, value, f"{quoted(value)} is not supported by the provider {tier.kind}; {hint}")
+
+
 def _reservation(tier: Tier, reservation: str | None) -> Iterator[SpecFinding]:
-    field = "machine.capacityReservation"
-    if reservation is None or tier.kind not in RESERVATION_FORMATS:
+    field, id_format = "machine.capacityReservation", traits_of(tier.kind).reservation_id
+    if reservation is None or id_format is None:
         return
-    pattern, expected = RESERVATION_FORMATS[tier.kind]
+    pattern, expected = id_format
     if not pattern.fullmatch(reservation):
         yield SpecFinding(field, reservation, f"expected {expected}, got {quoted(reservation)}")
     elif tier.launch_mode != "reserved":

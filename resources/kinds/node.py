@@ -60,8 +60,8 @@ class NodeSpec(Spec):
     """The pool that the node belongs to. Immutable."""
     tier: Text | None = None
     """The tier that the node belongs to. Defaults to the pool's fixed tier."""
-    provider: Literal["aws", "oci", "agent"] = "agent"
-    """The cloud in which rmctl launched the instance, or `agent` for a self-registered machine."""
+    provider: Text = "agent"
+    """The `kind` of the tier that launched the instance, or `agent` for a self-registered machine."""
     instance_type: Text | None = None
     """The provider's instance type."""
     region: Text | None = None

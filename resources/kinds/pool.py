@@ -13,11 +13,13 @@ from pydantic import AfterValidator, Field, model_validator
 from rmctl.resources.cron import Cron, TimeZone
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.catalog_status import CatalogStatus
+from rmctl.resources.kinds.cloud_traits import BUILT_IN, provider_name_problem, traits_of
 from rmctl.resources.kinds.job_entry import Probe
 from rmctl.resources.kinds.pool_improvement import ImprovementStatus, Reason
 from rmctl.resources.kinds.pool_queue import PoolQueueStatus, QueuePolicy, broken_queue_rules
 from rmctl.resources.kinds.tier_rollout import LastGoodSettings
 from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int, Number, Text, merged_by, updated
+from rmctl.resources.quoting import quoted
 from rmctl.resources.records.permissions import check_permission
 from rmctl.resources.resource import ManagedResource, Spec, Status
 
@@ -34,6 +36,7 @@ HEARTBEATS_PER_TIMEOUT = 3
 Percentage = Annotated[Number, Field(gt=0, le=1)]
 NO_MACHINE = "machine.image is not set"
 """The reason reported when a tier cannot launch instances because `lacks_machine` is True."""
+BUILT_IN_KINDS = (*BUILT_IN, "local-servers")
 IMAGE_SOURCES = ("image", "stockImage", "launchTemplate")
 TAG_PREFIX = "rmctl:"
 """The prefix of the tags that rmctl uses to identify its instances. Users cannot set these tags."""
@@ -137,13 +140,14 @@ class Machine(Frozen):
     """The capacity reservation that `launchMode: reserved` launches into: its ID, or on AWS also the ARN of a resource
     group."""
     subnets: tuple[Text, ...] = ()
-    """The subnets to launch in. On AWS they are tried in order; on OCI the first is used."""
+    """The subnets to launch in. On AWS they are tried in order; elsewhere the first is used."""
     security_groups: tuple[Text, ...] = ()
     """The IDs of the security groups to attach; on OCI, network security groups."""
     instance_profile: Text | None = None
     """The name or ARN of the instance profile to attach, for `aws` only."""
     tags: dict[Text, Text] = Field(default_factory=dict)
-    """Tags for each instance. The prefix `rmctl:` is reserved, and on AWS also `aws:`."""
+    """Tags for each instance. The prefix `rmctl:` is reserved, as are `aws:` on AWS and `rmctl-` with a provider
+    file."""
 
     @property
     def installs_from_server(self) -> bool:
@@ -155,8 +159,9 @@ class Tier(Frozen):
 
     name: Annotated[Text, Field(min_length=1, max_length=63)]
     """The name of the tier, unique within the pool."""
-    kind: Literal["aws", "oci", "local-servers"]
-    """The provider of the nodes. `local-servers` are machines that you run yourself."""
+    kind: Text
+    """The provider of the nodes: `aws`, `oci`, `local-servers` for machines that you run yourself, or for an elastic
+    tier, the name of a provider file in the server's settings."""
     scale_out: Literal["elastic", "fixed"]
     """A `fixed` tier consists of the nodes that join it; a pool has at most one. An `elastic` tier launches instances
     on demand and terminates them when they are idle."""
@@ -214,8 +219,8 @@ class Tier(Frozen):
 
     @property
     def launch_subnets(self) -> tuple[str, ...]:
-        """The subnets to try in order. Empty on OCI, where a subnet spans its region and zones are tried instead."""
-        return () if self.machine is None or self.kind == "oci" else self.machine.subnets
+        """The subnets to try in order. Empty if a subnet spans its region, so that zones are tried instead."""
+        return () if self.machine is None or traits_of(self.kind).has_regional_subnets else self.machine.subnets
 
     @property
     def launch_locations(self) -> tuple[str, ...]:
@@ -723,6 +728,9 @@ def _ranking(levels: object) -> Iterator[BrokenRule]:
 
 def _tier(path: str, tier: Mapping[str, Any]) -> Iterator[BrokenRule]:
     kind, elastic = tier.get("kind"), tier.get("scaleOut") == "elastic"
+    if isinstance(kind, str) and kind not in BUILT_IN_KINDS and (not elastic or provider_name_problem(kind)):
+        expected = f"{', '.join(BUILT_IN_KINDS)}; an elastic tier can also name a provider in the server's settings"
+        yield BrokenRule(f"{path}.kind", f"{quoted(kind)} is not one of {expected}")
     if tier.get("rootVolume") is not None and kind == "local-servers":
         yield BrokenRule(f"{path}.rootVolume", "only allowed for tiers of kind aws or oci", "rootVolumeNotAws")
     if elastic and kind == "local-servers":

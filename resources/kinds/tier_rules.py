@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 
 from rmctl.resources.kinds.boot_rules import boot_findings
+from rmctl.resources.kinds.cloud_traits import BUILT_IN, traits_of
 from rmctl.resources.kinds.job_entry import WHOLE_GPU
 from rmctl.resources.kinds.launch_rules import launch_findings, size_key
 from rmctl.resources.kinds.pool import Machine, Tier
@@ -13,9 +14,6 @@ from rmctl.resources.model import SpecFinding
 from rmctl.resources.names import capability_problem, label_problem
 from rmctl.resources.quoting import quoted
 from rmctl.resources.type_patterns import is_pattern, matches
-
-STOCK_IMAGES = {"aws": ("debian-12", "debian-13", "ubuntu-24.04"), "oci": ("ubuntu-24.04",)}
-AWS_TAG_PREFIX = "aws:"
 
 
 def tier_findings(tier: Tier) -> Iterator[SpecFinding]:
@@ -75,15 +73,18 @@ def _catalog(tier: Tier) -> Iterator[SpecFinding]:
             yield SpecFinding("prices", name, message)
         elif is_pattern(name):
             yield SpecFinding("prices", name, f"expected the name of an instance type, got the pattern {quoted(name)}")
-    if tier.kind == "oci" and tier.instance_types and not tier.prices:
-        message = "required with instanceTypes on oci, which does not report prices: unpriced types are never launched"
+    if tier.kind in BUILT_IN and not traits_of(tier.kind).reports_prices and tier.instance_types and not tier.prices:
+        message = (
+            f"required with instanceTypes on {tier.kind}, which does not report prices: "
+            "unpriced types are never launched"
+        )
         yield SpecFinding("prices", None, message, missing=True)
     if tier.machine is not None and tier.machine.stock_image is not None:
         yield from _stock_image(tier.kind, tier.machine, tier.machine.stock_image)
 
 
 def _stock_image(kind: str, machine: Machine, name: str) -> Iterator[SpecFinding]:
-    field, known = "machine.stockImage", STOCK_IMAGES.get(kind, ())
+    field, known = "machine.stockImage", traits_of(kind).stock_images
     if known and name not in known:
         yield SpecFinding(field, name, f"{quoted(name)} is not a stock image on {kind}; use one of {', '.join(known)}")
     elif machine.image is not None:
@@ -118,9 +119,10 @@ def _machine(machine: Machine, kind: str) -> Iterator[SpecFinding]:
         )
         if problem is not None:
             yield SpecFinding("machine.labels", key, f"{problem}, got {quoted(f'{key}={value}')}")
+    traits = traits_of(kind)
     for tag in machine.tags:
         if not tag:
             yield SpecFinding("machine.tags", tag, "keys must not be empty")
-        elif kind == "aws" and tag.lower().startswith(AWS_TAG_PREFIX):
-            message = f"{quoted(tag)} is reserved: tags that begin with {AWS_TAG_PREFIX} are set by AWS"
+        elif (prefix := traits.reserved_tag_prefix) and tag.lower().startswith(prefix):
+            message = f"{quoted(tag)} is reserved: tags that begin with {prefix} are set by {traits.tag_setter}"
             yield SpecFinding("machine.tags", tag, message, "reservedTag")

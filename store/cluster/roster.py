@@ -17,9 +17,12 @@ from rmctl.store.db.transaction import Tx
 
 MEMBERS = f"{meta.CLUSTER_PREFIX}member/"
 DEPENDENT_NODES = f"{meta.CLUSTER_PREFIX}dependent/"
+PROVIDER_FILES = "providerFiles"
+"""The meta key of the provider files in the settings of the server that started last."""
 LOST = "Lost"
 BACKUP, MAIL, AWS = "backup", "mail", "aws"
 """A duty is named after the settings table that a server needs for it."""
+PROVIDER_TABLES = "providers."
 State = Literal["running", "lost", "stopped"]
 
 
@@ -76,6 +79,17 @@ def has_duty(tx: Tx, duty: str) -> bool:
 def is_configured(tx: Tx, duty: str) -> bool:
     """Return True if any member is configured for the duty, even one that is not running."""
     return any(duty in member.duties for member in list_all(tx))
+
+
+def record_provider_files(tx: Tx, names: Sequence[str]) -> None:
+    if list(names) != (meta.find(tx, PROVIDER_FILES) or []):
+        meta.put(tx, PROVIDER_FILES, list(names))
+
+
+def list_provider_files(tx: Tx) -> list[str]:
+    """Return the names of the provider files that any server has, even one that is not running."""
+    duties = (duty for member in list_all(tx) for duty in member.duties if duty.startswith(PROVIDER_TABLES))
+    return sorted({*(meta.find(tx, PROVIDER_FILES) or ()), *(duty.removeprefix(PROVIDER_TABLES) for duty in duties)})
 
 
 def enroll(tx: Tx, own: ClusterMember) -> None:

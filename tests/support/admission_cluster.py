@@ -41,6 +41,9 @@ class FakeCluster:
     def criteria(self):
         return self.named
 
+    def providers(self):
+        return ()
+
     def stored(self, ref):
         return self.before
 

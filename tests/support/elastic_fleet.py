@@ -47,7 +47,8 @@ from rmctl.store import effects, resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.specs import texts
 from rmctl.store.store import Store
-from tests.simulation.model.cloud import SimInstance
+from tests.simulation.model.cloud import CloudWorld, SimInstance
+from tests.simulation.model.provider import SimulatedProvider
 from tests.support import previews
 from tests.support.agent_facts import UnbatchedFacts, hurry
 from tests.support.cloud_sites import Ec2, OciSite
@@ -179,11 +180,17 @@ class InlinePromise:
 
 
 class ElasticFleet:
-    def __init__(self, directory: Path, clouds: Clouds, provider: str = "aws") -> None:
+    def __init__(self, directory: Path, clouds: Clouds | None, provider: str = "aws") -> None:
+        """Without `clouds`, the provider is a provider file."""
         self.provider = provider
         self.clock = SeededClock()
-        self.site = clouds.proxies[provider].site = Ec2(self.clock) if provider == "aws" else OciSite(self.clock)
-        self.cloud = self.site.world
+        if clouds is None:
+            self.cloud = CloudWorld(self.clock)
+            self.functions = SimulatedProvider(self.cloud)
+            self._client = self.functions.client(self.clock, REGIONS["aws"])
+        else:
+            self.site = clouds.proxies[provider].site = Ec2(self.clock) if provider == "aws" else OciSite(self.clock)
+            self.cloud, self._client = self.site.world, clouds.client(provider)
         self.agents: dict[str, Agent] = {}
         self.commands: list[tuple[Agent, Command]] = []
         self.refusal: Callable[[Agent, StartJob], Rejected | None] = lambda _agent, _start: None
@@ -201,7 +208,7 @@ class ElasticFleet:
         """The devices that instances report, by instance type."""
         self.retention: Retention | None = None
         self.secrets: dict[tuple[str, ...], str] = {}
-        self._directory, self._client = directory, clouds.client(provider)
+        self._directory = directory
         self._booted: set[str] = set()
         self._start_server()
 

@@ -19,6 +19,7 @@ from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.resource import Spec
 from rmctl.store import resources
 from rmctl.store.auth import secrets
+from rmctl.store.cluster import roster
 from rmctl.store.db import meta
 from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft
@@ -86,6 +87,9 @@ class References:
 
     def criteria(self) -> Collection[str]:
         return self._criteria
+
+    def providers(self) -> Collection[str]:
+        return roster.list_provider_files(self._tx)
 
     def stored(self, ref: Ref) -> Spec | None:
         resource = resources.find(self._tx, ref)

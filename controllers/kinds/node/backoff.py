@@ -8,7 +8,6 @@ If a job must leave its node by a deadline, the time until then takes the place 
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -20,6 +19,7 @@ from rmctl.controllers.cloud.provider_requests import CREDENTIALS_BACKOFF_SECOND
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.kinds.node.machine import shape_of
 from rmctl.resources.devices import Device
+from rmctl.resources.kinds.cloud_traits import traits_of
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import InstanceShape, PoolSpec, Tier
 from rmctl.resources.records.agent_report import Inventory
@@ -37,8 +37,6 @@ MIN_SKIP_SECONDS = 5.0
 MAX_ROTATION_SECONDS = 3600.0
 UNREACHABLE_RENEWAL_SECONDS = 60.0
 UNDERSIZED_SECONDS = 3600.0
-EC2_OWN_QUOTA = re.compile(r"dl|hpc|inf|mac|trn|[fgpux]")
-"""Prefixes of the EC2 instance types that do not count against the standard instance quota."""
 
 
 @dataclass(frozen=True)
@@ -211,16 +209,17 @@ def _later_tiers(pool: PoolSpec, tier: Tier) -> list[Tier]:
 def _affected(scope: BackoffScope, node: Node, pool: PoolSpec, tier: Tier, supply: Supply) -> list[tuple[str, str]]:
     """Return the affected (instance type, location) pairs. An empty string matches everything."""
     instance_type, place = node.spec.instance_type or "", place_of(node.spec)
+    traits = traits_of(tier.kind)
     match scope:
         case BackoffScope.TYPE_IN_PLACE:
             return [(instance_type, place)]
         case BackoffScope.PLACE:
             return [("", place)]
-        case BackoffScope.SUBNET:  # an OCI subnet spans all zones
-            return [("", "" if tier.kind == "oci" else place)]
-        case BackoffScope.QUOTA:  # quotas are per zone on OCI and per region on EC2
+        case BackoffScope.SUBNET:
+            return [("", "" if traits.has_regional_subnets else place)]
+        case BackoffScope.QUOTA:
             names = (instance_type, *_types_over_quota(shape_of(node, pool), tier, supply))
-            return [(name, place if tier.kind == "oci" else "") for name in dict.fromkeys(names)]
+            return [(name, place if traits.has_zonal_quotas else "") for name in dict.fromkeys(names)]
         case BackoffScope.TIER:
             return [("", "")]
 
@@ -229,22 +228,13 @@ def _types_over_quota(refused: InstanceShape | None, tier: Tier, supply: Supply)
     """Return the types that share the quota and are at least as large. Quotas count CPUs, so smaller types may fit."""
     if refused is None:
         return []
-    quota = _quota_of(tier, refused.instance_type)
+    quota_of = traits_of(tier.kind).quota_of
+    quota = quota_of(refused.instance_type, tier.launch_mode)
     return [
         shape.instance_type
         for shape in supply.shapes(tier)
-        if _quota_of(tier, shape.instance_type) == quota and shape.total_capacity >= refused.total_capacity
+        if quota_of(shape.instance_type, tier.launch_mode) == quota and shape.total_capacity >= refused.total_capacity
     ]
-
-
-def _quota_of(tier: Tier, instance_type: str) -> str:
-    """Return a key for the type's quota. On OCI, all sizes of a series such as VM.Standard2 share a quota."""
-    if tier.kind == "oci":
-        return instance_type.rpartition(".")[0]
-    if tier.launch_mode == "spot" and instance_type.startswith("p5"):  # on demand, all P types share a quota
-        return "p5"
-    own = EC2_OWN_QUOTA.match("g" if instance_type.startswith("vt") else instance_type)
-    return "standard" if own is None else own[0]
 
 
 def _skipped_tiers(

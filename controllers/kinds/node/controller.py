@@ -118,7 +118,7 @@ def follow_launch(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
         builder = builder.adding(changes=map(Avoid, pending.backoffs), effects=pending.effects, cancel=pending.cancel)
     return builder.with_status(
         provider_id=machine.provider_id(view.effects) or node.status.provider_id,
-        machine=machine.with_trouble(node, status, view.effects),
+        machine=machine.with_trouble(node, status, view.effects, has_access=view.has_access),
         instance_type=node.spec.instance_type,
         zone=_zone(node, view.facts),
     )
@@ -275,8 +275,14 @@ def terminate_instance(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     gone = machine.is_managed(node) and not view.allocations and machine.is_gone(view.effects)
     ended = gone and (status.terminate is not None or status.phase == "terminated")
     is_starting_termination = status.terminate != node.status.terminate and not _drain_ends_jobs(builder)
+    stopping = filter(None, (view.specs.get(allocation.owner) for allocation in view.job_allocations))
+    cut_at = termination.power_cut_at(node, status.terminate, stopping, view.server_started_at)
+    if cut_at is not None and builder.now < cut_at and status.phase != "lost":
+        builder = builder.requeue_at(cut_at)
+    else:
+        builder = builder.adding(effects=termination.effects(node, status.terminate, status.provider_id, view.effects))
     return changed(
-        builder.adding(effects=termination.effects(node, status.terminate, status.provider_id, view.effects)),
+        builder,
         guards=(RequireVacant(node.name),) if is_starting_termination or ended else (),
         finalizers=() if ended else _finalizers(node, view.allocations),
         remove=ended,

@@ -7,6 +7,7 @@ from typing import Literal
 
 from rmctl.controllers.cloud.effect_keys import LAUNCH_KEY, last_termination
 from rmctl.controllers.cloud.instance_description import description_of
+from rmctl.resources.kinds.cloud_traits import settings_table
 from rmctl.resources.kinds.node import MachineStatus, Node, Trouble
 from rmctl.resources.kinds.pool import InstanceShape, PoolSpec, Tier
 from rmctl.resources.model import updated
@@ -47,7 +48,7 @@ def provider_id(effects: Effects) -> str | None:
 
 def is_gone(effects: Effects) -> bool:
     """Return True if the instance is known not to exist, or to be shutting down."""
-    return LAUNCH_KEY not in effects or is_launch_rejected(effects) or _is_termination_confirmed(effects)
+    return LAUNCH_KEY not in effects or is_launch_rejected(effects) or is_termination_confirmed(effects)
 
 
 def is_launch_rejected(effects: Effects) -> bool:
@@ -56,14 +57,19 @@ def is_launch_rejected(effects: Effects) -> bool:
     return launch is not None and launch.state == "rejected"
 
 
-def _is_termination_confirmed(effects: Effects) -> bool:
+def is_termination_confirmed(effects: Effects) -> bool:
     termination = last_termination(effects.values())
     return termination is not None and termination.state == "applied"
 
 
-def with_trouble(node: Node, status: MachineStatus | None, effects: Effects) -> MachineStatus | None:
+def with_trouble(
+    node: Node, status: MachineStatus | None, effects: Effects, *, has_access: bool
+) -> MachineStatus | None:
     """Record why the launch or termination has not completed."""
     trouble = trouble_of(effects.get(LAUNCH_KEY)) or _termination_trouble(last_termination(effects.values()))
+    if not has_access and node.status.terminate is not None and not is_gone(effects):
+        message = f"the server settings have no [{settings_table(node.spec.provider)}] section"
+        trouble = Trouble(reason="TerminateFailed", message=message)
     if status is None and trouble is None:
         return None
     return updated(status or MachineStatus(ordered_at=node.created_at), trouble=trouble)

@@ -19,6 +19,7 @@ from rmctl.controllers.cloud.provider_requests import (
 from rmctl.controllers.kinds.node import machine
 from rmctl.controllers.kinds.node.phases import Liveness
 from rmctl.controllers.kinds.node.view import ObservedNode
+from rmctl.resources.kinds.cloud_traits import traits_of
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.effect_kinds import CHECK_MACHINE
@@ -51,6 +52,7 @@ def assess(node: Node, view: ObservedNode, liveness: Liveness) -> Shutdown:
     code = None if answer is None else answer.code
     is_audited = liveness.abandoned and ENDED_ANNOTATION in node.annotations
     is_off = is_audited or code == POWERED_OFF or (answer is not None and answer.state == "applied")
+    is_off |= traits_of(node.spec.provider).has_incomplete_listings and machine.is_termination_confirmed(view.effects)
     has_begun = is_confirmed or is_off or code == SHUTTING_DOWN or node.status.reclaimed
     has_jobs = any(allocation.owner.kind == "job" for allocation in view.job_allocations)
     is_over = is_off or (has_begun and not has_jobs)

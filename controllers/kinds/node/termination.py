@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from rmctl.controllers.cloud.effect_keys import last_termination, termination_number
 from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION, terminate_effect
 from rmctl.controllers.fleet.changes import RequestDrain
 from rmctl.controllers.kinds.node.machine import Effects, is_managed, tier_of
 from rmctl.resources.durations import format_duration
+from rmctl.resources.kinds.cloud_traits import traits_of
 from rmctl.resources.kinds.drain import Drain
+from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.node import Node, NoSchedule, Terminate
 from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.records.allocation import Allocation
@@ -17,6 +19,8 @@ from rmctl.resources.records.effect import Effect
 
 JOB_CHECK_SECONDS = 30.0
 """Fallback polling interval in case of a crash. Normally the last job to leave enqueues its node."""
+STOP_MARGIN_SECONDS = 30.0
+"""The time for a stop command to reach its agent, and for the exit to be reported."""
 LOST_DRAIN_TIMEOUT_MS = 1000
 
 
@@ -97,6 +101,16 @@ def drains(
         timeout = {"timeoutMs": LOST_DRAIN_TIMEOUT_MS} if skips_wait else {}
         return (RequestDrain(node.name, {"force": True, "reason": "the node is being deleted", **timeout}),)
     return (RequestDrain(node.name, {"reason": "no jobs"}),) if idle else ()
+
+
+def power_cut_at(
+    node: Node, terminate: Terminate | None, jobs: Iterable[JobSpec], server_started_at: float
+) -> float | None:
+    """Return when the termination is sent even if these jobs have not stopped, or None if it need not wait for them."""
+    longest_grace = max((spec.stop_grace_seconds for spec in jobs), default=None)
+    if terminate is None or longest_grace is None or not traits_of(node.spec.provider).cuts_power:
+        return None
+    return max(terminate.issued_at, server_started_at) + longest_grace + STOP_MARGIN_SECONDS
 
 
 def effects(node: Node, terminate: Terminate | None, provider_id: str | None, records: Effects) -> tuple[Effect, ...]:

@@ -79,7 +79,9 @@ class ObservedNode:
     stranded: Sequence[Allocation] = ()
     """The allocations of this node and, if it is the first to be declared lost, of the nodes that failed with it."""
     specs: Mapping[Ref, JobSpec] = field(default_factory=dict)
-    """The spec of each job on the node. Read only while the node is silent."""
+    """The spec of each job on the node. Read only while the node is silent, draining or terminating."""
+    has_access: bool = True
+    """Whether a server has the settings for the node's provider."""
     leftovers: Sequence[Job] = ()
     """The jobs that have given up an instance which is still running here. Read only after an absence."""
 
@@ -113,6 +115,8 @@ def observe(node: Node, reader: FleetReader) -> ObservedNode:
     is_launching = machine.is_managed(node) and facts is None
     devices = reader.devices(node.name)
     needs_supply = is_launching or are_planned(device.id for device in devices)
+    drain = reader.by_name(Drain, node.name)
+    is_leaving = node.status.terminate is not None or (drain is not None and drain.should_stop_jobs(reader.now))
     return ObservedNode(
         facts=facts,
         allocations=allocations,
@@ -130,8 +134,9 @@ def observe(node: Node, reader: FleetReader) -> ObservedNode:
         supply=Supply.of(reader, node.spec.pool) if needs_supply else NO_SUPPLY,
         deadline=_deadline(allocations, reader) if is_launching else math.inf,
         is_planned=is_launching and _is_planned(node, pool),
+        has_access=node.spec.provider in reader.scheduling().clouds,
         keep_lost_seconds=reader.scheduling().keep_lost_seconds,
-        drain=reader.by_name(Drain, node.name),
+        drain=drain,
         interruption=_find_interruption(node, reader),
         services=services,
         service_jobs=[job.name for job in reader.by_label(Job, JOB_LABEL, node.name, PROJECT)] if services else [],
@@ -139,7 +144,7 @@ def observe(node: Node, reader: FleetReader) -> ObservedNode:
         cohort=cohort,
         leftovers=leftovers.observe(node, allocations, reader) if node.status.no_schedule else (),
         stranded=stranded,
-        specs={} if silence is NO_SILENCE else _specs(stranded, reader),
+        specs=_specs(stranded, reader) if silence is not NO_SILENCE or is_leaving else {},
         data=retained_volumes.observe(node, allocations, reader),
     )
 

@@ -14,6 +14,7 @@ from rmctl.placement.zones import choose_zone
 from rmctl.resources.commands import quoted
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.cloud_traits import settings_table
 from rmctl.resources.kinds.pool import Tier
 from rmctl.resources.kinds.spare_pool import SparePool, SparePoolSpec, SparePoolStatus
 from rmctl.resources.reasons import Reason
@@ -122,7 +123,8 @@ def spare_in_tier(
     policy = next(policy for policy in provisioner.policy.tiers if policy.name == tier.name)
     shape = next((shape for shape in policy.shapes if shape.instance_type == instance_type), None)
     if tier.kind not in provisioner.scheduling.clouds:
-        return LaunchObstacle("NoAccess", f"tier {tier.name}: the server settings have no [{tier.kind}] section")
+        table = settings_table(tier.kind)
+        return LaunchObstacle("NoAccess", f"tier {tier.name}: the server settings have no [{table}] section")
     is_full = policy.max_nodes is not None and size >= policy.max_nodes
     if (joins := find_backoff(pool, tier.name)) and (policy.closed or (is_full and policy.max_nodes != tier.max_nodes)):
         message = f"tier {tier.name}: {policy.closed or describe(pool, joins)}"

@@ -18,5 +18,7 @@ For the audit, `MachineDriver.list_all(region)` returns this fleet's instances. 
 and ignore instances younger than `SETTLE_SECONDS`. If the call raises CallFailed, the region's state is unknown. An
 instance that terminated on its own has a `reason`, since a capacity error can follow a successful launch call.
 
-`driver.py` contains the shared logic, and `cloud.py` the provider interface. To add a cloud, add a file like `aws.py`.
+`driver.py` contains the shared logic, and `cloud.py` the interface that `aws.py` and `oci.py` implement. Any other
+cloud is a user's provider file, behind `file_cloud.py`. Its launches are never resent, and its listings may be
+incomplete; `resources/kinds/cloud_traits.py` declares such differences.
 """

@@ -25,6 +25,7 @@ from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.instants import instant
+from rmctl.resources.kinds.cloud_traits import settings_table
 from rmctl.resources.kinds.pool import InstanceShape, Pool
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
@@ -35,7 +36,7 @@ from rmctl.store import catalogs, effects, events, nodes, pauses, queue, resourc
 from rmctl.store.capacity import audit_refusals, machines
 from rmctl.store.capacity.audit_refusals import AuditRefusal, AuditRefusals
 from rmctl.store.capacity.capacity_audit import CapacityFinding
-from rmctl.store.cluster import servers
+from rmctl.store.cluster import roster, servers
 from rmctl.store.db.transaction import Tx
 from rmctl.store.environment import Environment
 from rmctl.store.store import Store
@@ -95,17 +96,24 @@ class MachineAudit:
         self._drivers = drivers
         self._every_seconds = every_seconds
         self._writer = RetryingWriter(store, environment)
-        self._booting = BootWatch(store, self._writer, drivers)
-        self._settle_at = -math.inf
-        self._task = PeriodicTask(environment, "machine-audit", self._poll, min(POLL_SECONDS, every_seconds))
+        self._settle_at: dict[str, float] = {}
+        """The monotonic time of each provider's next audit."""
+        self._tasks = [self._task_of(driver) for driver in drivers]
+
+    def _task_of(self, driver: MachineDriver) -> PeriodicTask:
+        """Each provider has its own task, so that one that hangs does not delay the others."""
+        poll = partial(self._poll, driver, BootWatch(self._store, self._writer, [driver]))
+        interval_seconds = min(POLL_SECONDS, self._every_seconds)
+        return PeriodicTask(self._environment, f"machine-audit-{driver.provider}", poll, interval_seconds)
 
     def start(self) -> None:
-        if self._drivers:
-            self._task.start(immediately=True)
+        for task in self._tasks:
+            task.start(immediately=True)
 
     def stop(self) -> None:
         self._writer.stop()
-        self._task.stop()
+        for task in self._tasks:
+            task.stop()
 
     def prepare(self) -> None:
         """Run one audit before any job is placed, if effects are on hold, as they are after a restore from backup.
@@ -122,22 +130,27 @@ class MachineAudit:
 
         If the audit could fix any of them, the background audit is triggered immediately.
         """
-        listed = self._list()
+        listed = self._list(self._drivers)
         with self._store.read() as tx:
             all_differences = [difference for region in listed for difference in differences(tx, region)]
+            all_differences += _without_provider(tx, self._drivers)
             lack_zones = any(
                 node.spec.provider != "agent" and lacks_zone(node) for node in resources.list_all(tx, "node")
             )
             has_news = lack_zones or bool(_changed_refusals(tx, listed))
         if any(difference.kind in ("orphan", "ended") for difference in all_differences) or has_news:
-            self._settle_at = -math.inf
-            self._task.trigger()
+            self._settle_at.clear()
+            for task in self._tasks:
+                task.trigger()
         return tuple(difference.finding for difference in all_differences)
 
     def settle(self) -> tuple[CapacityFinding, ...]:
         """Run an audit: adopt instances that have no node, mark nodes whose instance is gone, and report refusals."""
+        return self._settle(self._drivers)
+
+    def _settle(self, drivers: Sequence[MachineDriver]) -> tuple[CapacityFinding, ...]:
         findings: list[CapacityFinding] = []
-        listed = self._list()
+        listed = self._list(drivers)
         for region in listed:
             findings += self._writer.write(partial(_settle, region=region))
         with self._store.read() as tx:
@@ -150,21 +163,31 @@ class MachineAudit:
             )
         return tuple(findings)
 
-    def _poll(self) -> None:
-        if (now := self._environment.monotonic()) >= self._settle_at:
-            self._settle_at = now + self._every_seconds
-            self.settle()
-        self._booting.poll()
+    def _poll(self, driver: MachineDriver, booting: BootWatch) -> None:
+        if (now := self._environment.monotonic()) >= self._settle_at.get(driver.provider, -math.inf):
+            self._settle_at[driver.provider] = now + self._every_seconds
+            self._settle([driver])
+        booting.poll()
 
-    def _list(self) -> list[RegionListing]:
+    def _list(self, drivers: Sequence[MachineDriver]) -> list[RegionListing]:
         """List the instances in every region.
 
         Compare the result only with store data that is read afterwards. A launch is recorded before it is sent, so
         that data is certain to include the launch of every listed instance.
         """
         with self._store.read() as tx:
-            regions = [(driver, name) for driver in self._drivers for name in _regions(tx, driver)]
+            regions = [(driver, name) for driver in drivers for name in _regions(tx, driver)]
         return [_listed(driver, name) for driver, name in regions]
+
+
+def _without_provider(tx: Tx, drivers: Sequence[MachineDriver]) -> Iterator[Difference]:
+    """Yield the providers that have instances, but are no longer in the settings of any server."""
+    used = {node.spec.provider for node in resources.list_all(tx, "node")}
+    for provider in sorted(used - {"agent", *(driver.provider for driver in drivers)}):
+        table = settings_table(provider)
+        if not roster.is_configured(tx, table):
+            problem = f"the server settings have no [{table}] section"
+            yield Difference("unlisted", "", f"{provider}: cannot list instances: {problem}")
 
 
 def _regions(tx: Tx, driver: MachineDriver) -> list[str]:
@@ -192,11 +215,12 @@ def _store_refusals(tx: Tx, listed: Sequence[RegionListing]) -> None:
 def _changed_refusals(tx: Tx, listed: Sequence[RegionListing]) -> dict[str, AuditRefusals]:
     """Return the new refusals of the pools whose stored ones are outdated."""
     names = {server.id: server.name for server in servers.list_live(tx)}
+    providers = {region.driver.provider for region in listed}
     changed = {}
     for pool in resources.list_all(tx, "pool"):
         stored = audit_refusals.list_of(tx, pool.name)
-        own = [refusal for refusal in stored if refusal.server == tx.server]
-        current = [refusal for refusal in stored if refusal not in own and refusal.server in names]
+        own = [refusal for refusal in stored if refusal.server == tx.server and refusal.provider in providers]
+        current = [refusal for refusal in stored if refusal not in own and refusal.server in (tx.server, *names)]
         for region in listed:
             if region.machines is not None or not _uses(tx, pool, region):
                 continue
@@ -236,16 +260,27 @@ def differences(tx: Tx, region: RegionListing) -> Iterator[Difference]:
             ownership = f"belongs to another fleet ({fleet}) and is ignored"
             yield Difference("foreign", machine.node, f"{machine.provider_id} {ownership}", machine)
         elif machine.provider_id not in known and _is_orphan(tx, machine, region.driver.settle_seconds):
-            yield Difference(
-                "orphan", machine.node, f"{machine.provider_id} was launched by this server but has no node", machine
-            )
+            yield _orphan(tx, region, machine)
     listed = {machine.provider_id: machine for machine in region.machines}
     states = {provider_id: machine.state for provider_id, machine in listed.items()}
     for node in resources.list_all(tx, "node"):
         if node.spec.provider == region.driver.provider:
-            ended_id = _ended_machine(tx, node, states, region.driver.settle_seconds)
+            ended_id = _ended_machine(tx, node, states, region.driver)
             if ended_id and ended_id.startswith(f"{region.name}/"):
                 yield Difference("ended", node.name, f"instance {ended_id} no longer exists", listed.get(ended_id))
+
+
+def _orphan(tx: Tx, region: RegionListing, machine: CloudInstance) -> Difference:
+    """Without launch tokens, either of a node's two instances may be the one that joined, so neither is adopted."""
+    node = resources.by_uid(tx, machine.effect.partition(":")[0])
+    if node is not None and region.driver.traits.lacks_launch_tokens:
+        message = (
+            f"{machine.provider_id} has the labels of {node.ref}, whose launch returned {node.status.provider_id}; "
+            "it is terminated after that node, because either instance may be running the node's jobs"
+        )
+        return Difference("orphan", node.name, message)
+    message = f"{machine.provider_id} was launched by this server but has no node"
+    return Difference("orphan", machine.node, message, machine)
 
 
 def _unterminated(tx: Tx, region: RegionListing) -> Iterator[Difference]:
@@ -257,7 +292,7 @@ def _unterminated(tx: Tx, region: RegionListing) -> Iterator[Difference]:
         provider_id = node.status.provider_id or ""
         is_here = node.spec.provider == region.driver.provider and provider_id.startswith(f"{region.name}/")
         termination = last_termination(effects.list_of(tx, node.uid)) if is_here and node.status.terminate else None
-        if termination is None or not termination.error:
+        if termination is None or not termination.error or not (termination.code or termination.final):
             continue
         if running is None or provider_id in running or termination.state == "rejected":
             message = f"{provider_id} has not been terminated, and may still be billed: {termination.error}"
@@ -281,12 +316,13 @@ def _launched(tx: Tx, node: ManagedResource[Any, Any]) -> str | None:
 
 
 def _ended_machine(
-    tx: Tx, node: ManagedResource[Any, Any], states: Mapping[str, str], settle_seconds: float
+    tx: Tx, node: ManagedResource[Any, Any], states: Mapping[str, str], driver: MachineDriver
 ) -> str | None:
     """Return the provider id of the node's instance if it has ended unexpectedly and this is not yet recorded.
 
     `states` maps each listed instance to its state. A new instance can take a while to appear in listings, so an
-    unlisted instance counts as ended only if it was launched more than `settle_seconds` ago.
+    unlisted instance counts as ended only if it was launched more than `settle_seconds` ago, and never if listings
+    can be incomplete.
     """
     launch, facts = effects.find(tx, node.uid, LAUNCH_KEY), nodes.facts(tx, node.name)
     if launch is None or launch.state != "applied" or last_termination(effects.list_of(tx, node.uid)) is not None:
@@ -294,9 +330,10 @@ def _ended_machine(
     is_heard = facts is not None and facts.connected and not node.status.is_unresponsive
     if is_heard or _is_end_recorded(node, facts):
         return None
-    is_recent = (launch.completed_at or tx.now) + settle_seconds > tx.now
+    is_recent = (launch.completed_at or tx.now) + driver.settle_seconds > tx.now
     state = states.get(launch.external_ref or "", "unlisted")
-    return launch.external_ref if state == "ended" or (state == "unlisted" and not is_recent) else None
+    is_missing = state == "unlisted" and not is_recent and not driver.traits.has_incomplete_listings
+    return launch.external_ref if state == "ended" or is_missing else None
 
 
 def _is_end_recorded(node: ManagedResource[Any, Any], facts: NodeFacts | None) -> bool:

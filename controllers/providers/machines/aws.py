@@ -34,7 +34,7 @@ from rmctl.controllers.providers.machines.cloud import (
 )
 from rmctl.controllers.providers.machines.ec2_parameters import Template, run_parameters, template_error
 from rmctl.controllers.providers.machines.reservations import CapacityReservation, classify_reservation_errors
-from rmctl.resources.kinds.launch_rules import SSM_PREFIX
+from rmctl.resources.kinds.cloud_traits import SSM_PREFIX
 
 FAILURE_KINDS: Mapping[str, FailureKind] = MappingProxyType(
     {
@@ -195,7 +195,7 @@ class Aws(Cloud):
             response = self._client(request.region).run_instances(ClientToken=token, **parameters)
             return self._machine(request.region, response["Instances"][0])
 
-    def terminate(self, region: str, machine: str) -> None:
+    def terminate(self, region: str, machine: str, *, force: bool = False) -> None:  # noqa: ARG002
         with self._call():
             self._client(region).terminate_instances(InstanceIds=[machine])
 

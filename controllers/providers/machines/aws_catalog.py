@@ -20,7 +20,7 @@ from rmctl.controllers.providers.machines.catalog_source import (
 )
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.resources.devices import gpu_model
-from rmctl.resources.kinds.launch_rules import SSM_PREFIX
+from rmctl.resources.kinds.cloud_traits import SSM_PREFIX
 from rmctl.resources.kinds.pool import GpuShape
 from rmctl.resources.tier_catalog import CatalogQuery, Offering
 from rmctl.resources.type_patterns import literal_prefix

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from rmctl.controllers.providers.machines.catalog_source import ANY_ZONE, CatalogSource, Prices
 from rmctl.controllers.providers.machines.cloud import CallFailed
-from rmctl.resources.kinds.launch_rules import SSM_PREFIX
+from rmctl.resources.kinds.cloud_traits import SSM_PREFIX
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.tier_catalog import CatalogQuery, Offering, Part, TierCatalog, usable_memory
 from rmctl.resources.type_patterns import matches

@@ -59,12 +59,16 @@ class Cloud(Protocol):
     def launch(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> CloudInstance:
         """Launch an instance with these tags.
 
-        `token` is an idempotency token: repeating an identical call returns the instance that the first call launched.
+        `token` is an idempotency token: repeating an identical call returns the instance that the first call launched,
+        unless the cloud `lacks_launch_tokens`.
         """
         ...
 
-    def terminate(self, region: str, machine: str) -> None:
-        """Terminate an instance. `machine` is its id, without the region prefix. Idempotent."""
+    def terminate(self, region: str, machine: str, *, force: bool = False) -> None:
+        """Terminate an instance. `machine` is its id, without the region prefix. Idempotent.
+
+        Without `force`, a provider file may only start a shutdown. AWS and OCI complete a termination on their own.
+        """
         ...
 
     def find(self, region: str, machine: str) -> CloudInstance | None:
@@ -72,9 +76,9 @@ class Cloud(Protocol):
         ...
 
     def list_all(self, region: str, tags: Mapping[str, str]) -> tuple[CloudInstance, ...]:
-        """List the instances that have all these tags, including recently terminated ones. The list is never partial.
+        """List the instances that have all these tags, including recently terminated ones.
 
-        The tag value `ANY` matches any value.
+        The list is never partial, unless the cloud `has_incomplete_listings`. The tag value `ANY` matches any value.
         """
         ...
 

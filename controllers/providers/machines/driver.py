@@ -6,8 +6,8 @@ import base64
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from threading import Lock
-from types import MappingProxyType
 
 from rmctl.controllers.cloud.provider_requests import (
     JOIN_TOKEN,
@@ -21,9 +21,10 @@ from rmctl.controllers.cloud.provider_requests import (
 )
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.providers.machines.cloud import ANY, EFFECT_TAG, FLEET_TAG, CallFailed, Cloud, tags_of
-from rmctl.controllers.runtime.driver import Safety
+from rmctl.controllers.runtime.driver import RemoteCheck, Safety
 from rmctl.controllers.runtime.retry import exponential_delay
 from rmctl.resources.durations import format_duration
+from rmctl.resources.kinds.cloud_traits import settings_table, traits_of
 from rmctl.resources.records.effect import (
     Absent,
     Applied,
@@ -48,6 +49,8 @@ MIN_DELAY_SECONDS = 0.001
 MIN_THROTTLE_SECONDS, MAX_THROTTLE_SECONDS = 2.0, 60.0
 MIN_TERMINATION_RETRY_SECONDS, MAX_TERMINATION_RETRY_SECONDS = 5.0, 300.0
 MIN_CHECK_SECONDS, MAX_CHECK_SECONDS = 5.0, 60.0
+FORCE_AFTER_SECONDS = 120.0
+"""How long a provider file may take to shut an instance down before it is told to cut the power."""
 STILL_RUNNING = "STILL_RUNNING"
 """The error code for a termination that the provider has accepted but not performed."""
 REDACTED = "[join token]"
@@ -74,6 +77,10 @@ class CallHistory:
     """Maps each attempt whose outcome is unknown to the monotonic time until which it may still take effect."""
     rejection: Rejected | None = None
     """A rejection of the launch, which is withheld while an earlier attempt might still create an instance."""
+    error: str = "the server that sent it did not record a response"
+    """Why the outcome of the last call is unknown."""
+    is_never_resent: bool = False
+    """The record shows an unknown outcome on a cloud without tokens, so other servers now only observe as well."""
 
 
 @dataclass
@@ -92,13 +99,13 @@ class MachineDriver:
     not reported as final until that time has passed. Correctness does not depend on in-memory state: after a restart,
     the driver assumes that every earlier call may still take effect.
 
+    On a cloud without tokens, such a launch is not resent. The driver looks for its instance for `settle_seconds`, and
+    then rejects it.
+
     A termination is never rejected. It is retried until the provider confirms that the instance is gone.
     """
 
     creates = frozenset({RUN_MACHINE})
-    safe: Mapping[str, Safety] = MappingProxyType(
-        {RUN_MACHINE: "token", CHECK_MACHINE: "observation", TERMINATE_MACHINE: "condition", TERMINATE: "condition"}
-    )
 
     def __init__(
         self,
@@ -111,6 +118,13 @@ class MachineDriver:
     ) -> None:
         """`join_token` maps an effect id to its join token, and must be deterministic."""
         self.provider = cloud.provider
+        self.traits = traits_of(cloud.provider)
+        self.safe: Mapping[str, Safety] = {
+            RUN_MACHINE: "observation" if self.traits.lacks_launch_tokens else "token",
+            CHECK_MACHINE: "observation",
+            TERMINATE_MACHINE: "condition",
+            TERMINATE: "condition",
+        }
         self._cloud = cloud
         self._environment = environment
         self.fleet = fleet
@@ -139,7 +153,13 @@ class MachineDriver:
         user_data = str(launch.request.get("userData", "")).replace(JOIN_TOKEN, join)
         return _redacted(self._cloud.console_output(*self._split(provider_id)), join, user_data)
 
-    def observe(self, effect: EffectRecord, reader: FleetReader) -> Observation:
+    def observe(self, effect: EffectRecord, reader: FleetReader) -> RemoteCheck:
+        is_launch = effect.kind == RUN_MACHINE
+        wanted = not effect.cancelled and (not is_launch or _owner_exists(effect, reader))
+        facts = reader.facts(effect.target) if is_launch and self.traits.has_incomplete_listings else None
+        return partial(self._observe, effect, wanted=wanted, is_connected=facts is not None and facts.connected)
+
+    def _observe(self, effect: EffectRecord, *, wanted: bool, is_connected: bool) -> Observation:
         """Ask the provider whether the launch or termination has taken effect, and return Applied if it has.
 
         Otherwise the result is normally Absent, and the runtime resends the call. However, the call is not resent if
@@ -153,6 +173,8 @@ class MachineDriver:
         if effect.kind == RUN_MACHINE and effect.cancelled and not calls.unsettled:  # no call has reached the provider
             self._forget(effect)
             return Absent()
+        if self._needs_no_lookup(effect, calls):
+            return Absent()
         try:
             provider_id = self._find_launched(effect, calls) if effect.kind == RUN_MACHINE else self._find_ended(effect)
         except CallFailed as error:
@@ -161,14 +183,25 @@ class MachineDriver:
         if provider_id is not None:
             self._forget(effect)
             return Applied(provider_id)
-        wanted = not effect.cancelled and (effect.kind != RUN_MACHINE or _owner_exists(effect, reader))
+        if is_connected and calls.rejection is None:  # the instance exists, and only a listing can supply its ID
+            calls.unsettled[0] = self._settled_at()
+            return Unknown(f"the agent has connected, but {self.provider} does not list its instance", UNSETTLED)
         remaining = self._unsettled_seconds(calls)
-        if remaining and (not wanted or calls.rejection is not None or self._expired(effect)):
+        if remaining and (not wanted or calls.rejection is not None or self._expired(effect, calls)):
             message = f"not found; an earlier call may still succeed for {format_duration(remaining)}"
+            if self.traits.lacks_launch_tokens:
+                left = format_duration(math.ceil(remaining))
+                message = f"the outcome is unknown ({calls.error}); looking for its instance for another {left}"
             return Unknown(message, UNSETTLED) if calls.rejection is None else _unsettled(calls.rejection)
         if not wanted:
             self._forget(effect)
         return Absent()
+
+    def _needs_no_lookup(self, effect: EffectRecord, calls: CallHistory) -> bool:
+        """A failed lookup would make the outcome of a deferred launch unknown, or hold back a termination."""
+        if effect.kind == RUN_MACHINE:
+            return self.traits.lacks_launch_tokens and not calls.unsettled
+        return self.traits.has_incomplete_listings
 
     def apply(self, effect: EffectRecord) -> ApplyResult:
         """Send one launch, check or termination request to the provider.
@@ -188,6 +221,7 @@ class MachineDriver:
         finally:
             calls.unsettled[effect.attempts] = self._settled_at()
         if isinstance(result, Unknown):
+            calls.error = result.reason
             return result
         calls.unsettled.pop(effect.attempts, None)
         remaining = self._unsettled_seconds(calls)
@@ -204,9 +238,11 @@ class MachineDriver:
         except Invalid as invalid:
             return _rejected("INVALID", str(invalid))
         if not request.region:
-            where = f"tier {request.tier} or in the [{self.provider}] section of the server settings"
+            where = f"tier {request.tier} or in the [{settings_table(self.provider)}] section of the server settings"
             return _rejected("INVALID", f"no region is set in {where}")
-        if effect.attempts > 1 and self._expired(effect):
+        if effect.attempts > 1 and self._expired(effect, calls):
+            if self.traits.lacks_launch_tokens:
+                return _rejected("EXPIRED", f"the outcome is unknown ({calls.error}), and no instance was listed")
             return _rejected("EXPIRED", "the launch has an unknown outcome and is too old to retry")
         deferred = self._throttled(request.region)
         if deferred is not None:
@@ -246,6 +282,8 @@ class MachineDriver:
         if deferred is not None:
             return deferred
         try:
+            if self.traits.has_incomplete_listings and provider_id:
+                return self._terminate_until_unlisted(effect, provider_id)
             listed = () if provider_id else self._launched_by(effect, region)
             launched = [provider_id] if provider_id else [machine.provider_id for machine in listed if machine.exists]
             confirmed = [self._terminate_one(machine) for machine in launched]
@@ -265,6 +303,24 @@ class MachineDriver:
             return Applied(", ".join(launched))
         message = f"the instance is not listed; it will be considered terminated in {format_duration(remaining)}"
         return Deferred(message, min(remaining, RETRY_SECONDS))
+
+    def _terminate_until_unlisted(self, effect: EffectRecord, provider_id: str) -> ApplyResult:
+        """Succeed once a forced call has returned and the instance is not listed. Raises StillRunning or CallFailed.
+
+        A call without `force` may only have shut the instance down, which a listing that omits it would not reveal.
+        """
+        region, name = self._split(provider_id)
+        force = self._environment.now() >= effect.created_at + FORCE_AFTER_SECONDS
+        self._cloud.terminate(region, name, force=force)
+        self._clear_backoff(region)
+        machine = self._cloud.find(region, name)
+        if machine is not None and machine.exists:
+            if force:
+                raise StillRunning(f"the termination was accepted, but the instance is {machine.state}", STILL_RUNNING)
+            return Deferred(f"{provider_id} is shutting down", MIN_CHECK_SECONDS)
+        if not force:
+            self._cloud.terminate(region, name, force=True)
+        return Applied(provider_id)
 
     def _terminate_one(self, provider_id: str) -> bool:
         """Terminate one instance. Returns False if it is not found, which may mean that it is not visible yet.
@@ -302,7 +358,9 @@ class MachineDriver:
             return Deferred(str(error), delay, error.kind)
         if machine is None:  # it is either not visible yet, or ended long ago
             is_settled = self._environment.now() >= effect.created_at + self.settle_seconds
-            return Applied("no longer listed") if is_settled else Deferred("the instance is not listed", delay)
+            if is_settled and not self.traits.has_incomplete_listings:
+                return Applied("no longer listed")
+            return Deferred("the instance is not listed", delay)
         if machine.exists:
             code = STOPPED if machine.state == "stopped" else ""
             return Deferred(f"{machine.provider_id} is {machine.state}", delay, code)
@@ -358,9 +416,10 @@ class MachineDriver:
             calls = self._calls.get(effect.id)
             if calls is None or effect.attempts <= 1:
                 calls = self._calls[effect.id] = CallHistory(now)
-            if calls.attempt < effect.attempts - 1:
+            if calls.attempt < effect.attempts - 1 and not calls.is_never_resent:
                 calls.unsettled[0] = now + self.settle_seconds
             calls.attempt = effect.attempts
+            calls.is_never_resent |= self.traits.lacks_launch_tokens and effect.state == "indeterminate"
             return calls
 
     def _forget(self, effect: EffectRecord) -> None:
@@ -379,9 +438,13 @@ class MachineDriver:
         remaining = max(calls.unsettled.values(), default=0.0) - self._environment.monotonic()
         return min(max(remaining, 0.0), self.settle_seconds)
 
-    def _expired(self, effect: EffectRecord) -> bool:
-        """Return True if the provider may have expired the launch's idempotency token."""
-        return effect.kind == RUN_MACHINE and self._environment.now() - effect.created_at > TOKEN_TTL_SECONDS
+    def _expired(self, effect: EffectRecord, calls: CallHistory) -> bool:
+        """Return True if resending the launch could create a second instance, because no token protects it."""
+        if effect.kind != RUN_MACHINE:
+            return False
+        if self.traits.lacks_launch_tokens:
+            return any(attempt != effect.attempts for attempt in calls.unsettled)
+        return self._environment.now() - effect.created_at > TOKEN_TTL_SECONDS
 
     def _throttled(self, region: str) -> Deferred | None:
         with self._lock:

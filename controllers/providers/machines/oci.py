@@ -116,7 +116,7 @@ class Oci(Cloud):
             compute = self._clients.get(ComputeClient, request.region)
             return self._machines(request.region, [compute.launch_instance(details, opc_retry_token=token).data])[0]
 
-    def terminate(self, region: str, machine: str) -> None:
+    def terminate(self, region: str, machine: str, *, force: bool = False) -> None:  # noqa: ARG002
         with self._call():
             try:
                 self._clients.get(ComputeClient, region).terminate_instance(machine)

@@ -45,6 +45,8 @@ class Odds:
     throttled: float = 0.0
     stillborn: float = 0.0
     """Instances that never boot."""
+    omitted: float = 0.0
+    """Instances that one listing of a provider file omits."""
     call_seconds: float = 0.0
     late_seconds: float = 60.0
     lag_seconds: float = 0.0
@@ -70,7 +72,7 @@ class SimInstance:
     boots: bool = True
     protected: bool = False
     stopped: bool = False
-    """Whether it was stopped in the provider's console. Only the OCI site reports this."""
+    """Whether it was stopped in the provider's console. Only the OCI site and provider files report this."""
     ended: bool = False
     """Whether it is shutting down or terminated."""
     off_at: float = 0.0
@@ -124,6 +126,7 @@ class CloudWorld:
         self.failed_lookups: Counter[str] = Counter()
         """The number of failed catalog calls in each region."""
         self.termination_refusal: FailureKind | None = None
+        self.terminates_unlisted = False
         self.environment = environment
         self._on_launch_call = on_launch_call
         self._tokens: dict[tuple[str, str, str], tuple[object, str]] = {}
@@ -238,7 +241,7 @@ class CloudWorld:
             launched_at=self.environment.now(),
             listed_from=now + self._up_to(self.odds.lag_seconds),
             runs_from=now + self.odds.least_boot_seconds + self._up_to(boot_spread),
-            boots=not (self._chance(self.odds.stillborn) or is_broken or fails),
+            boots=not (self.chance(self.odds.stillborn) or is_broken or fails),
             zone=zone,
             fails_at=now + LATE_FAILURE_SECONDS if fails else math.inf,
         )
@@ -259,7 +262,7 @@ class CloudWorld:
 
     def _terminate_instance(self, machine: str) -> SimInstance:
         instance = self.instances.get(machine)
-        if instance is None or instance.listed_from > self.environment.monotonic():
+        if instance is None or (instance.listed_from > self.environment.monotonic() and not self.terminates_unlisted):
             raise CallFailed("NOT_FOUND", f"simulated: no machine {machine}")
         if instance.protected:
             raise CallFailed("PROTECTED", f"simulated: {machine} is protected")
@@ -291,14 +294,14 @@ class CloudWorld:
             return Fault(self.outages[region])
         if self.faults[action]:
             return self.faults[action].popleft()
-        if self._chance(self.odds.throttled):
+        if self.chance(self.odds.throttled):
             return Fault("THROTTLED")
-        if self._chance(self.odds.lost):
+        if self.chance(self.odds.lost):
             happens: Any = self.environment.random().choice(("no", "now", "late"))
             return Fault("UNKNOWN", happens, self._up_to(self.odds.late_seconds))
         return None
 
-    def _chance(self, probability: float) -> bool:
+    def chance(self, probability: float) -> bool:
         return probability > 0 and self.environment.random().random() < probability
 
     def _up_to(self, seconds: float) -> float:
@@ -320,7 +323,7 @@ class SimulatedCloud(Cloud):
     def launch(self, token: str, request: MachineRequest, tags: Mapping[str, str]) -> CloudInstance:
         return self._machine(self._world.launch((token, request, tags)))
 
-    def terminate(self, region: str, machine: str) -> None:
+    def terminate(self, region: str, machine: str, *, force: bool = False) -> None:
         self._world.terminate(machine)
 
     def find(self, region: str, machine: str) -> CloudInstance | None:

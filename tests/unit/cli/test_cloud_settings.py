@@ -12,9 +12,18 @@ import pytest
 
 from rmctl.cli.server.clouds import check_agent_address, connect, drivers
 from rmctl.cli.server.settings import ServerSettings
+from rmctl.cli.setup.inputs import read_settings
+from rmctl.controllers.providers.agent_driver import AgentDriver
+from rmctl.controllers.providers.certificates import CertificateDriver
+from rmctl.controllers.providers.elastic_ips import ElasticIpDriver
+from rmctl.controllers.providers.message_delivery import MessageDriver
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.extras import install_hint
+from rmctl.resources.kinds.cloud_traits import EFFECT_PROVIDERS
+from rmctl.resources.kinds.pool import Tier
+from rmctl.resources.kinds.tier_rules import tier_findings
 from rmctl.resources.validation import Invalid, parse
+from rmctl.store import effects
 from rmctl.store.store import Store
 from tests.support.fake_environment import FakeClock
 
@@ -111,3 +120,51 @@ def test_the_fleet_name_is_stable_and_unique_per_store(tmp_path: Path) -> None:
         fleets.append(driver.fleet)
         store.close()
     assert fleets[0] == fleets[1] != fleets[2]
+
+
+@pytest.mark.parametrize("name", ["aws", "agent", "agents", "addresses", "definition", "local-servers", "My Cloud"])
+def test_a_provider_file_cannot_take_a_reserved_or_invalid_name(name: str) -> None:
+    (message,) = connected(providers={name: {"file": __file__}})
+    assert f'the name "{name}"' in message
+
+
+def test_every_driver_that_is_no_cloud_has_a_reserved_name() -> None:
+    drivers = (AgentDriver, CertificateDriver, ElasticIpDriver, MessageDriver)
+    assert sorted([*(driver.provider for driver in drivers), effects.DEFINITION]) == list(EFFECT_PROVIDERS)
+
+
+def test_a_provider_file_must_exist_but_is_not_imported_when_the_server_starts(tmp_path: Path) -> None:
+    table = {"file": str(tmp_path / "mine.py")}
+    assert connected(providers={"mine": table}) == [
+        f'settings.providers.mine.file: "{tmp_path}/mine.py" is not a readable file'
+    ]
+    (tmp_path / "mine.py").write_text("import absent_sdk")
+    assert connected(providers={"mine": table}) == ["mine"]
+
+
+def test_setup_sends_a_provider_file_with_its_credentials(tmp_path: Path) -> None:
+    (tmp_path / "mine.py").write_text("source")
+    (tmp_path / "token").write_text("secret")
+    (tmp_path / "server.toml").write_text('providers.mine = {file = "mine.py", credentials = "token"}')
+    sent = read_settings(tmp_path / "server.toml")
+    assert {key: sent.files[path] for key, path in sent.values["providers"]["mine"].items()} == {
+        "file": "source",
+        "credentials": "secret",
+    }
+
+
+@pytest.mark.parametrize(
+    ("fields", "field"),
+    [
+        ({"instanceTypes": ["cx*"]}, "instanceTypes"),
+        ({"launchMode": "reserved"}, "launchMode"),
+        ({"rootVolume": {"sizeGiB": 80, "type": "gp3"}}, "rootVolume.type"),
+        ({"machine": {"stockImage": "debian-12"}}, "machine.stockImage"),
+        ({"machine": {"image": "i", "instanceProfile": "p"}}, "machine.instanceProfile"),
+        ({"machine": {"image": "i", "subnets": ["a", "b"]}}, "machine.subnets[1]"),
+        ({"machine": {"image": "i", "tags": {"rmctl-uid": "x"}}}, "machine.tags"),
+    ],
+)
+def test_a_tier_of_a_provider_file_refuses_what_the_file_would_not_receive(fields: Any, field: str) -> None:
+    tier = Tier.model_validate({"name": "t", "kind": "mine", "scaleOut": "elastic", **fields})
+    assert [finding.field for finding in tier_findings(tier)] == [field]

@@ -13,7 +13,7 @@ from rmctl.controllers.kinds.job.core.decision import is_draining_node
 from rmctl.controllers.kinds.job.core.restart_policy import RESTART_BACKOFF_SECONDS, SlotRefusal
 from rmctl.controllers.kinds.job.place import launches, member_turns
 from rmctl.controllers.kinds.job.replace import preemption
-from rmctl.controllers.kinds.job.stop.stopping import KILL_GRACE_SECONDS
+from rmctl.controllers.kinds.job.stop.stopping import kill_time
 from rmctl.controllers.messages import counted
 from rmctl.controllers.providers.slot_commands import instances_of, is_stop, slot_number
 from rmctl.controllers.runtime.decision import ForgetEffects
@@ -112,7 +112,7 @@ def interrupt_slots(array: ArrayState) -> None:
     for slot in list(array.slots.values()):
         evicted_at = evicting.get(slot.node, reservation_ends.get(slot.instance))
         is_evicted = evicted_at is not None and (slot.node in evicting or evicted_at <= now)
-        kill_at = evicting[slot.node] + KILL_GRACE_SECONDS if slot.node in evicting else None
+        kill_at = kill_time(array.view.job, slot.node)
         if slot.state in ("open", "closing") and (is_evicted or stop_now or array.is_discarding):
             gate.end_slot(array, slot, Request("eviction") if is_evicted else stop)
         elif slot.state in ("stopping", "evicting") and kill_at is not None and kill_at <= now:

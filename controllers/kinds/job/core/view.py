@@ -37,6 +37,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import earliest
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.cloud_traits import traits_of
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain
 from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.job import Job, LastExit, Move
@@ -91,6 +92,8 @@ class NodeState:
     """Why the cloud instance failed to start, or did not start in time."""
     terminating_since: float | None = None
     """When termination of the machine was requested."""
+    cuts_power: bool = False
+    """No orderly shutdown follows an eviction, so the eviction itself gives a job its whole grace period."""
     reclaimed: bool = False
     """The provider is terminating the machine, or has done so, without a request from rmctl."""
     is_ending: bool = False
@@ -687,6 +690,7 @@ def node_state(node: Node, facts: NodeFacts | None, *, just_started: bool = Fals
         machine=_describe_instance(node) if facts is None else "",
         failed_machine="" if facts is not None or status.machine is None else status.machine.problem,
         terminating_since=None if status.terminate is None else status.terminate.issued_at,
+        cuts_power=traits_of(node.spec.provider).cuts_power,
         reclaimed=status.reclaimed,
         is_ending=status.is_shutting_down,
         may_reconnect=just_started and not silent,

@@ -8,7 +8,7 @@ from rmctl.controllers.kinds.job.core.decision import DecisionBuilder, is_draini
 from rmctl.controllers.kinds.job.core.instances import NotStarted, Running, StartSent, StartUnknown
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.place import tenure
-from rmctl.controllers.kinds.job.stop.stopping import KILL_GRACE_SECONDS
+from rmctl.controllers.kinds.job.stop.stopping import kill_time
 from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.event import Event
@@ -84,7 +84,8 @@ def leave_drained_node(builder: DecisionBuilder) -> DecisionBuilder:
 
 def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
     """Return the instances to kill because they have not stopped within the grace period after a forced drain."""
-    overdue_nodes = {node for node, ended in builder.view.evicting.items() if builder.now >= ended + KILL_GRACE_SECONDS}
+    kill_times = {node: kill_time(builder.view, node) for node in builder.view.evicting}
+    overdue_nodes = {node for node, at in kill_times.items() if at is not None and builder.now >= at}
     remaining = (
         allocation
         for allocation in builder.view.allocations

@@ -275,12 +275,18 @@ def await_exits(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> Decis
     view = builder.view
     for instance, node in live:
         if node in view.evicting or not view.node(node).connected or instance not in builder.states:
-            kill_at = view.evicting[node] + KILL_GRACE_SECONDS if node in view.evicting else None
-            builder = builder.waiting("Instance", Ref("node", node), until=kill_at)
+            builder = builder.waiting("Instance", Ref("node", node), until=kill_time(view, node))
         if isinstance(state := builder.states.get(instance), StartSent):
             builder = await_report(builder, state.record)
         builder = _retry_rejected_stop(builder, instance)
     return builder
+
+
+def kill_time(view: JobView, node: str) -> float | None:
+    """Return when an instance that is being evicted from the node is killed, or None if only its agent kills it."""
+    if node not in view.evicting or view.node(node).cuts_power:
+        return None
+    return view.evicting[node] + KILL_GRACE_SECONDS
 
 
 def _retry_rejected_stop(builder: DecisionBuilder, instance: str) -> DecisionBuilder:

@@ -11,8 +11,8 @@ from rmctl.controllers.providers.machines.aws_catalog import STOCK_PARAMETERS, A
 from rmctl.controllers.providers.machines.catalog_fetch import look_up
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.controllers.providers.machines.oci_catalog import STOCK_SYSTEMS
+from rmctl.resources.kinds.cloud_traits import BUILT_IN
 from rmctl.resources.kinds.pool import LaunchTemplate, Machine, RootVolume
-from rmctl.resources.kinds.tier_rules import STOCK_IMAGES
 from rmctl.resources.tier_catalog import CatalogQuery, TierCatalog
 from tests.architecture.tree import ROOT
 from tests.support.catalog_sites import REGION, CatalogEc2
@@ -54,4 +54,5 @@ def test_the_policy_allows_exactly_the_calls_that_the_server_makes(tmp_path: Pat
 
 
 def test_every_stock_image_that_is_accepted_can_be_resolved() -> None:
-    assert {"aws": tuple(STOCK_PARAMETERS), "oci": tuple(STOCK_SYSTEMS)} == STOCK_IMAGES
+    accepted = {name: traits.stock_images for name, traits in BUILT_IN.items()}
+    assert accepted == {"aws": tuple(STOCK_PARAMETERS), "oci": tuple(STOCK_SYSTEMS)}
