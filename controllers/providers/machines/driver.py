@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from threading import Lock
+from types import MappingProxyType
 
 from rmctl.controllers.cloud.provider_requests import (
     JOIN_TOKEN,
@@ -106,6 +107,14 @@ class MachineDriver:
     """
 
     creates = frozenset({RUN_MACHINE})
+    safe: Mapping[str, Safety] = MappingProxyType(
+        {
+            RUN_MACHINE: "observation",
+            CHECK_MACHINE: "observation",
+            TERMINATE_MACHINE: "condition",
+            TERMINATE: "condition",
+        }
+    )
 
     def __init__(
         self,
@@ -119,12 +128,6 @@ class MachineDriver:
         """`join_token` maps an effect id to its join token, and must be deterministic."""
         self.provider = cloud.provider
         self.traits = traits_of(cloud.provider)
-        self.safe: Mapping[str, Safety] = {
-            RUN_MACHINE: "observation" if self.traits.lacks_launch_tokens else "token",
-            CHECK_MACHINE: "observation",
-            TERMINATE_MACHINE: "condition",
-            TERMINATE: "condition",
-        }
         self._cloud = cloud
         self._environment = environment
         self.fleet = fleet

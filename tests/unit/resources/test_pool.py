@@ -65,7 +65,13 @@ def test_a_tier_enum_field_accepts_only_its_allowed_values(
         assert pool(a_tier(**{field: value})).tiers[0].model_dump(by_alias=True)[field] == value
     if field != "kind":
         assert pool(a_tier()).tiers[0].model_dump(by_alias=True)[field] == default
-    assert "is not one of" in problems(a_tier(**{field: "other"}))[f"spec.tiers[0].{field}"]
+    assert "is not one of" in problems(a_tier(**{field: "Other"}))[f"spec.tiers[0].{field}"]
+
+
+@pytest.mark.req("F5")
+def test_only_an_elastic_tier_can_name_a_provider_file() -> None:
+    assert pool(a_tier(kind="hetzner")).tiers[0].kind == "hetzner"
+    assert "is not one of aws, oci, local-servers" in problems({**FIXED, "kind": "local-server"})["spec.tiers[0].kind"]
 
 
 @pytest.mark.req("F5", "F8", "F10")
@@ -225,7 +231,7 @@ def test_the_drop_policy_has_no_restart_limit() -> None:
 def test_field_and_cross_field_errors_are_reported_together() -> None:
     errors = problems(
         {**FIXED, "rootVolume": {"sizeGiB": 1}},
-        a_tier(kind="gcp"),
+        a_tier(kind="Google Cloud"),
         a_tier(maxNodes=-1),
         {**FIXED, "name": "cloud"},
         maxRestartsPerHour="six",
