@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from rmctl.api.pinned_authority import SERVER_NAME
+from rmctl.api.pinned_authority import SERVER_NAME, pin_of
 
 SERVER_DAYS = 365
 RENEW_DAYS = 30
@@ -79,6 +79,7 @@ class Authority:
         self._certificate = x509.load_pem_x509_certificate(shared_pem)
         self.pem = self._certificate.public_bytes(serialization.Encoding.PEM)
         self.digest = _digest_of(self._certificate)
+        self.pin = pin_of(self.pem)
         _write_private(directory / "ca.pem", self.pem)
         self._contexts: list[ssl.SSLContext] = []
         self._loaded_pem = b""

@@ -6,6 +6,7 @@ needed.
 
 from __future__ import annotations
 
+import hashlib
 import socket
 import ssl
 import time
@@ -15,6 +16,7 @@ from typing import Any
 SERVER_NAME = "server.rmctl"
 """A SAN in every server certificate, so that agents can verify the server at any address."""
 CONNECT_TIMEOUT_SECONDS = 10.0
+PIN_PREFIX = "sha256:"
 DER = 2
 """The ssl module's value for DER encoding, which has no public constant in Python 3.11 and 3.12."""
 
@@ -42,6 +44,28 @@ def is_same_authority(pinned_pem: str, other_pem: str) -> bool:
         other.verify_directly_issued_by(pinned)
         return other.public_key() == pinned.public_key()
     return False
+
+
+def pin_of(pem: bytes) -> str:
+    """Return the digest of a certificate's public key, which an extension does not change. Raises ValueError."""
+    from cryptography import x509  # noqa: PLC0415
+    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat  # noqa: PLC0415
+
+    key = x509.load_pem_x509_certificate(pem).public_key()
+    return PIN_PREFIX + hashlib.sha256(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).hexdigest()
+
+
+def fetch_pinned(pin: str, host: str, port: int) -> bytes | None:
+    """Return the server's CA certificate in PEM, if it is for the pinned key and signed with it. Raises OSError."""
+    from cryptography import exceptions, x509  # noqa: PLC0415
+
+    for der in fetch_certificate_chain(host, port):
+        with suppress(ValueError, TypeError, exceptions.InvalidSignature, exceptions.UnsupportedAlgorithm):
+            certificate = x509.load_der_x509_certificate(der)
+            certificate.verify_directly_issued_by(certificate)
+            if pin_of(pem := ssl.DER_cert_to_PEM_cert(der).encode()) == pin:
+                return pem
+    return None
 
 
 def _is_in_date(certificate: dict[str, Any]) -> bool:

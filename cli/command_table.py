@@ -128,7 +128,7 @@ GROUPS: dict[str, dict[str, Verb]] = {
         "server": Verb("rmctl.cli.commands.server", "app", "run, inspect or stop a server"),
         "agent": Verb("rmctl.cli.commands.agent", "agent", "run a node's agent", own_flags=True),
         "open": Verb("rmctl.cli.commands.open", "open_pages", "open the web UI in a browser; may run until Ctrl-C"),
-        "login": Verb("rmctl.cli.commands.login", "login", "log in as a member, on the server's machine"),
+        "login": Verb("rmctl.cli.commands.login", "login", "log in to a server, and save a context for it"),
         "config": Verb("rmctl.cli.commands.config", "app", "manage users, contexts and the kubeconfig"),
         "init": Verb("rmctl.cli.commands.init", "init", "print a starter manifest"),
         "convert": Verb("rmctl.cli.commands.convert", "convert", "print the bundle for a compose project"),

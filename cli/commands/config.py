@@ -44,6 +44,7 @@ def token(context: typer.Context, name: Name, role: Role, ttl: Lifetime = "") ->
         emit_json(response)
     else:
         out(safe(str(response["token"])))
+    _show_login(session, response)
     return 0
 
 
@@ -80,6 +81,7 @@ def users(context: typer.Context) -> int:
         return 0
     if not response["items"]:
         print_info("no users; add one with `rmctl config token NAME --role ROLE`")
+        _show_login(session, response)
         return 0
     clock = ReferenceClock(session.now())
     rows = [
@@ -91,16 +93,24 @@ def users(context: typer.Context) -> int:
         column = ["PROJECTS", *(",".join(user.get("projects", ["<all>"])) for user in response["items"])]
         table = [(*row, cell) for row, cell in zip(table, column, strict=True)]
     out_lines(table_lines(table))
+    _show_login(session, response)
     return 0
 
 
 @app.command("revoke")
 def revoke(context: typer.Context, name: Name) -> int:
-    """Revoke a user's tokens and certificates."""
+    """Revoke a user's tokens, certificates and logins, and list the tokens that the user issued to others."""
     session: Session = context.obj
     session.output()
-    session.client.send("DELETE", f"{paths.USERS}/{name}")
+    details = session.client.send("DELETE", f"{paths.USERS}/{name}").get("details", {})
     out(f"{safe(name)} revoked")
+    if details.get("remaining"):
+        print_info(f"Issued by {safe(name)}, directly or through another token, and still valid:")
+    for user in details.get("remaining", ()):
+        end = f"expires {user['expiresAt']}" if "expiresAt" in user else "no expiry"
+        print_info(safe(f"  {session.command('config revoke', user['name'])}  # {user['role']} {user['shows']}, {end}"))
+    if unknown := details.get("unknownIssuer"):
+        print_info(safe(f"It is unknown who issued the older credentials of: {', '.join(unknown)}"))
     return 0
 
 
@@ -247,6 +257,13 @@ def remove(context: typer.Context, name: ContextName) -> int:
     write_contexts(document)
     out(f"context {safe(name)} removed" + ("; now using the local server" if current else ""))
     return 0
+
+
+def _show_login(session: Session, response: dict[str, Any]) -> None:
+    """Prefer this client's addresses, which are known to work from another machine."""
+    if login := response.get("login"):
+        remote = [str(address) for address in session.addresses if address.scheme == "https" and not address.is_local]
+        print_info(safe(f"To log in: rmctl login {','.join(remote) or login['address']} --pin {login['pin']}"))
 
 
 def _kubeconfig(listener: str, user: str, token: str, authority: str, project: str) -> str:

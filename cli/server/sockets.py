@@ -66,6 +66,15 @@ def local_host_names(listeners: list[Listener]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(name for name in names if name.isascii() and name))
 
 
+def public_address(listeners: list[Listener], public_names: tuple[str, ...]) -> str:
+    """Return the URL of the first TLS listener, under its most public name, or else an empty string."""
+    listener = next((each for each in listeners if each.tls), None)
+    if listener is None:
+        return ""
+    own_name = socket.gethostname() if listener.host in WILDCARD_ADDRESSES else listener.host
+    return f"https://{listener._replace(host=next(iter(public_names), own_name)).address}"
+
+
 def _own_addresses() -> list[str]:
     families = (socket.AF_INET, socket.AF_INET6)
     addresses = [

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -36,6 +37,8 @@ class Grant:
     """None if the credential is valid for all projects."""
     parent: str | None = None
     """The hash of the token or certificate that this credential derives from. Revoking the parent revokes it too."""
+    issued_by: tuple[str, ...] | None = None
+    """Who issued it, followed by whoever issued the credential that they used. None if that was not recorded."""
 
 
 _insert = prepared(insert(table))
@@ -54,6 +57,7 @@ def issue(
     ttl: float | None = None,
     projects: frozenset[str] | None = None,
     parent: str | None = None,
+    labels: Mapping[str, object] | None = None,
 ) -> bool:
     """Store a credential, and return True if it replaced a valid one.
 
@@ -71,7 +75,7 @@ def issue(
         "purpose": purpose,
         "node": name,
         "pool": None,
-        "labels": json.dumps({"role": role}),
+        "labels": json.dumps({"role": role, **(labels or {})}),
         "created_at": tx.now,
         "expires_at": None if ttl is None else credentials.expiry(tx, ttl, parent),
         "projects": None if projects is None else json.dumps(sorted(projects)),
@@ -85,6 +89,13 @@ def find(tx: Tx, raw: str, *purposes: Purpose) -> Grant | None:
     """Return the credential's grant, or None if the credential is invalid or has a different purpose."""
     row = credentials.find_valid(tx, hashed(raw))
     return None if row is None or row.purpose not in purposes else _grant_of(row)
+
+
+def trace_issuers(tx: Tx, name: str, credential: str | None) -> dict[str, object]:
+    """Return the labels for a credential that this user issues, given the hash of the user's own."""
+    row = None if credential is None else credentials.find_valid(tx, credential)
+    earlier = () if row is None else _grant_of(row).issued_by or ()
+    return {"issuedBy": list(dict.fromkeys((name, *earlier)))}
 
 
 def spend(tx: Tx, raw: str) -> Grant | None:
@@ -109,6 +120,8 @@ def revoke(tx: Tx, name: str) -> int:
 
 
 def _grant_of(row: Any) -> Grant:
-    role = NODE_ROLE if row.purpose == "node" else str(json.loads(row.labels).get("role", ""))
+    labels = {"role": NODE_ROLE} if row.purpose == "node" else json.loads(row.labels)
+    role = str(labels.get("role", ""))
+    issued_by = tuple(labels["issuedBy"]) if "issuedBy" in labels else None
     projects = None if row.projects is None else frozenset(json.loads(row.projects))
-    return Grant(row.node, role, row.purpose, row.created_at, row.expires_at, projects, row.parent)
+    return Grant(row.node, role, row.purpose, row.created_at, row.expires_at, projects, row.parent, issued_by)

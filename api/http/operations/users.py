@@ -20,6 +20,7 @@ from rmctl.api.http.middleware import certificate_key
 from rmctl.api.http.problems import Problem, bad_request, invalid
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.services import MEMBER, Members
+from rmctl.resources import commands
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import label_problem
@@ -61,23 +62,38 @@ class UserRoutes(RouteGroup):
             return await self._issue(request)
         items = [_grant_document(grant) for grant in await self._threads.read(api_tokens.list_all)]
         return messages.json_response(
-            {"kind": "UserTokenList", "apiVersion": "rmctl/v1", "metadata": {}, "items": items}
+            {"kind": "UserTokenList", "apiVersion": "rmctl/v1", "metadata": {}, "items": items, **self._login()}
         )
 
     async def revoke(self, request: Request) -> Response:
         name, caller = request.path_params["name"], messages.caller(request)
 
-        def write(tx: Tx) -> int:
+        def write(tx: Tx) -> tuple[int, list[Grant]]:
             revoked = api_tokens.revoke(tx, name)
             if revoked:
                 audit.record_server_action(
                     tx, f"revoked the tokens and certificates of {printable(name)}", by=caller.name
                 )
-            return revoked
+            return revoked, [grant for grant in api_tokens.list_all(tx) if grant.purpose in ("user", "certificate")]
 
-        if not await self._threads.write(write):
-            raise Problem(404, "NotFound", f'token "{printable(name)}" not found')
-        return messages.json_response({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success"})
+        revoked, others = await self._threads.write(write)
+        remaining = [grant for grant in others if name in (grant.issued_by or ())]
+        if not revoked:  # a login may have expired long before what was issued with it
+            steps = ", ".join(dict.fromkeys(commands.quoted("config revoke", grant.name) for grant in remaining))
+            hint = f"tokens that this user issued are still valid; revoke them with {steps}" if steps else ""
+            raise Problem(404, "NotFound", f'token "{printable(name)}" not found', hint=hint)
+        details = {
+            "remaining": list(map(_grant_document, remaining)),
+            "unknownIssuer": sorted({grant.name for grant in others if grant.issued_by is None}),
+        }
+        return messages.json_response(
+            {"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "details": details}
+        )
+
+    def _login(self) -> Document:
+        """Return the arguments of `rmctl login`, which are not secret."""
+        authority, address = self._services.authority, self._services.server.public_address
+        return {"login": {"address": address, "pin": authority.pin}} if authority and address else {}
 
     async def _issue(self, request: Request) -> Response:
         body, caller = await messages.unvalidated_document(request), messages.caller(request)
@@ -87,7 +103,8 @@ class UserRoutes(RouteGroup):
 
         def write(tx: Tx) -> tuple[Grant, bool]:
             name, role, projects = requested.name, requested.role, requested.projects
-            replaced = api_tokens.issue(tx, secret, kind, name, role, ttl=ttl, projects=projects)
+            labels = api_tokens.trace_issuers(tx, caller.name, caller.credential)
+            replaced = api_tokens.issue(tx, secret, kind, name, role, ttl=ttl, projects=projects, labels=labels)
             limit = "" if projects is None else f", limited to {', '.join(sorted(projects))}"
             audit.record_server_action(tx, f"issued a {NOUNS[kind]} with role {role} to {name}{limit}", by=caller.name)
             expires_at = None if ttl is None else tx.now + ttl
@@ -101,6 +118,7 @@ class UserRoutes(RouteGroup):
                 **secret_fields,
                 **_grant_document(grant),
                 "replaced": replaced,
+                **self._login(),
             },
             201,
         )
