@@ -311,6 +311,15 @@ def definitions(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
     return (DoctorFinding("warn", "definitions", message) for message in facts.get("misnamedDefinitions", ()))
 
 
+def issuers(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
+    for issuer in facts.get("issuers", ()):
+        if "problem" in issuer:
+            yield DoctorFinding("warn", "sign-in", f"{issuer['problem']}; new logins fail")
+        else:
+            audience = f"; CI jobs need the audience {issuer['audience']}" if "audience" in issuer else ""
+            yield DoctorFinding("ok", "sign-in", f"{issuer['url']} publishes its keys{audience}")
+
+
 def server_clock(facts: dict[str, Any], sent_at: float, received_at: float) -> DoctorFinding:
     """The server read its clock at some point between the request and the response."""
     at = parse_timestamp(facts.get("now"))

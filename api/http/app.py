@@ -63,6 +63,7 @@ from rmctl.api.http.resources.endpoints import ResourceRoutes
 from rmctl.api.http.resources.records import RecordRoutes
 from rmctl.api.http.routing import RouteIndex
 from rmctl.api.http.services import Services
+from rmctl.api.http.sign_in.exchange import ExchangeRoutes
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.controllers.runtime.outcomes import Stopped
 from rmctl.resources.kind import SourceChanged, Undefined
@@ -108,6 +109,7 @@ def build(services: Services) -> Starlette:
         *MemberRoutes(services, threads).routes(),
         *JoinTokenRoutes(services, threads).routes(),
         *UserRoutes(services, threads).routes(),
+        *ExchangeRoutes(services, threads, refused_requests).routes(),
         *access_reviews.routes(),
         *Pages(services, threads).routes(),
         *metrics.routes(),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -58,6 +59,21 @@ async def _read_body(request: Request) -> bytes:
         if size > MAX_BODY_BYTES:
             raise too_large
         parts.append(part)
+    return b"".join(parts)
+
+
+async def untrusted_body(request: Request, noun: str, max_bytes: int, timeout_seconds: float) -> bytes:
+    """Read a public route's body. Raises a 413 problem as soon as it is too large, or a 408 problem on timeout."""
+    parts, size = [], 0
+    try:
+        async with asyncio.timeout(timeout_seconds):
+            async for part in request.stream():
+                size += len(part)
+                if size > max_bytes:
+                    raise Problem(413, "RequestEntityTooLarge", f"the {noun} is larger than {max_bytes} bytes")
+                parts.append(part)
+    except TimeoutError:
+        raise Problem(408, "Timeout", f"timed out reading the {noun} after {timeout_seconds:g} s") from None
     return b"".join(parts)
 
 

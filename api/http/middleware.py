@@ -141,8 +141,10 @@ class AuthMiddleware:
             return Problem(401, "Unauthorized", message, hint="rmctl open")
         hints = ["members get one with `rmctl login`"] if self._services.members else []
         token = request_token(scope).decode("latin-1")
-        if token and (expired_at := await self._threads.read(partial(credentials.find_past_expiry, raw=token))):
-            message += f"; this one expired at {rfc3339(int(expired_at))}"
+        if token and (expired := await self._threads.read(partial(credentials.find_expired, raw=token))):
+            message += f"; this one expired at {rfc3339(int(expired.expires_at))}"
+            if expired.purpose == "sso":
+                return Problem(401, "Unauthorized", message, hint="log in again with `rmctl login CONTEXT`")
             hints.append("ask an admin for a new token, or issue one on the server's host")
         return Problem(401, "Unauthorized", message, hint="; ".join(hints))
 
@@ -191,7 +193,7 @@ class AuthMiddleware:
         if matched is not None:
             return matched
         if presented:
-            return await self._find_grant(presented.decode("latin-1"), "user", "login", "node")
+            return await self._find_grant(presented.decode("latin-1"), "user", "login", "sso", "node")
         certificate = scope["state"].get("certificate")
         return await self._find_grant(certificate_key(certificate), "certificate") if certificate else None
 
@@ -203,7 +205,9 @@ class AuthMiddleware:
 
         def read(tx: Tx) -> Caller | None:
             grant = api_tokens.find(tx, secret, *purposes)
-            return None if grant is None else Caller(grant.name, grant.role, grant.projects, hashed(secret))
+            if grant is None:
+                return None
+            return Caller(grant.name, grant.role, grant.projects, hashed(secret), cause=grant.run)
 
         return await self._threads.read(read)
 

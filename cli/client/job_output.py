@@ -43,6 +43,7 @@ def stream_output(
                 yield len(text) + int(count)  # the truncated line counts as missing too
             else:
                 yield 0
+    session.check_login()
 
 
 def _follow_chunks(
@@ -80,6 +81,7 @@ def _follow_chunks(
                     if cursor == END:
                         return
                     query["cursor"], unconfirmed = cursor.decode(), [following]
+            session.check_login()
             raise Unreachable(messages.LOST.format(address=session.address, why="the server is stopping"))
     if "cursor" in query:
         raise Unreachable(f"the server at {session.address} is too old to resume the output")

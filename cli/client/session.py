@@ -12,7 +12,7 @@ from rmctl.cli import messages
 from rmctl.cli.client import paths
 from rmctl.cli.client.kinds import JOB, KindName, resolve_kind
 from rmctl.cli.client.transport.address import NO_SERVER, ServerAddress, default_address, parse_addresses
-from rmctl.cli.client.transport.contexts import CREDENTIAL_ENV_VARS, Context, find_context
+from rmctl.cli.client.transport.contexts import CREDENTIAL_ENV_VARS, ID_TOKEN_ENV_VAR, Context, find_context
 from rmctl.cli.errors import ApiStatusError, CliError, Stalled, UsageError, WaitTimedOut
 from rmctl.cli.flags import Flags
 from rmctl.cli.output.server_text import for_reader
@@ -21,9 +21,10 @@ from rmctl.resources.names import label_problem
 
 if TYPE_CHECKING:
     from rmctl.cli.client.targets import Target
-    from rmctl.cli.client.transport.http import ApiClient
+    from rmctl.cli.client.transport.http import ApiClient, ClientCredentials
 
 DEFAULT_PROJECT = "default"
+UNAUTHORIZED = 401
 
 
 class Session:
@@ -35,6 +36,8 @@ class Session:
         """The words that have been resolved as kinds."""
         self.restart_wait_seconds = 0.0
         """See `ApiClient.restart_wait_seconds`. It must be set before the client is first used."""
+        self.renewal_hint = ""
+        """How to get a new token, if the one in use comes from a login that expires."""
 
     def __enter__(self) -> Self:
         return self
@@ -45,6 +48,8 @@ class Session:
             self.client.close()
         if isinstance(error, ApiStatusError | Stalled | WaitTimedOut):
             error.message, error.hint = self.scope_message(error.message), self.scope_commands(error.hint)
+        if isinstance(error, ApiStatusError) and error.code == UNAUTHORIZED and self.renewal_hint:
+            error.hint = self.renewal_hint
         if isinstance(error, CliError) and self._is_member:
             from rmctl.resources.permitted_commands import for_member, permitted_step
 
@@ -136,19 +141,47 @@ class Session:
 
     @cached_property
     def client(self) -> ApiClient:
-        from rmctl.cli.client.transport.http import ApiClient, ClientCredentials
+        return self._new_client(self._credentials)
 
-        context = self.context if self._may_use_context_credentials() else Context()
-        credentials = {key: os.environ.get(name) or getattr(context, key) for key, name in CREDENTIAL_ENV_VARS.items()}
-        name = self.context.name if self._is_context_in_use() else None
-        client = ApiClient(self.addresses, ClientCredentials(**credentials, context=name))
+    def _new_client(self, credentials: ClientCredentials) -> ApiClient:
+        from rmctl.cli.client.transport.http import ApiClient
+
+        client = ApiClient(self.addresses, credentials)
         client.restart_wait_seconds = self.restart_wait_seconds
         return client
+
+    @cached_property
+    def _credentials(self) -> ClientCredentials:
+        """The token comes from RMCTL_TOKEN, or else from exchanging RMCTL_ID_TOKEN, or else from the context."""
+        from rmctl.cli.client.transport.http import ClientCredentials
+
+        context = self.context if self._may_use_context_credentials() else Context()
+        values = {key: os.environ.get(name) or getattr(context, key) for key, name in CREDENTIAL_ENV_VARS.items()}
+        credentials = ClientCredentials(**values, context=self.context.name if self._is_context_in_use() else None)
+        if os.environ.get(CREDENTIAL_ENV_VARS["token"]) or self.address.scheme == "unix":
+            return credentials
+        if id_token := os.environ.get(ID_TOKEN_ENV_VAR, "").strip():
+            from rmctl.cli.client.token_exchange import exchange_id_token
+
+            token = exchange_id_token(self._new_client(credentials._replace(token=None)), id_token)
+            self.renewal_hint = "the job's login has ended; repeat the command, or raise `hours` in its ci rule"
+            return credentials._replace(token=token)
+        if context.issuer:
+            from rmctl.resources.commands import quoted
+
+            self.renewal_hint = f"your login has ended; log in again with {quoted('login', context.name)}"
+        return credentials
+
+    def check_login(self) -> None:
+        """Raise ApiStatusError if a login has ended. The server then closes streams without giving a reason."""
+        if self.renewal_hint:
+            self.client.get(paths.VERSION)
 
     def for_thread(self) -> Session:
         """Return a session with its own connection, which shares this one's warnings and knowledge of the server."""
         session = Session(self.flags)
         session.context, session.addresses = self.context, self.addresses
+        session._credentials, session.renewal_hint = self._credentials, self.renewal_hint
         session.client.printed_warnings = self.client.printed_warnings
         session.client.server = self.client.server
         return session

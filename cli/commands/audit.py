@@ -17,6 +17,7 @@ from rmctl.cli.diagnosis import (
     connections,
     database,
     definitions,
+    issuers,
     machine,
     server_clock,
     stopped_server,
@@ -126,7 +127,7 @@ def doctor(
         store_findings = stopped_server(session, data, unreachable)
     else:
         store_findings = [*database(facts), *agents(facts), *connections(facts), *volumes(facts), *stored_specs(facts)]
-        store_findings += [*definitions(facts), server_clock(facts, sent_at, session.now())]
+        store_findings += [*definitions(facts), *issuers(facts), server_clock(facts, sent_at, session.now())]
     sections: dict[str, list[DoctorFinding]] = {"database": store_findings, "machine": machine(session, facts, data)}
     if bundle is not None:
         from rmctl.cli.debug_bundle import write

@@ -104,6 +104,8 @@ def revoke(context: typer.Context, name: Name) -> int:
     session.output()
     details = session.client.send("DELETE", f"{paths.USERS}/{name}").get("details", {})
     out(f"{safe(name)} revoked")
+    if details.get("signsIn"):
+        print_info(f"{safe(name)} can log in again until the identity provider refuses, or no rule matches.")
     if details.get("remaining"):
         print_info(f"Issued by {safe(name)}, directly or through another token, and still valid:")
     for user in details.get("remaining", ()):
@@ -363,7 +365,7 @@ def _unknown_context(name: str) -> UsageError:
 def _public_fields(name: str, entry: dict[str, Any], current: object) -> dict[str, Any]:
     """Return a context's fields, omitting the token."""
     fields: dict[str, Any] = {
-        key: entry[key] for key in ("server", "project", "certificate", "authority") if key in entry
+        key: entry[key] for key in ("server", "project", "certificate", "authority", "issuer") if key in entry
     }
     return {"name": name, "current": name == current, **fields}
 

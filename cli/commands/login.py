@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import getpass
+import os
 import re
 import sys
 from contextlib import closing
@@ -13,15 +14,17 @@ from typing import Annotated
 import typer
 
 from rmctl.cli.client import paths
+from rmctl.cli.client.browser_login import authorize
 from rmctl.cli.client.pinned_contexts import Entry, find_saved, pin_context
-from rmctl.cli.client.session import Session
+from rmctl.cli.client.session import DEFAULT_PROJECT, Session
+from rmctl.cli.client.token_exchange import call_exchange
 from rmctl.cli.client.transport.address import parse_address, parse_addresses
 from rmctl.cli.client.transport.contexts import CREDENTIAL_ENV_VARS, Context, contexts_file, read_token
 from rmctl.cli.client.transport.http import ApiClient, ClientCredentials
 from rmctl.cli.commands.config import preferred_listener, reachable_address, read_contexts, write_contexts
+from rmctl.cli.commands.open import has_browser
 from rmctl.cli.errors import ApiStatusError, Unreachable, UsageError
 from rmctl.cli.output.terminal import out, print_info, safe
-from rmctl.resources.commands import quoted
 from rmctl.resources.owners import LOGIN_SOCKET
 
 CONTEXT = "login"
@@ -43,24 +46,38 @@ def login(
     It signs you in through a browser if the server has single sign-on, and otherwise reads a token. A context of the
     same fleet gets the new address, and keeps its token. --context NAME names a new context.
 
-    Without an argument, log in as a member, on the server's machine. This replaces the token of your previous login.
+    Without an argument, on the server's machine, log in as a member; this replaces the token of your previous login.
+    Elsewhere, sign in to the current context again.
     """
     session: Session = context.obj
     session.output()
     session.context = Context()  # --context may name one that does not exist yet
+    document = read_contexts()
+    contexts = document.get("contexts", {})
+    selected = session.flags.context or document.get("current-context", "")
+    if not target and "issuer" in contexts.get(selected, {}) and not os.access(socket, os.F_OK):
+        target = selected
     if not target:
         if pin or token_file:
             raise UsageError("--pin and --token-file require an address or a context")
         return _log_in_as_member(socket)
-    contexts = read_contexts().get("contexts", {})
     if pin:
-        name, entry = pin_context(read_contexts(), target, pin, session.flags.context)
+        name, entry = pin_context(document, target, pin, session.flags.context)
     else:
-        name = find_saved(read_contexts(), target, session.flags.context)
+        name = find_saved(document, target, session.flags.context)
         entry = contexts[name]
+
+    # An admin's token must not be lost to a login: it is what still works when the provider is down.
+    keeps_token = "issuer" not in entry or entry["server"] != contexts[name]["server"]
+    if token_file is None and keeps_token and _has_valid_credential(entry):
+        another = "`rmctl --context NAME login ADDRESS --pin DIGEST`"
+        print_info(f"Context {safe(name)} keeps its credential, which is still valid. To add another, run {another}.")
+    else:
+        entry = {key: value for key, value in entry.items() if key not in ("token", "certificate", "issuer")}
+        entry |= (None if token_file else _sign_in(entry)) or {"token": _read_token(token_file)}
+    user = _identify(entry)
     if session.flags.project:
-        entry = {**entry, "project": session.flags.project}
-    entry, user = _authenticate(name, entry, token_file)
+        entry["project"] = session.flags.project
     document = read_contexts()  # signing in may have taken minutes
     document.setdefault("contexts", {})[name] = entry
     write_contexts({**document, "current-context": name})
@@ -68,20 +85,31 @@ def login(
     return 0
 
 
-def _authenticate(name: str, entry: Entry, token_file: Path | None) -> tuple[Entry, str]:
-    """Return the entry with a credential that works, and its user."""
-    if token_file is None and entry.keys() & {"token", "certificate"}:
+def _has_valid_credential(entry: Entry) -> bool:
+    try:
+        return bool(entry.keys() & {"token", "certificate"} and _identify(entry))
+    except ApiStatusError as error:
+        if error.code != HTTPStatus.UNAUTHORIZED:
+            raise
+        return False
+
+
+def _sign_in(entry: Entry) -> Entry | None:
+    """Return the context's new fields, or None if the server has no single sign-on."""
+    with closing(_client(entry)) as client:
         try:
-            user = _identify(entry)
+            provider = call_exchange(client)
         except ApiStatusError as error:
-            if error.code != HTTPStatus.UNAUTHORIZED:
+            if error.code not in (HTTPStatus.NOT_FOUND, HTTPStatus.UNAUTHORIZED):  # the latter from an older server
                 raise
-        else:
-            another = quoted("--context NAME login ADDRESS --pin DIGEST")
-            print_info(f"The credential of context {safe(name)} is still valid. For a second one, use {another}.")
-            return entry, user
-    entry = {**entry, "token": _read_token(token_file)}
-    return entry, _identify(entry)
+            return None
+        is_remote = "SSH_CONNECTION" in os.environ and "BROWSER" not in os.environ
+        proof = authorize(provider["authorizationUrl"], starts_browser=has_browser() and not is_remote)
+        granted = call_exchange(client, proof)
+    fields = {"token": granted["token"], "issuer": provider["issuer"]}
+    if "projects" in granted and entry.get("project", DEFAULT_PROJECT) not in granted["projects"]:
+        fields["project"] = granted["projects"][0]
+    return fields
 
 
 def _identify(entry: Entry) -> str:

@@ -67,7 +67,7 @@ def open_pages(
     address = session.address
     query = urlencode({**({"project": session.project} if session.explicit_project else {}), "token": token})
     authority = session.client.credentials.authority
-    starts_browser = not print_only and _has_browser()
+    starts_browser = not print_only and has_browser()
     if address.scheme == "unix":
         proxy = _proxy(partial(UnixConnection, address.host), port)
     elif address.scheme == "https" and authority and starts_browser and sys.stdout.isatty():
@@ -94,7 +94,7 @@ def _page(session: Session, reference: str) -> str:
     return f"{PAGES}/{target.kind.name}/{quote(target.name)}"
 
 
-def _has_browser() -> bool:
+def has_browser() -> bool:
     return any(map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER"))) or sys.platform == "darwin"
 
 

@@ -17,7 +17,14 @@ from rmctl.cli.server.restic import Inaccessible, Repository, host_of
 from rmctl.cli.server.settings import Backup, user_directory
 from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.resources.backups import Keep
-from rmctl.resources.installation import DEFINITION_DIRECTORIES, DEFINITIONS, IN_BACKUP, SETTINGS_HEADER
+from rmctl.resources.installation import (
+    CLIENT_SECRET,
+    DEFINITION_DIRECTORIES,
+    DEFINITIONS,
+    IN_BACKUP,
+    SENT_FILES,
+    SETTINGS_HEADER,
+)
 from rmctl.resources.records import retention
 from rmctl.resources.records.copies import GOOD_TAG, describe_missing_config
 from rmctl.store import clock_jumps, events, pauses
@@ -180,13 +187,15 @@ class ServerBackups:
 
 
 def _stage_installation(config: Path | None, target: Path) -> None:
-    """Copy the settings and definitions that `rmctl setup` has sent. Other files may hold keys, and are left out."""
+    """Copy the settings, definitions and client secret that `rmctl setup` has sent. Other keys are left out."""
     shutil.rmtree(target, ignore_errors=True)  # a restore by hand leaves the old ones in the data directory
     if (user_directory() / DEFINITION_DIRECTORIES[0]).resolve().parent == Path(DEFINITIONS).resolve():
         shutil.copytree(Path(DEFINITIONS).resolve(), target)
     if config is not None and config.is_file() and config.read_bytes().startswith(SETTINGS_HEADER.encode()):
         target.mkdir(exist_ok=True)
         shutil.copyfile(config, target / "server.toml")
+        if (secret := Path(SENT_FILES, CLIENT_SECRET)).is_file() and bytes(secret) in config.read_bytes():
+            shutil.copy(secret, target)
 
 
 def forget_unless_configured(tx: Tx) -> None:

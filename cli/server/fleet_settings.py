@@ -21,12 +21,23 @@ FLEET_WIDE = (
     "cadence",
     "blobs",
     "members",
+    "sso",
+    "ci",
     "effects",
     "experimental",
     "nodeServices",
     "removeStoppedNodesAfter",
 )
-LOCAL_FIELDS = ("passwordFile", "oldPasswordFile", "keysFile", "credentials", "profile", "metadata", "config")
+LOCAL_FIELDS = (
+    "passwordFile",
+    "oldPasswordFile",
+    "keysFile",
+    "clientSecretFile",
+    "credentials",
+    "profile",
+    "metadata",
+    "config",
+)
 """Fields that say where a machine keeps its credentials, and so may differ."""
 
 

@@ -16,7 +16,9 @@ from typing import Annotated, Any, Literal, NamedTuple
 
 from pydantic import AfterValidator, Field
 
+from rmctl.api.http.sign_in.rules import CiRule, Sso
 from rmctl.api.listeners import InvalidListenAddress, listener
+from rmctl.cli.server import sign_in
 from rmctl.cli.server.store_url import store_problem
 from rmctl.controllers.definitions import shipped
 from rmctl.controllers.definitions.files.discovery import SearchPath
@@ -237,6 +239,8 @@ class ServerSettings(Frozen):
     """Additional names and addresses at which clients reach this server, such as a load balancer's."""
     members: Annotated[Text, AfterValidator(_check_group)] = ""
     """The Unix group whose accounts can log in, and run jobs as themselves."""
+    sso: Sso | None = None
+    ci: tuple[CiRule, ...] = ()
     login_socket: Annotated[Text, Field(min_length=1)] = LOGIN_SOCKET
     agents: tuple[Text, ...] = ()
     agent_address: Text = ""
@@ -298,6 +302,7 @@ def read(
     except Invalid as invalid:
         raise Invalid([*invalid.errors, *problems]) from None
     problems += _store_problems(settings)
+    problems += sign_in.list_problems(settings.sso, settings.ci, settings.http, settings.members)
     if settings.members and not settings.http:
         problems.append(FieldError("settings.members", "requires --http HOST:PORT, at which members reach the server"))
     if problems:

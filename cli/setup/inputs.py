@@ -37,6 +37,7 @@ FILE_SETTINGS = (
     ("backup", "passwordFile"),
     ("backup", "oldPasswordFile"),
     ("backup", "keysFile"),
+    ("sso", "clientSecretFile"),
 )
 PASSWORD_FILE = f"{SENT_FILES}/backup.passwordFile"
 KEYS_FILE = f"{SENT_FILES}/backup.keysFile"

@@ -16,9 +16,13 @@ from rmctl.store.db.tables import credentials as table
 from rmctl.store.db.transaction import Tx
 from rmctl.store.queue import hashed
 
-Purpose = Literal["user", "certificate", "login", "page", "acting-page", "session", "node"]
-"""A `page` link grants read-only access to the web UI. An `acting-page` link also allows actions."""
-LISTED_PURPOSES = ("user", "certificate", "login")
+Purpose = Literal["user", "certificate", "login", "sso", "page", "acting-page", "session", "node", "name"]
+"""A `page` link grants read-only access to the web UI. An `acting-page` link also allows actions.
+
+A `name` grants nothing: it reserves a user name for an account at an identity provider.
+"""
+SINGLE_PURPOSES = ("user", "certificate", "login")
+LISTED_PURPOSES = (*SINGLE_PURPOSES, "sso")
 BROWSER_PURPOSES = ("page", "acting-page", "session")
 USER_PURPOSES = (*LISTED_PURPOSES, *BROWSER_PURPOSES)
 NODE_ROLE = "agent"
@@ -39,11 +43,15 @@ class Grant:
     """The hash of the token or certificate that this credential derives from. Revoking the parent revokes it too."""
     issued_by: tuple[str, ...] | None = None
     """Who issued it, followed by whoever issued the credential that they used. None if that was not recorded."""
+    run: str = ""
+    """The CI run that has signed in."""
 
 
 _insert = prepared(insert(table))
 _select_user_credentials = (
-    select(table).where(table.c.purpose.in_(LISTED_PURPOSES)).order_by(table.c.node, table.c.purpose)
+    select(table)
+    .where(table.c.purpose.in_(LISTED_PURPOSES))
+    .order_by(table.c.node, table.c.purpose, table.c.created_at)
 )
 
 
@@ -61,12 +69,12 @@ def issue(
 ) -> bool:
     """Store a credential, and return True if it replaced a valid one.
 
-    A user has at most one token, one certificate and one login, so issuing any of them replaces the previous one.
+    A user has at most one token, one certificate and one member login, so each replaces the previous one.
     """
     replaced = 0
     has_expired = table.c.expires_at <= clock_jumps.expiry_cutoff(tx)
     tx.write(delete(table).where(table.c.purpose.in_(BROWSER_PURPOSES), has_expired))
-    if purpose in LISTED_PURPOSES:
+    if purpose in SINGLE_PURPOSES:
         previous = delete(table).where(table.c.node == name, table.c.purpose == purpose)
         tx.write(previous.where(table.c.expires_at <= tx.now))
         replaced = tx.write(previous).rowcount
@@ -124,4 +132,5 @@ def _grant_of(row: Any) -> Grant:
     role = str(labels.get("role", ""))
     issued_by = tuple(labels["issuedBy"]) if "issuedBy" in labels else None
     projects = None if row.projects is None else frozenset(json.loads(row.projects))
-    return Grant(row.node, role, row.purpose, row.created_at, row.expires_at, projects, row.parent, issued_by)
+    run = labels.get("run", "")
+    return Grant(row.node, role, row.purpose, row.created_at, row.expires_at, projects, row.parent, issued_by, run)

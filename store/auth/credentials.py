@@ -29,12 +29,17 @@ def has_lost_parent(tx: Tx, raw: str) -> bool:
     return row is not None and _is_live(tx, row) and row.parent is not None and find_valid(tx, row.parent) is None
 
 
-def find_past_expiry(tx: Tx, raw: str) -> float | None:
-    """Return when the credential expired, or None if it has not, or is unknown or spent."""
+def find_expired(tx: Tx, raw: str) -> Any:
+    """Return the credential's row, or None if it has not expired, or is unknown or spent."""
     row = tx.execute(_find, {"h": hashed(raw)}).first()
     if row is None or row.spent_at is not None or _is_live(tx, row):
         return None
-    return float(row.expires_at)
+    return row
+
+
+def find_past_expiry(tx: Tx, raw: str) -> float | None:
+    row = find_expired(tx, raw)
+    return None if row is None else float(row.expires_at)
 
 
 def _is_live(tx: Tx, row: Any) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import socket
 import sqlite3
@@ -16,6 +17,8 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from tests.support.git_site import git
 from tests.support.programs import PROGRAMS
@@ -26,6 +29,7 @@ OWNER = "owner"
 WRITERS = ("author", "reviewer", "bot", "merger")
 TEAMS = {"write": WRITERS, "read": ("reader",)}
 PASSWORD = "only-for-this-test"
+PLAIN_PEM = (Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 SETTINGS = """\
 WORK_PATH = {home}
 [server]
@@ -45,7 +49,8 @@ SQLITE_TIMEOUT = 60000
 INSTALL_LOCK = true
 PASSWORD_HASH_ALGO = pbkdf2$1$50
 [oauth2]
-ENABLED = false
+ENABLED = {signs_in}
+JWT_SIGNING_PRIVATE_KEY_FILE = {home}/signing.pem
 [actions]
 ENABLED = false
 [cron.update_checker]
@@ -81,6 +86,35 @@ class Gitea:
         assert response.is_success, response.text
         return response.json() if response.content else None
 
+    def add_user(self, name: str) -> int:
+        """Return the account's ID, which is its `sub`."""
+        account = {"username": name, "password": PASSWORD, "email": f"{name}.{next(self.numbers)}@example.com"}
+        return int(self.call(OWNER, "POST", "/admin/users", must_change_password=False, **account)["id"])
+
+    def register_client(self, redirect: str, *, confidential: bool = True) -> tuple[str, str]:
+        """Return an OAuth application's ID and secret."""
+        document = {
+            "name": f"app{next(self.numbers)}",
+            "redirect_uris": [redirect],
+            "confidential_client": confidential,
+        }
+        created = self.call(OWNER, "POST", "/user/applications/oauth2", **document)
+        return created["client_id"], created["client_secret"]
+
+    def consent(self, account: str, url: str) -> str:
+        """Log in and follow an authorization URL as a browser would. Return the address that Gitea redirects to."""
+
+        def fields_of(page: httpx.Response) -> dict[str, str]:
+            return dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', page.text))
+
+        with httpx.Client(base_url=self.url, timeout=120) as browser:
+            form = fields_of(browser.get("/user/login"))
+            browser.post("/user/login", data={**form, "user_name": account, "password": PASSWORD})
+            page = browser.get(url)
+            if not page.is_redirect:
+                page = browser.post("/login/oauth/grant", data={**fields_of(page), "granted": "true"})
+        return page.headers["location"]
+
     def is_up(self) -> bool:
         with suppress(httpx.TransportError):
             return self.http.get(f"{self.url}/api/v1/version").is_success
@@ -88,18 +122,22 @@ class Gitea:
 
 
 @contextmanager
-def a_gitea() -> Iterator[Gitea]:
+def a_gitea(*, signs_in: bool = False) -> Iterator[Gitea]:
+    """With `signs_in`, it is also an OpenID Connect provider."""
     with tempfile.TemporaryDirectory(prefix="gitea-") as home, httpx.Client(timeout=120) as http:
         with socket.create_server(("127.0.0.1", 0)) as probe:
             port = probe.getsockname()[1]
         settings = Path(home, "app.ini")
-        settings.write_text(SETTINGS.format(home=home, port=port))
+        settings.write_text(SETTINGS.format(home=home, port=port, signs_in=signs_in))
+        key = Path(home, "signing.pem")  # Gitea would take seconds to generate a larger one
+        key.write_bytes(rsa.generate_private_key(65537, 2048).private_bytes(*PLAIN_PEM))
         # Every push starts Gitea three times, as Git hooks. Collecting less garbage makes that cheaper.
         options: dict[str, Any] = {"cwd": home, "env": {"PATH": "/usr/bin:/bin", "HOME": home, "GOGC": "400"}}
         if os.getuid() == 0:  # Gitea refuses to run as root
             options |= {"user": "nobody", "group": "nogroup", "extra_groups": []}
             shutil.chown(home, "nobody")
             shutil.chown(settings, "nobody")
+            shutil.chown(key, "nobody")
         program = [shutil.which("gitea") or Path("/usr", PROGRAMS["gitea"].elsewhere), "--config", settings]
         with subprocess.Popen([*program, "web"], **options) as process:
             try:

@@ -163,9 +163,9 @@ class DeniedRequestLog:
         event = Event(AUDIT, f"refused: {message}", "Warning", payload)
         await self._threads.write(lambda tx: events.add(tx, SERVER, SERVER_UID, event))
 
-    def record_unauthenticated(self, method: str, path: str) -> None:
+    def record_unauthenticated(self, method: str, path: str, reason: str = "no valid token") -> None:
         """Count a request that has no valid token. The event is written at the next flush."""
-        log.warning("refused", by="unknown", method=method, path=printable(path), reason="no valid token")
+        log.warning("refused", by="unknown", method=method, path=printable(path), reason=reason)
         self._unauthenticated_count += 1
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(FLUSH_SECONDS, self._flush)

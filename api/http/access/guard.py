@@ -38,6 +38,8 @@ def guarded(route: Route, refused_requests: DeniedRequestLog) -> Route:
         if route.path in roles.PUBLIC_PATHS:
             await _check_dry_run(request, permission, in_body=False)  # a webhook's body is sender-defined
             return await endpoint(request)
+        if request.state.caller is None:  # with another method, a public path can match a generic route
+            raise Problem(401, "Unauthorized", "a valid token is required")
         caller = messages.caller(request)
         try:
             authorize(caller, permission, request.path_params, request.query_params)

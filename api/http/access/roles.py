@@ -26,7 +26,8 @@ A `member` is an operator whose token is limited to a personal project, which `p
 A `deployer` is a viewer who can also call the routes with `deploys`, within the limits in `deployers.py`.
 """
 DEPLOYED_KINDS = ("bundle", "template")
-PUBLIC_PATHS = ("/healthz", "/livez", "/readyz", "/ui/static/{name}", "/webhooks/{project}/{name}")
+EXCHANGE = f"{ROOT}/tokens/exchange"
+PUBLIC_PATHS = ("/healthz", "/livez", "/readyz", "/ui/static/{name}", "/webhooks/{project}/{name}", EXCHANGE)
 """Paths that need no authentication. Static files are public because the login error page needs its stylesheet."""
 
 

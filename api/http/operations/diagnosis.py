@@ -70,6 +70,8 @@ class DiagnosisRoutes(RouteGroup):
             database["serverClockSkews"] = await self._threads.read(list_clock_skews)
         if outdated := await self._list_servers_with_old_authority():
             database["serversWithOldAuthority"] = outdated
+        if self._services.providers:
+            database["issuers"] = await self._services.providers.diagnose()
         if server.loopback_only:
             database["loopbackOnly"] = dict(server.loopback_only)
         if server.overridden_settings:

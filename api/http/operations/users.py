@@ -35,7 +35,7 @@ FIELDS = ("name", "role", "ttlSeconds", "certificate", "projects", "kind", "apiV
 MAX_PROJECTS = 64
 MAX_TTL_SECONDS = 10 * 366 * 86400.0
 CERTIFICATE_SECONDS = 365 * 86400.0
-NOUNS = {"user": "token", "certificate": "certificate", "login": "login"}
+NOUNS = {"user": "token", "certificate": "certificate", "login": "login", "sso": "sso"}
 
 
 class TokenRequest(NamedTuple):
@@ -60,7 +60,9 @@ class UserRoutes(RouteGroup):
     async def collection(self, request: Request) -> Response:
         if request.method == "POST":
             return await self._issue(request)
-        items = [_grant_document(grant) for grant in await self._threads.read(api_tokens.list_all)]
+        grants = await self._threads.read(api_tokens.list_all)
+        latest = {(grant.name, grant.purpose, grant.role, grant.projects): grant for grant in grants}  # of many logins
+        items = list(map(_grant_document, latest.values()))
         return messages.json_response(
             {"kind": "UserTokenList", "apiVersion": "rmctl/v1", "metadata": {}, "items": items, **self._login()}
         )
@@ -68,21 +70,24 @@ class UserRoutes(RouteGroup):
     async def revoke(self, request: Request) -> Response:
         name, caller = request.path_params["name"], messages.caller(request)
 
-        def write(tx: Tx) -> tuple[int, list[Grant]]:
+        def write(tx: Tx) -> tuple[int, bool, list[Grant]]:
+            before = api_tokens.list_with_expired(tx)
             revoked = api_tokens.revoke(tx, name)
             if revoked:
                 audit.record_server_action(
                     tx, f"revoked the tokens and certificates of {printable(name)}", by=caller.name
                 )
-            return revoked, [grant for grant in api_tokens.list_all(tx) if grant.purpose in ("user", "certificate")]
+            others = [grant for grant in api_tokens.list_all(tx) if grant.purpose in ("user", "certificate")]
+            return revoked, any(grant.name == name and grant.purpose == "sso" for grant in before), others
 
-        revoked, others = await self._threads.write(write)
+        revoked, has_signed_in, others = await self._threads.write(write)
         remaining = [grant for grant in others if name in (grant.issued_by or ())]
         if not revoked:  # a login may have expired long before what was issued with it
             steps = ", ".join(dict.fromkeys(commands.quoted("config revoke", grant.name) for grant in remaining))
             hint = f"tokens that this user issued are still valid; revoke them with {steps}" if steps else ""
             raise Problem(404, "NotFound", f'token "{printable(name)}" not found', hint=hint)
         details = {
+            "signsIn": has_signed_in,
             "remaining": list(map(_grant_document, remaining)),
             "unknownIssuer": sorted({grant.name for grant in others if grant.issued_by is None}),
         }

@@ -77,7 +77,7 @@ class WebhookRoutes(RouteGroup):
         return [Route("/webhooks/{project}/{name}", self.receive, methods=["POST"])]
 
     async def receive(self, request: Request) -> Response:
-        body = await _read_body(request)
+        body = await messages.untrusted_body(request, "delivery", MAX_BODY_BYTES, BODY_TIMEOUT_SECONDS)
         ref = Ref("webhook", request.path_params["name"], request.path_params["project"])
         webhook = await self._threads.read(lambda tx: resources.find(tx, ref))
         if not isinstance(webhook, Webhook) or webhook.deleting:
@@ -209,21 +209,6 @@ def _signing_key(secret: str) -> bytes:
         except (binascii.Error, ValueError):
             pass
     return secret.encode()
-
-
-async def _read_body(request: Request) -> bytes:
-    """Read the body. Raises a 413 problem as soon as it exceeds the size limit, or a 408 problem on timeout."""
-    parts, size = [], 0
-    try:
-        async with asyncio.timeout(BODY_TIMEOUT_SECONDS):
-            async for part in request.stream():
-                size += len(part)
-                if size > MAX_BODY_BYTES:
-                    raise Problem(413, "RequestEntityTooLarge", f"the delivery is larger than {MAX_BODY_BYTES} bytes")
-                parts.append(part)
-    except TimeoutError:
-        raise Problem(408, "Timeout", f"timed out reading the delivery after {BODY_TIMEOUT_SECONDS:g} s") from None
-    return b"".join(parts)
 
 
 @dataclass

@@ -14,6 +14,7 @@ from rmctl.cli.output.terminal import warn
 
 CONFIG_FILE = "rmctl/config.toml"
 CREDENTIAL_ENV_VARS = {"token": "RMCTL_TOKEN", "authority": "RMCTL_AUTHORITY", "certificate": "RMCTL_CERTIFICATE"}
+ID_TOKEN_ENV_VAR = "RMCTL_ID_TOKEN"  # noqa: S105
 
 
 class Context(NamedTuple):
@@ -29,6 +30,8 @@ class Context(NamedTuple):
     authority: str | None = None
     certificate: str | None = None
     name: str = ""
+    issuer: str | None = None
+    """The identity provider, if the token comes from single sign-on."""
 
 
 def contexts_file() -> Path:

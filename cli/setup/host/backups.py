@@ -7,12 +7,12 @@ import json
 import os
 import shutil
 import tempfile
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from rmctl.cli.setup.host.configuration import read_definitions
 from rmctl.cli.setup.host.system import read, run
-from rmctl.resources.installation import IN_BACKUP, SERVER_DATA
+from rmctl.resources.installation import CLIENT_SECRET, IN_BACKUP, SERVER_DATA
 from rmctl.store.capacity.offline_facts import Database, Roles, read_database, read_roles
 
 UNPACKED = Path(SERVER_DATA, "unpacked")
@@ -28,6 +28,7 @@ class Unpacked:
     roles: Roles
     authority: str = ""
     settings: str = ""
+    client_secret: str = field(default="", repr=False)
     definitions: dict[str, str]
 
 
@@ -63,6 +64,7 @@ def _unpack(release: str, source: list[str], keys: dict[str, str]) -> Unpacked:
         roles=read_roles(str(UNPACKED)),
         authority=read(UNPACKED / "tls/ca.pem").strip(),
         settings=read(UNPACKED / IN_BACKUP / "server.toml"),
+        client_secret=read(UNPACKED / IN_BACKUP / CLIENT_SECRET),
         definitions=read_definitions(UNPACKED / IN_BACKUP),
     )
 

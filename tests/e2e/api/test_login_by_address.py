@@ -108,14 +108,14 @@ def test_revoking_an_admin_lists_the_tokens_that_outlive_her(laptop: Fleet) -> N
         laptop.environment["RMCTL_TOKEN"] = issue(laptop, "bot", "admin").strip()
         issue(laptop, "bot", "admin")  # renewing itself does not hide where it came from
 
-        assert fleet.rmctl("config", "revoke", "ana") == (
-            0,
-            "ana revoked\n",
-            "Issued by ana, directly or through another token, and still valid:\n"
-            "  rmctl config revoke bot  # admin token, no expiry\n"
-            "  rmctl config revoke kubectl  # admin token, no expiry\n"
-            "It is unknown who issued the older credentials of: old\n",
-        )
+        revoked = fleet.rmctl("config", "revoke", "ana")
+        assert (revoked.code, revoked.out) == (0, "ana revoked\n")
+        assert revoked.err.splitlines() == [
+            "Issued by ana, directly or through another token, and still valid:",
+            "  rmctl config revoke bot  # admin token, no expiry",
+            "  rmctl config revoke kubectl  # admin token, no expiry",
+            "It is unknown who issued the older credentials of: old",
+        ]
         again = fleet.rmctl("config", "revoke", "ana")
         assert again.code == 3
         assert "`rmctl config revoke kubectl`" in again.err

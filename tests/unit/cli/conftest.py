@@ -17,7 +17,14 @@ from tests.support.fake_api import FakeApi, serving
 @pytest.fixture(autouse=True)
 def _alone(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Keep the developer's own configuration and state out of the tests."""
-    for name in ("RMCTL_SERVER", "RM_DATA", "RM_AGENTS", "RM_JOIN_TOKEN", *CREDENTIAL_ENV_VARS.values()):
+    for name in (
+        "RMCTL_SERVER",
+        "RM_DATA",
+        "RM_AGENTS",
+        "RM_JOIN_TOKEN",
+        "RMCTL_ID_TOKEN",
+        *CREDENTIAL_ENV_VARS.values(),
+    ):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("RMCTL_CONFIG", str(tmp_path / "no-contexts.toml"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))

@@ -119,7 +119,7 @@ ROUTES = {
         GET:/livez GET,PATCH,PUT:/namespaces/{project}/{plural}/{name}/scale GET:/openapi/v2 GET:/openapi/v3
         GET:/openapi/v3/api/v1 GET:/openapi/v3/apis/rmctl/v1 GET:/readyz GET:/server GET:/server/authority
         GET:/server/hold POST:/tokens/pages GET:/ui/static/{name} GET:/version POST:/webhooks/{project}/{name}
-        GET,PATCH,PUT:/{plural}/{name}/scale
+        GET,PATCH,PUT:/{plural}/{name}/scale GET,POST:/tokens/exchange
     """,
     "ana viewer deployer operator admin": """
         GET:/api/v1/events GET:/api/v1/namespaces/{project}/events GET:/definitions/{kind}/schema GET:/effects

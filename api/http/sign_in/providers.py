@@ -1,0 +1,135 @@
+"""Turns an authorization code or a CI job's ID token into a login, by the first rule that matches."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import Callable, Iterable, Sequence
+from urllib.parse import urlencode
+
+from rmctl.api.http.problems import Problem
+from rmctl.api.http.sign_in.issuer import Issuer, IssuerDown, Rejected, read_unverified
+from rmctl.api.http.sign_in.rules import PERSON_CLAIMS, CiRule, Claims, Sso, matches
+from rmctl.api.sign_in_protocol import REDIRECT_URI, audience_of, challenge_of
+from rmctl.resources.canonical_json import Document
+from rmctl.resources.quoting import printable
+from rmctl.store.auth.logins import Login, RuleDigests
+
+NAME = "[a-z0-9][a-z0-9._@+-]{0,63}"
+"""A slash would make the name look like a resource's, and other scripts can imitate someone else's."""
+
+
+class Providers:
+    """The configured issuers and their rules. Nothing is fetched until it is needed."""
+
+    def __init__(
+        self, sso: Sso | None, ci: Sequence[CiRule], pin: str, now: Callable[[], float], redirect: str = REDIRECT_URI
+    ) -> None:
+        self._sso = sso
+        self._ci = ci
+        self._audience = audience_of(pin)
+        self._redirect = redirect
+        self._issuers = {table.issuer: Issuer(table.issuer, now) for table in (sso, *ci) if table is not None}
+        self.digests: RuleDigests = {}
+        if sso:
+            self.digests["sso"] = [sso.digest_of(rule) for rule in sso.rules]
+        if ci:
+            self.digests["ci"] = [rule.digest for rule in ci]
+
+    async def describe_login(self) -> Document:
+        """The client adds `state`, `nonce` and `code_challenge` to the URL."""
+        assert self._sso is not None
+        issuer = self._issuers[self._sso.issuer]
+        discovery = await issuer.discover()
+        scope = (
+            "openid profile email groups" if discovery.lists("scopes_supported", "groups") else "openid profile email"
+        )
+        query = {"client_id": self._sso.client_id, "redirect_uri": self._redirect, "response_type": "code"}
+        query |= {"scope": scope, "code_challenge_method": "S256"}
+        url = issuer.endpoint(discovery.metadata, "authorization_endpoint")
+        return {"issuer": issuer.url, "authorizationUrl": f"{url}{'&' if '?' in url else '?'}{urlencode(query)}"}
+
+    async def admit_person(self, code: str, verifier: str) -> Login:
+        sso = self._sso
+        assert sso is not None
+        issuer = self._issuers[sso.issuer]
+        form = {"grant_type": "authorization_code", "code": code, "code_verifier": verifier}
+        secret = await _read_secret(sso)
+        token = await issuer.redeem({**form, "redirect_uri": self._redirect}, sso.client_id, secret)
+        claims = await issuer.verify(token, sso.client_id)
+        # The nonce binds the code to this verifier even at a provider that ignores PKCE.
+        if claims.get("nonce") != challenge_of(verifier) or claims.get("azp", sso.client_id) != sso.client_id:
+            raise Rejected("the ID token belongs to another login")
+        rule = next((rule for rule in sso.rules if matches(rule.match, claims)), None)
+        if rule is None:
+            raise _no_rule("sso.rules", claims, (*PERSON_CLAIMS, "email"))
+        return Login(
+            name=rule.user or _suggest_name(claims),
+            is_name_fixed=rule.user is not None,
+            role=rule.role,
+            projects=rule.granted_projects,
+            ttl_seconds=sso.hours * 3600,
+            rule=sso.digest_of(rule),
+            issuer=issuer.url,
+            subject=claims["sub"],
+        )
+
+    async def admit_job(self, token: str) -> Login:
+        named = read_unverified(token)[1].get("iss")
+        rules = [rule for rule in self._ci if rule.issuer == named]
+        if not rules:
+            raise Rejected("the ID token's issuer is not in the server's ci settings")
+        claims = await self._issuers[rules[0].issuer].verify(token, self._audience)
+        rule = next((rule for rule in rules if matches(rule.conditions, claims)), None)
+        if rule is None:
+            raise _no_rule("ci", claims, ("sub", *(name for rule in rules for name in rule.conditions)))
+        service = rule.service
+        return Login(
+            name=rule.user,
+            is_name_fixed=True,
+            role=rule.role,
+            projects=frozenset(rule.projects),
+            ttl_seconds=rule.hours * 3600,
+            rule=rule.digest,
+            issuer=rule.issuer,
+            subject=claims["sub"],
+            run=printable(f"run {claims.get(service.run, '?')} of {claims.get(service.repository, '?')}", 200),
+        )
+
+    async def diagnose(self) -> list[Document]:
+        """Call every issuer, and return each one's problem, or else its number of keys."""
+
+        async def check(issuer: Issuer) -> Document:
+            try:
+                discovery = await issuer.discover(max_age_seconds=0)
+                if self._sso and self._sso.issuer == issuer.url:
+                    issuer.endpoint(discovery.metadata, "authorization_endpoint")
+                    issuer.endpoint(discovery.metadata, "token_endpoint")
+                    await _read_secret(self._sso)
+            except IssuerDown as error:
+                return {"url": issuer.url, "problem": error.message}
+            is_ci = any(rule.issuer == issuer.url for rule in self._ci)
+            return {"url": issuer.url, "keys": len(discovery.keys), **({"audience": self._audience} if is_ci else {})}
+
+        return list(await asyncio.gather(*map(check, self._issuers.values())))
+
+
+async def _read_secret(sso: Sso) -> str | None:
+    secret = await asyncio.to_thread(sso.read_secret)
+    if sso.client_secret_file and not secret:
+        raise IssuerDown(sso.issuer, "sso.clientSecretFile is empty or cannot be read")
+    return secret
+
+
+def _suggest_name(claims: Claims) -> str:
+    for claim in ("preferred_username", "email"):
+        if isinstance(name := claims.get(claim), str) and name.isascii() and re.fullmatch(NAME, name.lower()):
+            return name.lower()
+    return re.sub("[^a-z0-9]", "-", claims["sub"].lower())[:64]
+
+
+def _no_rule(setting: str, claims: Claims, names: Iterable[str]) -> Problem:
+    shown = json.dumps({name: claims[name] for name in names if name in claims})
+    hint = f"ask an admin to check {setting} in the server's settings"
+    return Problem(403, "Forbidden", f"no rule matches the claims {shown}", hint=hint)

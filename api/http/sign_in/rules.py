@@ -1,0 +1,174 @@
+"""The `[sso]` and `[[ci]]` settings: which claims grant which role, and which rules are too wide to accept."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated, Any, NamedTuple, Self
+
+from pydantic import AfterValidator, BeforeValidator, Field, model_validator
+
+from rmctl.api.http.access.roles import ROLES
+from rmctl.api.http.services import MEMBER
+from rmctl.api.sign_in_protocol import is_secure
+from rmctl.resources.canonical_json import fingerprint
+from rmctl.resources.model import Frozen, Number, Text
+from rmctl.resources.names import label_problem
+from rmctl.resources.owners import personal_project
+
+Claims = Mapping[str, Any]
+PERSON_CLAIMS = ("sub", "oid", "groups", "groups_direct", "roles", "hd")
+"""What a provider assigns. At many providers, users choose their own name and email address."""
+
+
+class CiService(NamedTuple):
+    """The names of a CI service's claims."""
+
+    ids: tuple[str, str]
+    """A repository's name can be taken over, and its ID survives a transfer to another owner."""
+    refs: tuple[str, str]
+    trigger: str
+    trusted_triggers: tuple[str, ...]
+    """Others, such as `pull_request_target`, can run a stranger's code in the name of the main branch."""
+    repository: str
+    run: str
+
+
+GITHUB = CiService(
+    ids=("repository_id", "repository_owner_id"),
+    refs=("ref", "environment"),
+    trigger="event_name",
+    trusted_triggers=("push", "release", "schedule", "workflow_dispatch"),
+    repository="repository",
+    run="run_id",
+)
+GITLAB = CiService(
+    ids=("project_id", "namespace_id"),
+    refs=("ref_path", "ref_protected"),
+    trigger="pipeline_source",
+    trusted_triggers=("push", "schedule", "web"),
+    repository="project_path",
+    run="pipeline_id",
+)
+
+
+def _check_issuer(url: str) -> str:
+    if not is_secure(url, allow_loopback=True) or {"?", "#"} & set(url):
+        raise ValueError("expected an https:// URL without a user or a query; http:// is only allowed on loopback")
+    return url
+
+
+def _check_label(name: str) -> str:
+    if problem := label_problem(name):
+        raise ValueError(f'"{name}": {problem}')
+    return name
+
+
+def _read_choices(value: object) -> tuple[str, ...]:
+    choices = value if isinstance(value, list | tuple) else [value]
+    if not choices or not all(isinstance(choice, str) and choice for choice in choices):
+        raise ValueError("expected a string or a list of strings, none of them empty; put an ID in quotes")
+    return tuple(sorted(set(choices)))
+
+
+IssuerUrl = Annotated[Text, AfterValidator(_check_issuer)]
+Label = Annotated[Text, AfterValidator(_check_label)]
+Projects = Annotated[tuple[Label, ...], Field(min_length=1, max_length=64)]
+Hours = Annotated[Number, Field(gt=0, le=720)]
+Match = dict[Text, Annotated[tuple[str, ...], BeforeValidator(_read_choices)]]
+"""The accepted values of each claim."""
+
+
+class PersonRule(Frozen):
+    match: Match
+    role: Text
+    projects: Projects | None = None
+    user: Annotated[Text, Field(pattern=r"^[\w.@$-]{1,64}$")] | None = None
+    """A plain name, in place of `sso:NAME`."""
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        allowed = {*PERSON_CLAIMS, "email"} if "hd" in self.match else set(PERSON_CLAIMS)
+        if not self.match or self.match.keys() - allowed:
+            raise ValueError(f"match must name some of {', '.join(PERSON_CLAIMS)}, and may add email only beside hd")
+        _check_role(self.role, (*ROLES, MEMBER))
+        if self.user is not None and not self.match.keys() & {"sub", "oid"}:
+            raise ValueError("user requires a match on sub or oid, which identify one person")
+        if self.role == MEMBER and (self.user is None or self.projects is not None):
+            raise ValueError("the role member requires user, and is limited to a personal project, so omit projects")
+        return self
+
+    @property
+    def granted_projects(self) -> frozenset[str] | None:
+        if self.role == MEMBER:
+            return frozenset({personal_project(str(self.user))})
+        return None if self.projects is None else frozenset(self.projects)
+
+
+class Sso(Frozen):
+    """The provider at which people sign in. The first rule that matches applies."""
+
+    issuer: IssuerUrl
+    client_id: Annotated[Text, Field(min_length=1)]
+    client_secret_file: Annotated[Text, Field(min_length=1)] | None = None
+    hours: Hours = 12.0
+    rules: Annotated[tuple[PersonRule, ...], Field(min_length=1)]
+
+    def read_secret(self) -> str | None:
+        """Return None if there is no usable file. It is read for each login, so a new secret needs no restart."""
+        with suppress(OSError, ValueError):
+            if self.client_secret_file:
+                return Path(self.client_secret_file).read_text(encoding="utf-8-sig").strip() or None
+        return None
+
+    def digest_of(self, rule: PersonRule) -> str:
+        return fingerprint([self.issuer, self.client_id, self.hours, rule.model_dump(exclude_none=True)])
+
+
+class CiRule(Frozen):
+    """The jobs of one repository that may exchange their ID token."""
+
+    issuer: IssuerUrl
+    match: Match
+    user: Label
+    role: Text
+    projects: Projects
+    hours: Hours = 1.0
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if not self.match.keys() >= set(self.service.ids):
+            raise ValueError(f"match must name {' and '.join(GITHUB.ids)}, or {' and '.join(GITLAB.ids)}")
+        _check_role(self.role, tuple(role for role in ROLES if role != "admin"))
+        if self.match.get("ref_protected", ("true",)) != ("true",):
+            raise ValueError('match.ref_protected can only be "true"')
+        if self.role != "viewer" and not self.match.keys() & self.service.refs:
+            raise ValueError(f"the role {self.role} requires a match on {' or '.join(self.service.refs)}")
+        return self
+
+    @property
+    def service(self) -> CiService:
+        return GITHUB if self.match.keys() & GITHUB.ids else GITLAB
+
+    @property
+    def conditions(self) -> Mapping[str, tuple[str, ...]]:
+        return {self.service.trigger: self.service.trusted_triggers, **self.match}
+
+    @property
+    def digest(self) -> str:
+        return fingerprint(self.model_dump())
+
+
+def _check_role(role: str, allowed: tuple[str, ...]) -> None:
+    if role not in allowed:
+        raise ValueError(f'role "{role}" is not one of {", ".join(allowed)}')
+
+
+def matches(conditions: Mapping[str, tuple[str, ...]], claims: Claims) -> bool:
+    """Compare whole strings. A claim may be a string or a list, and no other type matches."""
+
+    def has_any(claim: object, accepted: tuple[str, ...]) -> bool:
+        return any(value in accepted for value in (claim if isinstance(claim, list) else [claim]))
+
+    return all(has_any(claims.get(name), accepted) for name, accepted in conditions.items())

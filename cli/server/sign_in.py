@@ -1,0 +1,24 @@
+"""Checks `[sso]` and `[[ci]]` against the server's other settings and its files."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+
+from rmctl.api.http.services import MEMBER
+from rmctl.api.http.sign_in.rules import CiRule, Sso
+from rmctl.api.listeners import InvalidListenAddress, listener
+from rmctl.resources.validation import FieldError
+
+
+def list_problems(sso: Sso | None, ci: Sequence[CiRule], http: Sequence[str], members: str) -> Iterator[FieldError]:
+    with suppress(InvalidListenAddress):  # reported when the server starts to listen
+        if ci and not any(listener(address).tls for address in http):
+            yield FieldError("settings.ci", "requires --http https://HOST:PORT, because the CA determines the audience")
+    if sso is None:
+        return
+    if sso.client_secret_file and not sso.read_secret():
+        yield FieldError("settings.sso.clientSecretFile", f'"{sso.client_secret_file}" is empty or cannot be read')
+    for index, rule in enumerate(sso.rules):
+        if rule.role == MEMBER and not members:
+            yield FieldError(f"settings.sso.rules[{index}]", "the role member requires --members GROUP")

@@ -1,0 +1,276 @@
+"""The exchange with bad input, floods and a provider that misbehaves. The test moves the clock."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from urllib.parse import parse_qsl, urlencode, urlsplit
+
+import httpx
+import jwt
+import pytest
+from sqlalchemy import text
+
+from rmctl.api.http.services import Members
+from rmctl.api.http.sign_in import exchange, issuer
+from rmctl.api.http.sign_in.providers import Providers
+from rmctl.api.http.sign_in.rules import CiRule, Sso
+from rmctl.api.sign_in_protocol import challenge_of
+from rmctl.store.auth import logins
+from rmctl.store.auth.secrets import SecretFiles
+from tests.support.http_serving import API, serving
+from tests.support.stub_issuer import CLIENT_ID, CLIENT_SECRET, DISCOVERY, GITHUB_JOB, a_stub_issuer
+from tests.support.waiting import until
+
+EXCHANGE = f"{API}/tokens/exchange"
+VERIFIER = "v" * 43
+JOB = {**GITHUB_JOB, "aud": "rmctl:abc"}
+ANA = {"sub": "1", "preferred_username": "ana", "groups": ["ops"]}
+RULES = [
+    {"match": {"sub": "member"}, "role": "member", "user": "mia"},
+    {"match": {"groups": "ops"}, "role": "operator"},
+]
+
+
+class Site:
+    def __init__(self, stack: ExitStack, directory) -> None:
+        self.now = time.time()
+        self.people, self.ci = (stack.enter_context(a_stub_issuer(lambda: self.now)) for _ in range(2))
+        self.secret = directory / "secret"
+        self.secret.write_text(f"{CLIENT_SECRET}\n")
+        sso = Sso(issuer=self.people.url, client_id=CLIENT_ID, client_secret_file=str(self.secret), rules=RULES)
+        match = {name: JOB[name] for name in ("repository_id", "repository_owner_id", "ref")}
+        rule = CiRule(issuer=self.ci.url, match=match, user="shop-ci", role="operator", projects=["shop"])
+        self.group = {"mia"}
+        self.served = stack.enter_context(
+            serving(
+                now=lambda: self.now,
+                providers=Providers(sso, [rule], "sha256:abc", lambda: self.now),
+                secrets=SecretFiles(directory / "secrets", lambda: "k"),
+                members=Members("lab", self.group.__contains__),
+            )
+        )
+        self._stack = stack
+        self.client = self.client_at(1)
+
+    def client_at(self, host: int) -> httpx.Client:
+        transport = httpx.HTTPTransport(local_address=f"127.0.0.{host}", verify=False)
+        client = httpx.Client(base_url=f"http://127.0.0.1:{self.served.port}", transport=transport, timeout=60)
+        return self._stack.enter_context(client)
+
+    def job(self, token: str | None = None, **claims) -> httpx.Response:
+        return self.client.post(EXCHANGE, json={"idToken": token or self.ci.mint({**JOB, **claims})})
+
+    def code(self, claims) -> str:
+        query = {"state": "s", "nonce": challenge_of(VERIFIER), "code_challenge": challenge_of(VERIFIER)}
+        url = f"{self.client.get(EXCHANGE).json()['authorizationUrl']}&{urlencode(query)}"
+        return dict(parse_qsl(urlsplit(self.people.consent(claims, url)).query))["code"]
+
+    def person(self, **claims) -> httpx.Response:
+        return self.client.post(EXCHANGE, json={"code": self.code({**ANA, **claims}), "verifier": VERIFIER})
+
+    def status_with(self, granted: httpx.Response) -> int:
+        return self.client.get("/version", headers={"Authorization": f"Bearer {granted.json()['token']}"}).status_code
+
+    def count(self, table: str) -> int:
+        with self.served.store.read() as tx:
+            return tx.execute(text(f"SELECT count(*) FROM {table}")).scalar_one()
+
+
+@pytest.fixture
+def site(tmp_path) -> Iterator[Site]:
+    with ExitStack() as stack:
+        yield Site(stack, tmp_path)
+
+
+def test_without_settings_there_is_no_exchange_and_other_methods_need_a_token():
+    with serving() as served, httpx.Client(base_url=f"http://127.0.0.1:{served.port}") as client:
+        methods = ("GET", "POST", "PUT", "PATCH", "DELETE")
+        assert [client.request(method, EXCHANGE).status_code for method in methods] == [404, 404, 401, 401, 401]
+
+
+def test_malformed_requests_are_refused_without_being_quoted(site):
+    bodies = [b"", b"SECRET", b'{"idToken": SECRET}', b'["SECRET"]', b'{"SECRET": 1}', b"[" * 30_000, b"\xff"]
+    documents = [{"idToken": 1}, {"idToken": "SECRET\ud800"}, {"code": "SECRET"}, {"code": "SECRET", "verifier": "x"}]
+    documents += [{"idToken": "SECRET", "code": "c", "verifier": VERIFIER}]
+    for body in (*bodies, *map(json.dumps, documents)):
+        response = site.client.post(EXCHANGE, content=body)
+        assert (response.status_code, "SECRET" in response.text) == (400, False), body
+    assert site.client.post(EXCHANGE, content=iter([b" " * 20_000] * 2)).status_code == 413
+    assert site.people.requests == site.ci.requests == []
+
+
+def test_invalid_id_tokens_are_refused_without_being_quoted(site):
+    claims = jwt.decode(site.ci.mint(JOB), options={"verify_signature": False})
+    header, _, signature = site.ci.mint(JOB).split(".")
+    odd = (
+        {"sub": None},
+        {"sub": ""},
+        {"sub": 1},
+        {"exp": None},
+        {"exp": "never"},
+        {"exp": float("nan")},
+        {"iat": 1e99},
+    )
+    odd += ({"iss": [site.ci.url]}, {"iss": site.people.url}, {"aud": {"a": 1}}, {"nbf": site.now + 120})
+    tokens = [site.ci.mint({**JOB, **change}) for change in (*odd, {"exp": site.now - 61})]
+    tokens += ["a.b.c", "e30.e30.", f"{header}.{site.ci.mint(JOB).split('.')[1]}.{signature}"]
+    tokens += [
+        jwt.encode(claims, None, "none", {"kid": "first"}),
+        jwt.encode(claims, "k" * 32, "HS256", {"kid": "shared"}),
+    ]
+    for token in tokens:
+        response = site.job(token)
+        assert (response.status_code, token in response.text) == (401, False), response.text
+
+
+def test_no_address_in_a_token_is_fetched(site):
+    with a_stub_issuer(lambda: site.now) as stranger:
+        assert site.job(stranger.mint(JOB)).status_code == 401
+        pointers = {"jku": f"{stranger.url}/keys", "x5u": f"{stranger.url}/keys"}
+        assert site.job(stranger.mint({**JOB, "iss": site.ci.url}, **pointers)).status_code == 401
+        assert stranger.requests == []
+
+
+def test_a_discovery_document_is_checked_and_no_redirect_is_followed(site, tmp_path):
+    good = site.ci.metadata
+    for change, failure, why in (
+        ({"issuer": f"{site.ci.url}/"}, None, f'calls itself "{site.ci.url}/"'),
+        ({"jwks_uri": (tmp_path / "keys").as_uri()}, None, "not an HTTPS address"),
+        ({"jwks_uri": None}, None, "not an HTTPS address"),
+        ({}, (302, {}), "HTTP 302"),
+        ({}, (200, []), "no usable JSON"),
+        ({}, (200, "x" * 2_000_000), "too large"),
+    ):
+        site.ci.metadata, site.ci.failure = {**good, **change}, failure
+        site.now += issuer.RETRY_SECONDS + 1
+        response = site.job()
+        assert response.status_code == 503
+        assert why in response.json()["message"]
+    assert set(site.ci.requests) == {DISCOVERY}
+
+
+def test_an_https_issuer_cannot_name_a_plain_address():
+    with pytest.raises(issuer.IssuerDown):
+        issuer.Issuer("https://127.0.0.1", time.time).endpoint({"jwks_uri": "http://127.0.0.1/keys"}, "jwks_uri")
+
+
+def test_a_new_key_works_within_30_seconds_and_a_withdrawn_one_ends(site):
+    assert site.job().status_code == 201
+    site.now += 31
+    assert {site.job(site.ci.mint(JOB, f"unknown{number}")).status_code for number in range(100)} == {401}
+    assert site.ci.requests.count("/keys") == 2
+    site.ci.add_key("second")
+    site.now += 30.1
+    assert site.job(site.ci.mint(JOB, "second")).status_code == 201
+    withdrawn = site.ci.mint({**JOB, "exp": site.now + 3600})
+    del site.ci.keys["first"]
+    site.now += 601
+    assert site.job(withdrawn).status_code == 401
+
+
+def test_a_provider_that_is_down_is_not_flooded_and_fails_only_new_logins(site):
+    granted = site.person()
+    site.people.failure = 502, {}
+    site.now += 601
+    before = len(site.people.requests)
+    assert {site.client.get(EXCHANGE).status_code for _ in range(20)} == {503}
+    assert len(site.people.requests) == before + 1
+    assert (site.status_with(granted), site.job().status_code) == (200, 201)
+    assert [("problem" in each) for each in site.served.get("diagnosis")["issuers"]] == [True, False]
+    site.people.failure = None
+    site.now += 6
+    assert site.person().status_code == 201
+
+
+def test_a_hanging_provider_gets_four_calls_and_delays_nothing_else(site):
+    granted, before = site.person(), len(site.people.requests)
+    site.people.responds.clear()
+    with ThreadPoolExecutor(15) as threads:
+        calls = [
+            threads.submit(site.client.post, EXCHANGE, json={"code": "c", "verifier": VERIFIER}) for _ in range(15)
+        ]
+        until(lambda: len(site.people.requests) >= before + 4)
+        assert (site.status_with(granted), site.job().status_code) == (200, 201)
+        assert len(site.people.requests) == before + 4
+        site.people.responds.set()
+        assert {call.result().status_code for call in calls} == {401}
+
+
+def test_a_call_to_the_provider_has_a_deadline(site, monkeypatch):
+    monkeypatch.setattr(issuer, "CALL_TIMEOUT_SECONDS", 0.05)
+    site.ci.responds.clear()
+    assert site.job().status_code == 503
+
+
+def test_one_address_cannot_use_up_the_rate_and_all_together_are_limited(site):
+    def send_codes(client: httpx.Client, count: int) -> list[int]:
+        return [client.post(EXCHANGE, json={"code": "c", "verifier": VERIFIER}).status_code for _ in range(count)]
+
+    assert send_codes(site.client, 100) == [401] * 20 + [429] * 80
+    assert site.job().headers["Retry-After"] == "10"
+    for host in range(2, 6):
+        assert send_codes(site.client_at(host), 20) == [401] * 20
+    assert send_codes(site.client_at(6), 1) == [429]
+    assert site.people.requests.count("/token") == exchange.MAX_CODES
+    assert site.count("credentials") == 0
+    assert until(lambda: site.count("events")) == 1
+    site.now += 11
+    assert site.person().status_code == 201
+
+
+def test_repeating_an_id_token_adds_no_row_and_a_user_has_a_limit(site, monkeypatch):
+    monkeypatch.setattr(logins, "MAX_PER_USER", 3)
+    token = site.ci.mint(JOB)
+    granted = [site.job(token) for _ in range(5)]
+    assert (site.count("credentials"), site.count("events")) == (1, 1)
+    assert [site.job().status_code for _ in range(3)] == [201, 201, 403]
+    assert {site.status_with(each) for each in granted} == {200}
+    site.served.store.write(lambda tx: tx.write(text("UPDATE credentials SET expires_at = 1")))
+    assert (site.job().status_code, site.count("credentials")) == (201, 1)
+
+
+def test_a_code_works_once_and_only_for_its_own_login(site):
+    code = site.code(ANA)
+    responses = [site.client.post(EXCHANGE, json={"code": code, "verifier": VERIFIER}) for _ in range(2)]
+    responses += [site.client.post(EXCHANGE, json={"code": site.code(ANA), "verifier": "w" * 43})]
+    responses += [site.person(nonce="other"), site.person(aud="other"), site.person(aud=[CLIENT_ID, "x"], azp="x")]
+    assert [response.status_code for response in responses] == [201, 401, 401, 401, 401, 401]
+    assert code not in responses[1].text
+
+
+def test_the_discovery_document_selects_the_scopes_and_how_the_secret_is_sent(site):
+    assert "groups" not in site.client.get(EXCHANGE).text
+    site.people.metadata["scopes_supported"] = ["groups"]
+    site.people.metadata["token_endpoint_auth_methods_supported"] = ["client_secret_post"]
+    site.now += 601
+    assert "groups" in site.client.get(EXCHANGE).text
+    assert site.person().status_code == 201
+    site.secret.write_text("outdated")
+    assert "invalid_client" in site.person().text
+
+
+def test_groups_are_compared_as_whole_strings(site):
+    values = ("ops", ["dev", "ops"], "devops", ["devops", "ops2"], None, {"ops": 1}, [["ops"]], 7, "\ud800")
+    assert [site.person(groups=groups).status_code for groups in values] == [201] * 2 + [403] * 7
+
+
+def test_a_name_belongs_to_the_first_account_that_had_it(site):
+    accounts = [("1", "ana"), ("2", "Ana"), ("1", "renamed"), ("3", "ana-2"), ("auth0|4", "bundle/x"), ("5", "аna")]
+    names = [site.person(sub=sub, preferred_username=name).json()["name"] for sub, name in accounts]
+    assert names == ["sso:ana", "sso:ana-2", "sso:ana", "sso:ana-2-2", "sso:auth0-4", "sso:5"]
+    assert site.served.client.delete(f"{API}/tokens/users/sso:ana").is_success
+    assert site.person(sub="6").json()["name"] == "sso:ana-3"
+    assert site.person(sub="7", preferred_username=None, email="a@example.com").json()["name"] == "sso:a@example.com"
+
+
+def test_a_member_needs_the_rule_and_the_unix_group(site):
+    granted = site.person(sub="member")
+    assert (granted.json()["name"], granted.json()["projects"]) == ("mia", ["user--mia"])
+    assert site.person(preferred_username="mia").json()["name"] == "sso:mia"
+    assert site.status_with(granted) == 200
+    site.group.clear()
+    assert (site.status_with(granted), site.person(sub="member").status_code) == (401, 403)

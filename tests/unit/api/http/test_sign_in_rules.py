@@ -1,0 +1,105 @@
+"""The `[sso]` and `[[ci]]` settings: rules that are too wide are refused, by their position."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import tomlkit
+
+from rmctl.cli.server import fleet_settings, settings
+from rmctl.resources.validation import Invalid
+
+GITHUB = {"repository_id": "42", "repository_owner_id": "9"}
+GITLAB = {"project_id": "7", "namespace_id": "3"}
+GOOD = {"match": {"groups": "ops"}, "role": "admin"}
+SSO = {"issuer": "https://id.example.com", "clientId": "fleet", "rules": [GOOD]}
+CI = {
+    "issuer": "https://ci.example.com",
+    "match": {**GITHUB, "ref": "refs/heads/main"},
+    "user": "shop-ci",
+    "role": "operator",
+    "projects": ["shop"],
+}
+
+
+def read(directory: Path, **values: object) -> settings.ServerSettings:
+    (directory / "server.toml").write_text(tomlkit.dumps({"http": ["https://127.0.0.1:0"], **values}))
+    return settings.read({"data": str(directory)}, config=directory / "server.toml", environment={})
+
+
+def refusal(directory: Path, **values: object) -> str:
+    with pytest.raises(Invalid) as raised:
+        read(directory, **values)
+    return str(raised.value.errors[0])
+
+
+@pytest.mark.parametrize(
+    ("change", "text"),
+    [
+        ({"match": {}}, "must name some of"),
+        ({"match": {"email": "ana@example.com"}}, "email only beside hd"),
+        ({"match": {"groups": "ops", "email": "ana@example.com"}}, "email only beside hd"),
+        ({"match": {"preferred_username": "ana"}}, "must name some of"),
+        ({"match": {"hd": "example.com", "email_verified": "true"}}, "must name some of"),
+        ({"match": {"groups": []}}, "none of them empty"),
+        ({"match": {"groups": ""}}, "none of them empty"),
+        ({"match": {"sub": 12}}, "put an ID in quotes"),
+        ({"user": "ana"}, "requires a match on sub or oid"),
+        ({"match": {"sub": "1"}, "user": "sso:ana"}, ".user"),
+        ({"role": "member"}, "member requires user"),
+        ({"match": {"sub": "1"}, "user": "ana", "role": "member"}, "requires --members"),
+        ({"role": "root"}, '"root" is not one of'),
+        ({"projects": []}, ".projects"),
+    ],
+)
+def test_a_rule_for_people_is_refused(tmp_path, change, text):
+    message = refusal(tmp_path, sso={**SSO, "rules": [GOOD, {**GOOD, **change}]})
+    assert message.startswith("settings.sso.rules[1]")
+    assert text in message
+
+
+@pytest.mark.parametrize(
+    ("change", "text"),
+    [
+        ({"match": {}}, "must name repository_id and"),
+        ({"match": {"repository": "acme/shop", "ref": "refs/heads/main"}}, "must name repository_id and"),
+        ({"match": {"repository_id": "42", "ref": "refs/heads/main"}}, "must name repository_id and"),
+        ({"match": {"repository_id": "42", "namespace_id": "3", "ref": "main"}}, "must name repository_id and"),
+        ({"match": GITHUB}, "requires a match on ref or environment"),
+        ({"match": {**GITLAB, "ref": "main"}}, "requires a match on ref_path or ref_protected"),
+        ({"match": {**GITLAB, "ref_protected": ["true", "false"]}}, 'can only be "true"'),
+        ({"role": "admin"}, '"admin" is not one of'),
+        ({"role": "member"}, '"member" is not one of'),
+        ({"projects": []}, ".projects"),
+        ({"user": "sso:ana"}, ".user"),
+        ({"hours": 0}, ".hours"),
+        ({"issuer": "http://ci.example.com"}, "only allowed on loopback"),
+        ({"issuer": "http://127.0.0.1.example.com"}, "only allowed on loopback"),
+        ({"issuer": "https://user:password@ci.example.com"}, "without a user"),
+    ],
+)
+def test_a_rule_for_ci_is_refused(tmp_path, change, text):
+    message = refusal(tmp_path, ci=[CI, {**CI, **change}])
+    assert message.startswith("settings.ci[1]")
+    assert text in message
+
+
+def test_narrow_rules_are_accepted(tmp_path):
+    people = [{"match": {"hd": "example.com", "email": "ana@example.com"}, "role": "admin"}]
+    people += [{"match": {"oid": "1"}, "role": "operator", "user": "ana", "projects": ["shop"]}]
+    jobs = [{**CI, "match": GITHUB, "role": "viewer"}, {**CI, "match": {**GITLAB, "ref_protected": "true"}}]
+    assert len(read(tmp_path, sso={**SSO, "rules": people}, ci=jobs).ci) == 2
+
+
+def test_ci_needs_a_ca_and_sso_needs_its_secret(tmp_path):
+    assert "requires --http https://" in refusal(tmp_path, ci=[CI], http=["127.0.0.1:0"])
+    assert "cannot be read" in refusal(tmp_path, sso={**SSO, "clientSecretFile": str(tmp_path / "none")})
+
+
+def test_servers_may_differ_in_where_the_secret_is_but_not_in_their_rules(tmp_path):
+    (tmp_path / "secret").write_text("s")
+    tables = [SSO, {**SSO, "clientSecretFile": str(tmp_path / "secret")}, {**SSO, "hours": 1}]
+    first, same, other = (fleet_settings.digests_of(read(tmp_path, sso=sso, ci=[CI]), str) for sso in tables)
+    assert first.keys() == {"sso", "ci"}
+    assert first == same != other
