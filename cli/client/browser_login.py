@@ -32,7 +32,8 @@ def authorize(url: str, *, starts_browser: bool) -> dict[str, str]:
     redirect = _query_of(url)["redirect_uri"]
     url += "&" + urlencode({"state": state, "nonce": challenge_of(verifier), "code_challenge": challenge_of(verifier)})
     with _listening(urlsplit(redirect).port or 0, state) as callbacks:
-        print_info(f"Sign in at:\n  {safe(url)}")
+        print_info("Sign in at:")
+        print_info(f"  {safe(url)}")
         print_info(f"If the browser ends at a page that does not load, paste its address ({safe(redirect)}?…) here.")
         if starts_browser:
             import webbrowser

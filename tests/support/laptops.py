@@ -47,6 +47,8 @@ def sign_in(laptop: Fleet, consent: Callable[[str], str], *arguments: str) -> Cl
             prompt = until(log.read_text, lambda text: "paste" in text or process.poll() is not None)
             if url := re.search(r"^  (http\S+)$", prompt, re.MULTILINE):
                 print(consent(url[1]), file=keyboard, flush=True)
+            else:
+                assert process.poll() is not None, prompt
             with process.stdout:
                 out = process.stdout.read()
             return CliResult(process.wait(), out, log.read_text().removeprefix(prompt if url else ""))
