@@ -61,7 +61,7 @@ class Site:
         client_id, self.secret = gitea.register_client(REDIRECT_URI)
         self.sso = {"issuer": gitea.url, "clientId": client_id, "rules": [OPS, DEV]}
         self.sso["clientSecretFile"] = self.write("gitea-secret", self.secret)
-        job = {"issuer": self.stub.url, "role": "operator", "projects": ["shop"]}
+        job = {"issuer": self.stub.url, "role": "deployer", "projects": ["shop"]}
         self.ci = [{**job, "match": GITHUB, "user": "shop-ci"}, {**job, "match": GITLAB, "user": "lab-ci"}]
 
     def write(self, name: str, text: str) -> str:
@@ -233,7 +233,7 @@ def test_commands_that_outlast_a_login_say_so(fresh: Site, end: str) -> None:
     fresh.start(sso={**fresh.sso, "hours": 12 if end == "revoke" else 20 / 3600})
     fresh.admin.agent("n1", "--capacity", "4")
     fresh.admin.rmctl("apply", "--wait", "-f", "-", stdin=TALKER)
-    unready = SLEEPER.replace("NAME", "slow") + '      readinessProbe: {exec: {command: ["false"]}}\n'
+    unready = SLEEPER.replace("NAME", "slow") + '      readiness: {command: ["false"], graceSeconds: 600}\n'
     laptop, commands = fresh.signed_in("ana"), {}
     for name, arguments in {
         "logs": ("logs", "-f", "web"),
@@ -335,7 +335,7 @@ def test_two_jobs_deploy_under_one_rule_and_the_audit_names_their_runs(site: Sit
     assert "limited to" in gitlab.rmctl("get", "bundle/one").err
 
     records = site.records()
-    assert "shop-ci logged in with role operator: run 1002 of acme/shop" in records
+    assert "shop-ci logged in with role deployer: run 1002 of acme/shop" in records
     assert "shop-ci created generation 1: run 1001 of acme/shop" in records
     assert "lab-ci created generation 1: run 77 of acme/lab" in records
     assert [secret for secret in (*site.stub.secrets, parallel["token"], RUNNER_TOKEN) if secret in records] == []
