@@ -19,6 +19,9 @@ from rmctl.cli.errors import ApiStatusError, BadEnvironment
 
 RETRY_SECONDS = 1.0
 MAX_ATTEMPTS = 60
+REUSE_SECONDS = 60.0
+"""The Python client has a session per call, and a loop must not log in for each."""
+_recent: dict[object, tuple[float, str]] = {}
 
 
 def call_exchange(client: ApiClient, body: Document | None = None) -> Document:
@@ -37,10 +40,13 @@ def call_exchange(client: ApiClient, body: Document | None = None) -> Document:
 
 def exchange_id_token(client: ApiClient, id_token: str) -> str:
     """Return a token for this command. It stays in memory, so that nothing is left on a shared runner."""
-    if id_token == "github":  # noqa: S105
-        id_token = _fetch_from_github(_audience(client.credentials.authority))
-    with closing(client):
-        return str(call_exchange(client, {"idToken": id_token})["token"])
+    key = (frozenset(client.addresses), client.credentials.authority, id_token)
+    if key not in _recent or not 0 <= time.time() - _recent[key][0] < REUSE_SECONDS:
+        if id_token == "github":  # noqa: S105
+            id_token = _fetch_from_github(_audience(client.credentials.authority))
+        with closing(client):
+            _recent[key] = time.time(), str(call_exchange(client, {"idToken": id_token})["token"])
+    return _recent[key][1]
 
 
 def _audience(authority: str | None) -> str:

@@ -32,7 +32,7 @@ from rmctl.resources.field_uses import Use
 from rmctl.resources.kinds.cloud_traits import BUILT_IN, provider_name_problem
 from rmctl.resources.kinds.job_entry import JobName, SecretKey
 from rmctl.resources.kinds.node_service import NodeServiceSpec
-from rmctl.resources.model import Bool, Frozen, Int, Number, Text
+from rmctl.resources.model import Bool, Frozen, Int, Number, Text, updated
 from rmctl.resources.owners import LOGIN_SOCKET
 from rmctl.resources.quantities import MIB
 from rmctl.resources.records.blobs import DEFAULT_MAX_MIB, DEFAULT_TOTAL_MIB, MAX_UNPACKED_BYTES
@@ -302,6 +302,7 @@ def read(
     except Invalid as invalid:
         raise Invalid([*invalid.errors, *problems]) from None
     problems += _store_problems(settings)
+    settings = updated(settings, sso=sign_in.locate_secret(settings.sso, config))
     problems += sign_in.list_problems(settings.sso, settings.ci, settings.http, settings.members)
     if settings.members and not settings.http:
         problems.append(FieldError("settings.members", "requires --http HOST:PORT, at which members reach the server"))

@@ -4,11 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from pathlib import Path
 
 from rmctl.api.http.services import MEMBER
 from rmctl.api.http.sign_in.rules import CiRule, Sso
 from rmctl.api.listeners import InvalidListenAddress, listener
+from rmctl.resources.model import updated
 from rmctl.resources.validation import FieldError
+
+
+def locate_secret(sso: Sso | None, config: Path | None) -> Sso | None:
+    """A relative path starts at the settings file, as it does for `rmctl setup`."""
+    if sso is None or sso.client_secret_file is None or config is None:
+        return sso
+    return updated(sso, client_secret_file=str(config.absolute().parent / Path(sso.client_secret_file).expanduser()))
 
 
 def list_problems(sso: Sso | None, ci: Sequence[CiRule], http: Sequence[str], members: str) -> Iterator[FieldError]:

@@ -98,7 +98,7 @@ class Issuer:
         if metadata.get("issuer") != self.url:
             named = printable(str(metadata.get("issuer")), 200)
             raise IssuerDown(self.url, f'it calls itself "{named}", which the issuer setting must equal exactly')
-        keys = {}
+        keys: dict[str | None, jwt.PyJWK] = {}
         published = self._get(self.endpoint(metadata, "jwks_uri")).get("keys")
         for entry in published if isinstance(published, list) else ():
             with suppress(jwt.PyJWTError, AttributeError, KeyError, TypeError, ValueError):
@@ -107,6 +107,8 @@ class Issuer:
                     keys[key.key_id] = key
         if not keys:
             raise IssuerDown(self.url, f"it publishes no {' or '.join(ALGORITHMS)} signing key")
+        if len(keys) == 1:  # a token then need not name its key
+            keys[None] = next(iter(keys.values()))
         return Discovery(metadata, keys, self._now())
 
     def endpoint(self, metadata: Document, name: str) -> str:
@@ -150,7 +152,7 @@ class Issuer:
         except jwt.PyJWTError as error:
             if isinstance(error, jwt.InvalidAudienceError) or getattr(error, "claim", "") == "aud":
                 raise Rejected(f'the ID token\'s audience must be "{audience}"') from None
-            raise Rejected(f"the ID token is not valid: {error}") from None
+            raise Rejected(f"the ID token is not valid: {printable(str(error))}") from None
         if not claims["sub"]:
             raise Rejected("the ID token's sub is empty")
         _check_times(claims, self._now())

@@ -98,7 +98,7 @@ class Providers:
         )
 
     async def diagnose(self) -> list[Document]:
-        """Call every issuer, and return each one's problem, or else its number of keys."""
+        """Call every issuer, and return each one's problem, if any."""
 
         async def check(issuer: Issuer) -> Document:
             try:
@@ -110,7 +110,7 @@ class Providers:
             except IssuerDown as error:
                 return {"url": issuer.url, "problem": error.message}
             is_ci = any(rule.issuer == issuer.url for rule in self._ci)
-            return {"url": issuer.url, "keys": len(discovery.keys), **({"audience": self._audience} if is_ci else {})}
+            return {"url": issuer.url, **({"audience": self._audience} if is_ci else {})}
 
         return list(await asyncio.gather(*map(check, self._issuers.values())))
 

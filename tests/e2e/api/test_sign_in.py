@@ -18,6 +18,7 @@ import pytest
 import tomlkit
 
 from rmctl.api.sign_in_protocol import REDIRECT_URI
+from rmctl.client import Client
 from tests.support import postgres
 from tests.support.cli_runs import CliResult
 from tests.support.fleet import SLEEPER, Fleet, a_fleet
@@ -339,6 +340,17 @@ def test_two_jobs_deploy_under_one_rule_and_the_audit_names_their_runs(site: Sit
     assert "shop-ci created generation 1: run 1001 of acme/shop" in records
     assert "lab-ci created generation 1: run 77 of acme/lab" in records
     assert [secret for secret in (*site.stub.secrets, parallel["token"], RUNNER_TOKEN) if secret in records] == []
+
+
+def test_the_python_client_logs_in_once_for_many_calls(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    variables = {"RMCTL_ID_TOKEN": "github", "RMCTL_AUTHORITY": site.authority, "RMCTL_TOKEN": ""}
+    variables["RMCTL_CONFIG"] = str(site.admin.directory / "none.toml")
+    variables["ACTIONS_ID_TOKEN_REQUEST_URL"] = f"{site.stub.url}/actions?api-version=2.0"
+    for name, value in {**variables, "ACTIONS_ID_TOKEN_REQUEST_TOKEN": RUNNER_TOKEN}.items():
+        monkeypatch.setenv(name, value)
+    client, before = Client(server=site.address, project="shop"), site.stub.requests.count("/actions")
+    assert [list(client.list("templates")) for _ in range(3)] == [[], [], []]
+    assert site.stub.requests.count("/actions") == before + 1
 
 
 def test_a_login_lasts_12_hours_and_a_refusal_shows_the_claims(site: Site) -> None:

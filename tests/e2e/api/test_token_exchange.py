@@ -127,6 +127,15 @@ def test_invalid_id_tokens_are_refused_without_being_quoted(site):
         assert (response.status_code, token in response.text) == (401, False), response.text
 
 
+def test_a_token_need_not_name_the_issuers_only_key(site):
+    claims = jwt.decode(site.ci.mint(JOB), options={"verify_signature": False})
+    assert site.job(jwt.encode(claims, site.ci.keys["first"], "ES256")).status_code == 201
+
+
+def test_a_job_needs_a_trusted_trigger(site):
+    assert [site.job(event_name=event).status_code for event in ("release", "pull_request_target")] == [201, 403]
+
+
 def test_no_address_in_a_token_is_fetched(site):
     with a_stub_issuer(lambda: site.now) as stranger:
         assert site.job(stranger.mint(JOB)).status_code == 401

@@ -99,7 +99,7 @@ def test_ci_needs_a_ca_and_sso_needs_its_secret(tmp_path):
 
 def test_servers_may_differ_in_where_the_secret_is_but_not_in_their_rules(tmp_path):
     (tmp_path / "secret").write_text("s")
-    tables = [SSO, {**SSO, "clientSecretFile": str(tmp_path / "secret")}, {**SSO, "hours": 1}]
+    tables = [SSO, {**SSO, "clientSecretFile": "secret"}, {**SSO, "hours": 1}]
     first, same, other = (fleet_settings.digests_of(read(tmp_path, sso=sso, ci=[CI]), str) for sso in tables)
     assert first.keys() == {"sso", "ci"}
     assert first == same != other
