@@ -19,6 +19,7 @@ from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out, out_lines, print_info, safe
 from rmctl.cli.typer_app import command_group
 from rmctl.cli.views.wire import ReferenceClock
+from rmctl.resources.commands import command
 
 app = command_group()
 Name = Annotated[str, typer.Argument(metavar="NAME", help="user name, as recorded in the audit log")]
@@ -265,7 +266,7 @@ def _show_login(session: Session, response: dict[str, Any]) -> None:
     """Prefer this client's addresses, which are known to work from another machine."""
     if login := response.get("login"):
         remote = [str(address) for address in session.addresses if address.scheme == "https" and not address.is_local]
-        print_info(safe(f"To log in: rmctl login {','.join(remote) or login['address']} --pin {login['pin']}"))
+        print_info(safe(f"To log in: {command('login', ','.join(remote) or login['address'], '--pin', login['pin'])}"))
 
 
 def _kubeconfig(listener: str, user: str, token: str, authority: str, project: str) -> str:

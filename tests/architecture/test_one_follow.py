@@ -12,6 +12,7 @@ OWN_LOOPS = {
         "cli/client/watching.py",
         "cli/client/outages.py",
         "cli/client/transport/http.py",  # waits for the server to accept a connection, before anything is sent
+        "cli/client/token_exchange.py",  # waits for a rate limit, before the command has a token
         "cli/client/undoing.py",  # an undo guard is not a resource
         "cli/commands/definition_logs.py",  # output changes no resource, so no watch reports it
         "cli/commands/run.py",  # reads output until the node has returned all of it

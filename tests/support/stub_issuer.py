@@ -6,6 +6,7 @@ import base64
 import hashlib
 import json
 import secrets
+import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -124,7 +125,7 @@ class StubIssuer:
 
 
 @contextmanager
-def a_stub_issuer(now: Callable[[], float] = time.time) -> Iterator[StubIssuer]:
+def a_stub_issuer(now: Callable[[], float] = time.time, tls: ssl.SSLContext | None = None) -> Iterator[StubIssuer]:
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             path, _, query = self.path.partition("?")
@@ -143,7 +144,9 @@ def a_stub_issuer(now: Callable[[], float] = time.time) -> Iterator[StubIssuer]:
             pass
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        issuer = StubIssuer(f"http://127.0.0.1:{server.server_port}", now)
+        if tls:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
+        issuer = StubIssuer(f"{'https' if tls else 'http'}://127.0.0.1:{server.server_port}", now)
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         try:
             yield issuer

@@ -18,7 +18,7 @@ import pytest
 import tomlkit
 
 from rmctl.api.sign_in_protocol import REDIRECT_URI
-from rmctl.client import Client
+from rmctl.client import Client, Error
 from tests.support import postgres
 from tests.support.cli_runs import CliResult
 from tests.support.fleet import SLEEPER, Fleet, a_fleet
@@ -231,23 +231,28 @@ def test_revoking_a_person_ends_both_laptops_and_the_web_ui(site: Site) -> None:
 @pytest.mark.night
 @pytest.mark.parametrize("end", ["revoke", "expire"])
 def test_commands_that_outlast_a_login_say_so(fresh: Site, end: str) -> None:
-    fresh.start(sso={**fresh.sso, "hours": 12 if end == "revoke" else 20 / 3600})
-    fresh.admin.agent("n1", "--capacity", "4")
+    fresh.start(sso={**fresh.sso, "hours": 12 if end == "revoke" else 30 / 3600})
+    fresh.admin.agent("n1", "--capacity", "8")
     fresh.admin.rmctl("apply", "--wait", "-f", "-", stdin=TALKER)
-    unready = SLEEPER.replace("NAME", "slow") + '      readiness: {command: ["false"], graceSeconds: 600}\n'
+    unready = SLEEPER.replace("NAME", "slow") + '      readiness: {exec: ["false"], graceSeconds: 600}\n'
     laptop, commands = fresh.signed_in("ana"), {}
-    for name, arguments in {
-        "logs": ("logs", "-f", "web"),
-        "get": ("get", "bundles", "-w"),
-        "apply": ("apply", "--wait", "--timeout", "10m", "-f", fresh.write("slow.yaml", unready)),
-        "run": ("run", "--", "sh", "-c", "echo started; sleep 1000"),
-    }.items():
-        commands[name] = laptop.background(*arguments)
+    guarded = fresh.write("web.yaml", unready.replace("slow", "guarded").replace("1000", "1001"))
+    fresh.admin.rmctl("apply", "--wait", "-f", "-", stdin=SLEEPER.replace("NAME", "guarded"))
+    for arguments in (
+        ("logs", "-f", "web"),
+        ("get", "bundles", "-w"),
+        ("apply", "--wait", "--timeout", "10m", "-f", fresh.write("slow.yaml", unready)),
+        ("apply", "--wait", "--undo-on-failure", "--timeout", "10m", "-f", guarded),
+        ("run", "--", "sh", "-c", "echo started; sleep 1000"),
+    ):
+        terminal = fresh.laptop()
+        terminal.environment = laptop.environment
+        commands[terminal.directory / f"{arguments[0]}.log"] = terminal.background(*arguments)
     if end == "revoke":
         fresh.admin.rmctl("config", "revoke", "sso:ana")
-    for name, process in commands.items():
+    for log, process in commands.items():
         until(lambda process=process: process.poll() is not None)
-        printed = (laptop.directory / f"{name}.log").read_text()
+        printed = log.read_text()
         assert process.poll() == 3, printed
         assert "log in again with `rmctl login shop`" in printed
         assert "retrying" not in printed
@@ -349,7 +354,9 @@ def test_the_python_client_logs_in_once_for_many_calls(site: Site, monkeypatch: 
     for name, value in {**variables, "ACTIONS_ID_TOKEN_REQUEST_TOKEN": RUNNER_TOKEN}.items():
         monkeypatch.setenv(name, value)
     client, before = Client(server=site.address, project="shop"), site.stub.requests.count("/actions")
-    assert [list(client.list("templates")) for _ in range(3)] == [[], [], []]
+    for _ in range(3):
+        with pytest.raises(Error, match="not found"):
+            client.job("absent")
     assert site.stub.requests.count("/actions") == before + 1
 
 

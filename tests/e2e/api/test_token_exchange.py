@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
 from collections.abc import Iterator
@@ -14,6 +15,7 @@ import jwt
 import pytest
 from sqlalchemy import text
 
+from rmctl.api.certificate_authority import Authority
 from rmctl.api.http.services import Members
 from rmctl.api.http.sign_in import exchange, issuer
 from rmctl.api.http.sign_in.providers import Providers
@@ -162,9 +164,21 @@ def test_a_discovery_document_is_checked_and_no_redirect_is_followed(site, tmp_p
     assert set(site.ci.requests) == {DISCOVERY}
 
 
-def test_an_https_issuer_cannot_name_a_plain_address():
-    with pytest.raises(issuer.IssuerDown):
-        issuer.Issuer("https://127.0.0.1", time.time).endpoint({"jwks_uri": "http://127.0.0.1/keys"}, "jwks_uri")
+def test_an_https_issuer_needs_a_trusted_certificate_and_cannot_name_a_plain_address(site, tmp_path, monkeypatch):
+    monkeypatch.setenv("no_proxy", "*")
+    with a_stub_issuer(tls=Authority(tmp_path / "tls", ["127.0.0.1"]).context()) as secure:
+
+        def verify():
+            return asyncio.run(issuer.Issuer(secure.url, time.time).verify(secure.mint(JOB), JOB["aud"]))
+
+        with pytest.raises(issuer.IssuerDown, match="certificate verify failed"):
+            verify()
+        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "tls/ca.pem"))
+        assert verify()["sub"] == JOB["sub"]
+        secure.metadata["jwks_uri"] = f"{site.ci.url}/keys"
+        with pytest.raises(issuer.IssuerDown, match="not an HTTPS address"):
+            verify()
+    assert site.ci.requests == []
 
 
 def test_a_new_key_works_within_30_seconds_and_a_withdrawn_one_ends(site):
