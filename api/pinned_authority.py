@@ -6,7 +6,6 @@ needed.
 
 from __future__ import annotations
 
-import hashlib
 import socket
 import ssl
 import time
@@ -48,6 +47,8 @@ def is_same_authority(pinned_pem: str, other_pem: str) -> bool:
 
 def pin_of(pem: bytes) -> str:
     """Return the digest of a certificate's public key, which an extension does not change. Raises ValueError."""
+    import hashlib  # noqa: PLC0415
+
     from cryptography import x509  # noqa: PLC0415
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat  # noqa: PLC0415
 

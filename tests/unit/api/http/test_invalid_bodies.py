@@ -93,6 +93,7 @@ EXAMPLES = {
     ("POST", f"{API}/tokens/pages"): Example({"ttlSeconds": 1, "act": False}),
     ("POST", roles.ACCESS_REVIEWS): Example({"spec": {"resourceAttributes": {"verb": "get"}}}),
     ("POST", roles.RULES_REVIEWS): Example({"spec": {"namespace": "p"}}),
+    ("POST", roles.EXCHANGE): Example({"idToken": "a.b.c"}),
     ("POST", "/webhooks/{project}/{name}"): Example({"any": "payload"}),
     **{("POST", f"/ui/{path}/{{action}}"): FORM for path in ("{kind}/{name}", "runs/{run}", "server")},
 }
