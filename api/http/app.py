@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
@@ -47,6 +48,7 @@ from rmctl.api.http.operations.server import ServerRoutes
 from rmctl.api.http.operations.streams import StreamRoutes
 from rmctl.api.http.operations.switching import SwitchRoutes
 from rmctl.api.http.operations.tasks import TaskRoutes
+from rmctl.api.http.operations.token_exchange import ExchangeRoutes
 from rmctl.api.http.operations.undo import UndoRoutes
 from rmctl.api.http.operations.usage import UsageRoutes
 from rmctl.api.http.operations.users import UserRoutes
@@ -63,12 +65,14 @@ from rmctl.api.http.resources.endpoints import ResourceRoutes
 from rmctl.api.http.resources.records import RecordRoutes
 from rmctl.api.http.routing import RouteIndex
 from rmctl.api.http.services import Services
-from rmctl.api.http.sign_in.exchange import ExchangeRoutes
 from rmctl.api.http.threads import Hub, Threads
 from rmctl.controllers.runtime.outcomes import Stopped
 from rmctl.resources.kind import SourceChanged, Undefined
 from rmctl.resources.validation import Invalid
 from rmctl.store.errors import StoreError
+
+if TYPE_CHECKING:  # PyJWT is slow to import, and only needed with `[sso]` or `[[ci]]`
+    from rmctl.api.http.sign_in.providers import Providers
 
 ERRORS = (Problem, Invalid, Undefined, SourceChanged, StoreError, Stopped, HTTPException)
 
@@ -77,7 +81,7 @@ def _is_limited(request: Request) -> bool:
     return request.state.caller is not None and messages.caller(request).is_limited
 
 
-def build(services: Services) -> Starlette:
+def build(services: Services, providers: Providers | None = None) -> Starlette:
     """Build the application. Call `app.state.hub.close()` before shutdown to close all open streams."""
     threads = Threads(services.store)
     hub = Hub(services.store)
@@ -109,7 +113,7 @@ def build(services: Services) -> Starlette:
         *MemberRoutes(services, threads).routes(),
         *JoinTokenRoutes(services, threads).routes(),
         *UserRoutes(services, threads).routes(),
-        *ExchangeRoutes(services, threads, refused_requests).routes(),
+        *ExchangeRoutes(services, threads, providers, refused_requests).routes(),
         *access_reviews.routes(),
         *Pages(services, threads).routes(),
         *metrics.routes(),
@@ -146,7 +150,7 @@ def build(services: Services) -> Starlette:
         *ExecRoutes(services, threads).routes(),
         *streams.routes(),
         *BackupRoutes(services, threads).routes(),
-        *DiagnosisRoutes(services, threads).routes(),
+        *DiagnosisRoutes(services, threads, providers).routes(),
         *ReplayRoutes(services, threads).routes(),
         *CoreNodeRoutes(services, threads, hub).routes(),
         *CoreEventRoutes(services, threads, records).routes(),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import chain, count
 
@@ -11,7 +12,6 @@ from sqlalchemy import delete, func, select
 from rmctl.resources.canonical_json import canonical
 from rmctl.store import clock_jumps
 from rmctl.store.auth import api_tokens, credentials
-from rmctl.store.cluster import roster
 from rmctl.store.db import meta
 from rmctl.store.db.tables import credentials as table
 from rmctl.store.db.transaction import Tx
@@ -76,17 +76,18 @@ def rules_in_force(tx: Tx, own: RuleDigests) -> RuleDigests:
     return own if shared is None else shared["inForce"]
 
 
-def adopt_rules(tx: Tx, own: RuleDigests) -> int:
-    """Put a starting server's rules in force, and return how many tokens that ends. The server must be on the roster.
+def adopt_rules(tx: Tx, own: RuleDigests, homes: Mapping[str, str]) -> int:
+    """Put a starting server's rules in force, and return how many tokens that ends.
+
+    `homes` has the host and directory of each server on the roster, including this one, by its ID.
 
     Among several servers, the latest *change* wins. One that merely restarts with its old settings, while another has
     the new ones, neither brings back a removed rule nor ends the logins under a new one.
     """
     if tx.server:
-        homes = {member.id: member.home for member in roster.list_all(tx)}
-        home = homes.pop(tx.server)
+        home = homes[tx.server]
         shared = meta.find(tx, SHARED_RULES) or {"inForce": {}, "servers": {}}
-        others = {other: shared["servers"].get(other, {}) for other in homes.values()}
+        others = {other: shared["servers"].get(other, {}) for other in homes.values() if other != home}
         is_outdated = shared["servers"].get(home, {}) == own and shared["inForce"] in others.values()
         in_force = shared["inForce"] if is_outdated else own
         meta.put(tx, SHARED_RULES, {"inForce": in_force, "servers": {**others, home: own}})

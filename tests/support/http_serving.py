@@ -79,7 +79,7 @@ class _ServerWithoutSignals(uvicorn.Server):
 
 
 @contextmanager
-def serving(**services: Any) -> Iterator[ApiServer]:
+def serving(providers: Any = None, **services: Any) -> Iterator[ApiServer]:
     """Start a server for one test, and delete its data afterwards. `services` overrides fields of Services."""
     with tempfile.TemporaryDirectory(prefix="rm") as name:
         directory = Path(name)
@@ -97,7 +97,8 @@ def serving(**services: Any) -> Iterator[ApiServer]:
                     "tokens": {TOKEN: Caller("tester")},
                     **services,
                 }
-            )
+            ),
+            providers,
         )
         sockets = [_listen_on_unix_socket(directory / "rmctl.sock"), _listen_on_loopback()]
         server = _ServerWithoutSignals(

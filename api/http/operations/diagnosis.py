@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from starlette.requests import Request
 from starlette.responses import Response
@@ -25,6 +25,8 @@ from rmctl.api.http.operations.spec_checks import check_specs
 from rmctl.api.http.presenters import image_files
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
+from rmctl.api.http.services import Services
+from rmctl.api.http.threads import Threads
 from rmctl.controllers.definitions.files.misnamed import list_misnamed_on_server
 from rmctl.controllers.fleet import refused_agents
 from rmctl.controllers.fleet.volumes.lookup import describe_doubt
@@ -47,9 +49,16 @@ from rmctl.store.capacity.volumes import list_data_on
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt
 
+if TYPE_CHECKING:  # PyJWT is slow to import, and only needed with `[sso]` or `[[ci]]`
+    from rmctl.api.http.sign_in.providers import Providers
+
 
 class DiagnosisRoutes(RouteGroup):
     """The route behind `rmctl doctor`."""
+
+    def __init__(self, services: Services, threads: Threads, providers: Providers | None) -> None:
+        super().__init__(services, threads)
+        self._providers = providers
 
     def routes(self) -> list[Route]:
         return [Route(f"{ROOT}/diagnosis", self.diagnose, methods=["GET"])]
@@ -70,8 +79,8 @@ class DiagnosisRoutes(RouteGroup):
             database["serverClockSkews"] = await self._threads.read(list_clock_skews)
         if outdated := await self._list_servers_with_old_authority():
             database["serversWithOldAuthority"] = outdated
-        if self._services.providers:
-            database["issuers"] = await self._services.providers.diagnose()
+        if self._providers:
+            database["issuers"] = await self._providers.diagnose()
         if server.loopback_only:
             database["loopbackOnly"] = dict(server.loopback_only)
         if server.overridden_settings:

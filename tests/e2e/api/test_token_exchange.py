@@ -16,8 +16,9 @@ import pytest
 from sqlalchemy import text
 
 from rmctl.api.certificate_authority import Authority
+from rmctl.api.http.operations import token_exchange
 from rmctl.api.http.services import Members
-from rmctl.api.http.sign_in import exchange, issuer
+from rmctl.api.http.sign_in import issuer
 from rmctl.api.http.sign_in.providers import Providers
 from rmctl.api.http.sign_in.rules import CiRule, Sso
 from rmctl.api.sign_in_protocol import challenge_of
@@ -238,7 +239,7 @@ def test_one_address_cannot_use_up_the_rate_and_all_together_are_limited(site):
     for host in range(2, 6):
         assert send_codes(site.client_at(host), 20) == [401] * 20
     assert send_codes(site.client_at(6), 1) == [429]
-    assert site.people.requests.count("/token") == exchange.MAX_CODES
+    assert site.people.requests.count("/token") == token_exchange.MAX_CODES
     assert site.count("credentials") == 0
     assert until(lambda: site.count("events")) == 1
     site.now += 11

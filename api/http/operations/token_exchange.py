@@ -28,9 +28,10 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.quoting import printable
 from rmctl.store.auth import logins
 from rmctl.store.auth.logins import Login
+from rmctl.store.cluster import roster
 from rmctl.store.db.transaction import Tx
 
-if TYPE_CHECKING:  # PyJWT is slow to import, and only needed with these settings
+if TYPE_CHECKING:  # PyJWT is slow to import, and only needed with `[sso]` or `[[ci]]`
     from rmctl.api.http.sign_in.providers import Providers
 
 MAX_BODY_BYTES = 32 * 1024
@@ -63,12 +64,19 @@ class RateLimit:
 
 
 class ExchangeRoutes(RouteGroup):
-    def __init__(self, services: Services, threads: Threads, refused_requests: audit.DeniedRequestLog) -> None:
+    def __init__(
+        self,
+        services: Services,
+        threads: Threads,
+        providers: Providers | None,
+        refused_requests: audit.DeniedRequestLog,
+    ) -> None:
         super().__init__(services, threads)
+        self._providers = providers
         self._refused_requests = refused_requests
         self._requests = RateLimit(MAX_REQUESTS, services.now)
         self._codes = RateLimit(MAX_CODES, services.now)
-        self._own_rules = {} if services.providers is None else services.providers.digests
+        self._own_rules = {} if providers is None else providers.digests
 
     def routes(self) -> list[Route]:
         return [Route(EXCHANGE, self.exchange, methods=["GET", "POST"])]
@@ -100,11 +108,11 @@ class ExchangeRoutes(RouteGroup):
         in_force = logins.rules_in_force(tx, self._own_rules).get(table)
         if in_force is None:
             raise Problem(404, "NotFound", f"this server has no {table} settings")
-        if self._services.providers is None or self._own_rules.get(table) != in_force:
+        if self._providers is None or self._own_rules.get(table) != in_force:
             message = f"another server has newer {table} settings, so this one grants no logins"
             hint = "use another server, or ask an admin to restart this one with the same settings"
             raise Problem(503, OUTDATED_SETTINGS, message, hint=hint, retry_after=1)
-        return self._services.providers
+        return self._providers
 
     async def _admit(self, request: Request, providers: Providers, body: dict[str, str]) -> tuple[str, Login]:
         members, secrets = self._services.members, self._services.secrets
@@ -138,7 +146,8 @@ class ExchangeRoutes(RouteGroup):
 
 def adopt_rules(tx: Tx, providers: Providers | None) -> None:
     """End the logins whose rule has changed or gone. A server calls this before it serves."""
-    if ended := logins.adopt_rules(tx, {} if providers is None else providers.digests):
+    homes = {member.id: member.home for member in roster.list_all(tx)}
+    if ended := logins.adopt_rules(tx, {} if providers is None else providers.digests, homes):
         audit.record_server_action(tx, f"ended the logins whose rule has changed or gone, {ended} in all", by="server")
 
 
