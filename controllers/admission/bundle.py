@@ -18,6 +18,7 @@ from rmctl.controllers.admission.expanded_jobs import (
 )
 from rmctl.controllers.admission.lookups import ErrorsAndWarnings, Lookups
 from rmctl.controllers.admission.missing_references import check_own_pool, check_pool, not_found
+from rmctl.controllers.admission.referenced_specs import list_items
 from rmctl.controllers.admission.traffic import check_claims
 from rmctl.controllers.scheduling.placement_requests import asks_of
 from rmctl.controllers.workloads.expansion.array_fields import change_errors
@@ -30,6 +31,7 @@ from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_entry import member_name
 from rmctl.resources.kinds.job_fields.dependencies import EntryKey, Goal
 from rmctl.resources.kinds.job_fields.references import PREFIX
+from rmctl.resources.kinds.job_fields.tasks import MAX_SLOTS
 from rmctl.resources.kinds.node_service import PROJECT
 from rmctl.resources.names import ROLES, Ref, to_display_name
 from rmctl.resources.quoting import quoted
@@ -111,9 +113,13 @@ def _awaited_jobs(ref: Ref, jobs: Iterable[ExpectedJob], lookups: Lookups) -> li
 
 
 def _job_names(bundle: Document | None) -> set[str]:
-    entries = () if bundle is None else bundle.get("jobs", ())
-    counts = {entry["jobName"]: 1 if entry.get("tasks") else int(entry.get("count") or 1) for entry in entries}
-    return {member_name(name, index + 1) for name, count in counts.items() for index in range(count)}
+    names = set()
+    for entry in list_items(bundle, "jobs"):
+        count = entry.get("count")
+        if entry.get("tasks") or not isinstance(count, int | float) or not 1 <= count <= MAX_SLOTS:
+            count = 1
+        names |= {member_name(str(entry.get("jobName")), index + 1) for index in range(int(count))}
+    return names
 
 
 def _bundle_warnings(jobs: Iterable[ExpectedJob]) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 
+from rmctl.controllers.admission.referenced_specs import list_items
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job_fields.dependencies import EntryKey
@@ -50,8 +51,7 @@ def _entries(bundle: Document | None) -> Entries | None:
     """Index a bundle's entries by name. A spec from the same request may not have been validated yet."""
     if bundle is None:
         return None
-    jobs = bundle.get("jobs")
-    return {str(job.get("jobName")): job for job in jobs if isinstance(job, dict)} if isinstance(jobs, list) else {}
+    return {str(job.get("jobName")): job for job in list_items(bundle, "jobs")}
 
 
 def _find_cycle(start: EntryKey, entries: Callable[[str], Entries | None]) -> list[EntryKey]:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from rmctl.controllers.admission.gpu_selection import gpu_warnings
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.admission.missing_references import check_secret
+from rmctl.controllers.admission.referenced_specs import find_field, find_nested, read_templates
 from rmctl.controllers.messages import counted
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob, expand, template_names
 from rmctl.resources.durations import format_duration
@@ -16,7 +17,6 @@ from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_entry import PartialRequirements, Work
 from rmctl.resources.kinds.job_fields.references import JobReference, job_references
 from rmctl.resources.kinds.pool import FENCE_MARGIN_SECONDS, MIN_FENCE_SECONDS, Disconnect
-from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.names import ROLES, Ref
 from rmctl.resources.substitution import PARAMETER, RUN_TIME, SECRET_VARIABLE, reference_names, referenced_variables
 from rmctl.resources.validation import FieldError, Invalid, first_errors
@@ -27,11 +27,7 @@ MIN_LOST_SECONDS_TEXT = f"{FENCE_MARGIN_SECONDS + MIN_FENCE_SECONDS:g}"
 
 def expected_jobs(ref: Ref, spec: BundleSpec, lookups: Lookups, account: str | None = None) -> tuple[ExpectedJob, ...]:
     """Expand a bundle using the current templates. Raises Invalid if it cannot be expanded."""
-    documents = {name: lookups.template(ref.project, name) for name in template_names(spec)}
-    templates = {
-        name: TemplateSpec.model_validate(spec_doc) for name, spec_doc in documents.items() if spec_doc is not None
-    }
-    return expand(ref.name, spec, templates, account)
+    return expand(ref.name, spec, read_templates(ref.project, template_names(spec), lookups), account)
 
 
 def job_warnings(path: str, work: Work, requirements: PartialRequirements | None) -> Iterator[str]:
@@ -145,8 +141,11 @@ def check_fences(jobs: Iterable[ExpectedJob], lookups: Lookups) -> list[FieldErr
     """Report jobs with `onDisconnect: stop` whose pool declares nodes lost before the job can be stopped."""
     errors = {}
     for job in jobs:
-        if job.spec.on_disconnect == "stop" and not (limits := _disconnect_settings(job.spec.pool, lookups)).fences:
-            pool = job.spec.pool
+        if job.spec.on_disconnect != "stop":
+            continue
+        pool = job.spec.pool
+        limits = find_field(lookups.pool(pool), "disconnect", Disconnect)
+        if limits is not None and not limits.fences:
             problem = f"`stop` needs {FENCE_MARGIN_TEXT} before a node is declared lost, but pool {pool} has"
             hint = (
                 f"set disconnect.lostSeconds to at least {MIN_LOST_SECONDS_TEXT} in pool {pool}, "
@@ -164,9 +163,5 @@ def preemption_warnings(jobs: Iterable[ExpectedJob], lookups: Lookups) -> list[s
         f"spec.jobs[{entry}].preemptible: pool {pool} has no queue.backfill, so the job will not be preempted, and "
         "its project's limits apply to it"
         for pool, entry in pools.items()
-        if not ((lookups.pool(pool) or {}).get("queue") or {}).get("backfill")
+        if not find_nested(lookups.pool(pool), "queue", "backfill")
     ]
-
-
-def _disconnect_settings(pool: str, lookups: Lookups) -> Disconnect:
-    return Disconnect.model_validate((lookups.pool(pool) or {}).get("disconnect", {}))

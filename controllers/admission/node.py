@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.admission.missing_references import check_pool, check_templates
+from rmctl.controllers.admission.referenced_specs import list_items
 from rmctl.resources.kinds.cloud_traits import BUILT_IN
 from rmctl.resources.kinds.node import NodeSpec
 from rmctl.resources.names import Ref
@@ -15,7 +16,7 @@ def validate_node(ref: Ref, spec: NodeSpec, lookups: Lookups) -> list[FieldError
     pool = lookups.pool(spec.pool)
     if pool is None:
         return [*check_pool("spec.pool", spec.pool, lookups), *problems]
-    tiers = [str(tier.get("name")) for tier in pool.get("tiers", ())]
+    tiers = [str(tier.get("name")) for tier in list_items(pool, "tiers")]
     if spec.tier is None or spec.tier in tiers:
         return problems
     message = f'pool "{spec.pool}" has no tier "{spec.tier}"'

@@ -15,9 +15,9 @@ from rmctl.controllers.admission.expanded_jobs import (
 )
 from rmctl.controllers.admission.lookups import ErrorsAndWarnings, Lookups
 from rmctl.controllers.admission.missing_references import check_own_pool, not_found
+from rmctl.controllers.admission.referenced_specs import list_items, read_templates
 from rmctl.controllers.workloads.expansion.service_jobs import expand_service, in_service, template_name
 from rmctl.resources.kinds.node_service import PROJECT, NodeServiceSpec
-from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import FieldError, Invalid, first_errors
@@ -45,9 +45,8 @@ def validate_node_service(ref: Ref, spec: NodeServiceSpec, lookups: Lookups) -> 
     if lookups.stored(bundle_ref) is not None:
         conflict = f"already in use by {bundle_ref} in project {PROJECT}; their job names would collide"
         problems.append(FieldError("metadata.name", conflict))
-    template = lookups.template(PROJECT, template_name(ref.name, spec))
-    templates = {} if template is None else {template_name(ref.name, spec): TemplateSpec.model_validate(template)}
     try:
+        templates = read_templates(PROJECT, [template_name(ref.name, spec)], lookups)
         service_job = expand_service(ref.name, spec, templates)
     except Invalid as invalid:
         return [*problems, *invalid.errors]
@@ -66,7 +65,7 @@ def validate_node_service(ref: Ref, spec: NodeServiceSpec, lookups: Lookups) -> 
 
 def _tiers(spec: NodeServiceSpec, pools: Iterable[str], lookups: Lookups) -> list[FieldError]:
     """Report tiers that none of the pools defines."""
-    known = {str(tier.get("name")) for pool in pools for tier in (lookups.pool(pool) or {}).get("tiers", ())}
+    known = {str(tier.get("name")) for pool in pools for tier in list_items(lookups.pool(pool), "tiers")}
     return first_errors(
         not_found(f"spec.tiers[{index}]", "tier", name, known)
         for index, name in enumerate(spec.tiers)

@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.admission.missing_references import check_secret, not_found
+from rmctl.controllers.admission.referenced_specs import find_nested, list_items
 from rmctl.controllers.admission.route_index import RouteIndex, host_settings
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import set_secret
@@ -27,18 +28,13 @@ SEE_OWNER = "an administrator sees which with: rmctl get routes -A"
 
 def count_routes(bundle: Document) -> int:
     """Count an unvalidated spec's routes. An entry with too many counts as none, so that validation can report it."""
-    lists = (entry.get("routes") for entry in _entries(bundle))
+    lists = (entry.get("routes") for entry in list_items(bundle, "jobs"))
     return sum(len(routes) for routes in lists if isinstance(routes, list) and len(routes) <= MAX_HOSTS)
 
 
 def has_claims(bundle: Document) -> bool:
     """Return True if an unvalidated spec has a route or an address."""
-    return any(entry.get("routes") or entry.get("address") for entry in _entries(bundle))
-
-
-def _entries(bundle: Document) -> list[Document]:
-    entries = bundle.get("jobs")
-    return [entry for entry in entries if isinstance(entry, dict)] if isinstance(entries, list) else []
+    return any(entry.get("routes") or entry.get("address") for entry in list_items(bundle, "jobs"))
 
 
 def check_route_count(ref: Ref, bundle: Document, before: Document, lookups: Lookups) -> FieldError | None:
@@ -202,7 +198,7 @@ def validate_edge(ref: Ref, spec: EdgeSpec, lookups: Lookups) -> Iterator[FieldE
 def validate_address(ref: Ref, spec: AddressSpec, lookups: Lookups) -> Iterator[FieldError]:
     field = "spec.ip" if spec.ip else "spec.aws.allocation"
     for name, other in lookups.specs("address").items():
-        if name != ref.name and spec.identity in (other.get("ip"), (other.get("aws") or {}).get("allocation")):
+        if name != ref.name and spec.identity in (other.get("ip"), find_nested(other, "aws", "allocation")):
             yield FieldError(field, f'"{spec.identity}" is already address/{name}')
     for user in lookups.claimants(("address", ref.name)):
         if user.project != spec.project and lookups.stored(user):

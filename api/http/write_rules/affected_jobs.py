@@ -19,6 +19,7 @@ from rmctl.api.http.write_rules.volumes import (
 )
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.admission.lookups import Lookups
+from rmctl.controllers.admission.referenced_specs import read_templates
 from rmctl.controllers.fleet.volumes.image_volumes import describe_update
 from rmctl.controllers.messages import scaled_to_zero
 from rmctl.controllers.planning.bundle_change import BundleChange
@@ -38,12 +39,11 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import PROJECT, NodeService
 from rmctl.resources.kinds.pool import Pool
-from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.model import updated
 from rmctl.resources.names import JobKey, job_display_name
 from rmctl.resources.owners import account_of
 from rmctl.resources.records.messages import abridged
-from rmctl.resources.validation import Invalid, parse
+from rmctl.resources.validation import Invalid
 from rmctl.store import referrers, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
@@ -206,10 +206,8 @@ def interrupted_by_node_service(tx: Tx, service: AnyResource, lookups: Lookups, 
             ends.append(AffectedJob(job_display_name(job.name), node.name, volumes_of_job(tx, job)))
         else:
             staying.append(job)
-    name = template_name(service.name, service.spec)
-    template = lookups.template(PROJECT, name)
     try:
-        templates = {} if template is None else {name: parse(TemplateSpec, template)}
+        templates = read_templates(PROJECT, [template_name(service.name, service.spec)], lookups)
         spec = expand_service(service.name, service.spec, templates).spec
     except Invalid:
         return Interrupted(ends=tuple(ends))

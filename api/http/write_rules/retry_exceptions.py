@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.admission.lookups import Lookups
+from rmctl.controllers.admission.referenced_specs import find_nested
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.dependencies import list_dependents
 from rmctl.controllers.workloads.expansion.bundle_jobs import template_names
@@ -72,7 +73,7 @@ def _mentions_retry(bundle: Bundle, lookups: Lookups) -> bool:
     """Saves most applies an expansion."""
     templates = (lookups.template(bundle.project, name) or {} for name in template_names(bundle.spec))
     documents = (*bundle.document["jobs"], *templates)
-    return any((each.get("requirements") or {}).get("afterRestartLimit") == "retry" for each in documents)
+    return any(find_nested(each, "requirements", "afterRestartLimit") == "retry" for each in documents)
 
 
 def _starts_unattended(spec: JobSpec, now: float) -> bool:
