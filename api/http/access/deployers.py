@@ -6,7 +6,8 @@ They stop a pipeline's mistakes, not an attack: a deployer's job can still erase
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeGuard
 
 from rmctl.api.http.access.roles import DEPLOYED_KINDS
@@ -20,6 +21,7 @@ from rmctl.controllers.fleet.protected_jobs import find_protection
 from rmctl.controllers.fleet.volumes import image_volumes
 from rmctl.controllers.workloads.expansion.bundle_jobs import template_names
 from rmctl.resources import merge
+from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import quoted
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
@@ -58,7 +60,7 @@ def denied(caller: Caller, subject: object, reason: str, project: str) -> Denied
 
 
 def check_before_write(
-    tx: Tx, caller: Caller | None, ref: Ref, live: AnyResource | None, desired: Mapping[str, Any]
+    tx: Tx, caller: Caller | None, ref: Ref, live: AnyResource | None, desired: Mapping[str, Any], lookups: References
 ) -> list[AffectedBundle]:
     """Raise Denied, or return what `check_after_write` has to compare. `desired` has not been validated yet."""
     if not is_deployer(caller) or _is_unchanged(live, desired):
@@ -71,18 +73,33 @@ def check_before_write(
     for key in sorted({*old, *new}):
         if key.startswith(SYSTEM) and key not in NOTES and old.get(key) != new.get(key):
             raise denied(caller, ref, f"this sets or removes the annotation {key}", ref.project)
-    stored = References(tx)
-    return [AffectedBundle(caller, ref, each, _list_volumes(tx, each, stored)) for each in _list_bundles(tx, ref)]
+    return [] if lookups.is_submitted(ref) else _list_affected(tx, caller, ref)  # see `checking_batch`
 
 
-def check_after_write(tx: Tx, affected: Sequence[AffectedBundle], lookups: References) -> None:
-    """Raise Denied, which rolls the write back. `lookups` also has the templates that the request writes later."""
+@contextmanager
+def checking_batch(tx: Tx, caller: Caller | None, specs: Mapping[Ref, Document]) -> Iterator[None]:
+    """Compare the bundles before and after all of a batch's writes. Raises Denied.
+
+    The submitted specs cannot be judged instead, because a write merges them with other managers' fields.
+    """
+    affected = []
+    if is_deployer(caller):
+        for ref, spec in specs.items():
+            live = resources.find(tx, ref)
+            if ref.kind in DEPLOYED_KINDS and (live is None or live.deleting or not merge.same(live.document, spec)):
+                affected += _list_affected(tx, caller, ref)
+    yield
+    check_after_write(tx, affected)
+
+
+def check_after_write(tx: Tx, affected: Sequence[AffectedBundle]) -> None:
+    """Raise Denied, which rolls the write back."""
     for caller, ref, before, volumes in affected:
         after = resources.get(tx, before.ref)
         if _lifetime_seconds(after) < _lifetime_seconds(before):
             raise denied(caller, ref, "to set deleteAfterSeconds, or to lower it, would delete it", ref.project)
         loses_persistence = before.spec.persistent_volumes and not after.spec.persistent_volumes
-        kept = set() if loses_persistence or not volumes else _list_volumes(tx, after, lookups)
+        kept = set() if loses_persistence or not volumes else _list_volumes(tx, after)
         if lost := sorted(to_display_name("volume", name) for name in volumes - kept):
             raise denied(caller, ref, f"{before.ref} would give up volumes: {abridged(lost, MAX_NAMED)}", ref.project)
 
@@ -116,6 +133,10 @@ def _is_unchanged(live: AnyResource | None, desired: Mapping[str, Any]) -> bool:
     return all(merge.same(value, desired.get(part) or {}) for part, value in owned_fields(live).items())
 
 
+def _list_affected(tx: Tx, caller: Caller, ref: Ref) -> list[AffectedBundle]:
+    return [AffectedBundle(caller, ref, bundle, _list_volumes(tx, bundle)) for bundle in _list_bundles(tx, ref)]
+
+
 def _list_bundles(tx: Tx, ref: Ref) -> list[Bundle]:
     """Return the stored bundle itself, or those that use a template. The template need not exist yet."""
     stored = (resources.find(tx, each) for each in (ref, *referrers.find(tx, ref)) if each.kind == "bundle")
@@ -128,11 +149,11 @@ def _lifetime_seconds(bundle: AnyResource) -> float:
     return math.inf if seconds is None else seconds
 
 
-def _list_volumes(tx: Tx, bundle: AnyResource, lookups: References) -> set[str]:
+def _list_volumes(tx: Tx, bundle: AnyResource) -> set[str]:
     """Return stored names. Include the volumes that have no data yet, since a job may be about to write some."""
     jobs = [job for job in list_jobs(tx, bundle.uid) if not job.deleting]
     try:
-        specs = {job.key.wire: job.spec for job in expected_jobs(bundle.ref, bundle.spec, lookups)}
+        specs = {job.key.wire: job.spec for job in expected_jobs(bundle.ref, bundle.spec, References(tx))}
     except Invalid:  # such a bundle keeps the jobs that it has
         specs = {job.name: job.spec for job in jobs}
     names = {name for spec in specs.values() for name in spec.volumes.values()}

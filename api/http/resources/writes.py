@@ -410,7 +410,7 @@ def _store(
     """
     if options.caller is not None:
         personal.check_write(options.caller, ref, live, desired)
-    before = deployers.check_before_write(tx, options.caller, ref, live, desired)
+    before = deployers.check_before_write(tx, options.caller, ref, live, desired, lookups)
     spec, labels, annotations = (desired.get(part) or {} for part in ("spec", "labels", "annotations"))
     if moved is None:
         moved = live is None or not merge.same(live.document, spec)
@@ -454,7 +454,7 @@ def _store(
             generation=generation,
             spec=checked.parsed,
         )
-        deployers.check_after_write(tx, before, lookups)
+        deployers.check_after_write(tx, before)
         return created, warnings + ownership.warn_of_annotations(tx, None, created)
     if options.manager == VERBS_MANAGER:  # an apply or an undo may repeat an earlier restart
         deadlines.check_restart(live, checked.parsed, tx.now)
@@ -468,7 +468,7 @@ def _store(
         annotations = {**annotations, USER_ANNOTATION: live.user}
     document = spec if moved else None
     stored = resources.replace(tx, live, document=document, labels=labels, annotations=annotations, spec=checked.parsed)
-    deployers.check_after_write(tx, before, lookups)
+    deployers.check_after_write(tx, before)
     reserved_jobs.check_preemptible(tx, live, stored)
     warnings += ownership.warn_of_annotations(tx, live, stored)
     return stored, warnings + reserved_jobs.check_protection(tx, live, stored)

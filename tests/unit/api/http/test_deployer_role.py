@@ -193,6 +193,15 @@ def test_neither_does_a_template(project, template_first):
         assert "shop/primary/db/data" in project.refusal(("POST", f"{API}/batch", batch))
 
 
+def test_a_partial_template_is_judged_after_its_merge_with_another_managers_fields(project):
+    project.apply("operator", template(**MOUNT), shop(a_job_entry("db")), fieldManager="other")
+    project.start_jobs()
+    renamed = template(container={"volumes": {"/data": "other"}})  # invalid by itself, for lack of an image
+    batch = project.batch(renamed, force=True)
+    assert "shop/primary/db/data" in project.refusal(("POST", f"{API}/batch", batch), ("POST", f"{API}/plan", batch))
+    assert project.apply("deployer", template(image="db:2"), force=True) == ["configured"]
+
+
 def test_a_bundle_whose_template_is_gone_keeps_its_volumes(project):
     project.apply("deployer", template("base", **MOUNT), shop(a_job_entry("db", template="base")))
     project.start_jobs()
