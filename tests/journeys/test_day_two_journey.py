@@ -1,14 +1,21 @@
-"""The second day, on the README's layout: extend a fleet, lose its first machine, restore it, shrink it and move it."""
+"""The second day, on the README's layout: extend a fleet, lose its first machine, restore it, shrink it and move it.
+
+Meanwhile, a colleague signs in at Gitea, deploys, follows the server to its new machine, and is removed.
+"""
 
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
 
+from rmctl.api.sign_in_protocol import REDIRECT_URI
+from tests.support.colleagues import Colleague, a_colleague
 from tests.support.docker_hosts import IMAGE, PUSH_IMAGE, offer_docker
+from tests.support.gitea import ORGANIZATION, OWNER, Gitea, a_gitea
 from tests.support.journeys import MARKS, Journey, a_journey
 from tests.support.setup_runs import SLEEPER, apply, background, deploy
 from tests.support.ssh_hosts import NUMBERS
@@ -17,6 +24,7 @@ from tests.support.waiting import until
 pytestmark = [
     *MARKS,
     pytest.mark.needs("busybox", "curl", "docker-registry", "haproxy", "iptables", "podman", "restic"),
+    pytest.mark.needs("chromium", "gitea"),
 ]
 S3 = {"https://s3.example": "http://203.0.113.254:9000"}
 START_S3 = """systemd-run -E PYTHONPATH=/srv/libraries python3 -c '
@@ -47,7 +55,11 @@ JOB = "pgrep -f '^sleep infinity'"
 
 
 def test_day_two() -> None:
-    with a_journey("a", "b", "c", "d", "e") as journey:
+    with (
+        a_gitea(signs_in=True) as gitea,
+        a_journey("a", "b", "c", "d", "e") as journey,
+        a_colleague(journey, gitea) as ana,
+    ):
         site = journey.site
         site["laptop"].ok("root", START_S3)
         offer_docker(site)
@@ -58,8 +70,11 @@ def test_day_two() -> None:
 
         with visitors(journey, "a"):
             extend_and_configure(journey)
+            add_colleague(journey, gitea, ana)
         replace_first_machine(journey)
         with visitors(journey, "d"):
+            follow_server(journey, ana)
+            remove_colleague(journey, gitea, ana)
             shrink(journey)
             move_server(journey)
 
@@ -110,6 +125,54 @@ def extend_and_configure(journey: Journey) -> None:
     assert "backups will fail: settings.backup: cannot open s3:http://203.0.113.254:9001" in typo.err
     assert "backups will fail" not in journey.run("rmctl setup root@a --config server.toml").err
     journey.run("rmctl backup; echo swordfish | rmctl secret set shop password; rmctl backup")
+
+
+def add_colleague(journey: Journey, gitea: Gitea, ana: Colleague) -> None:
+    gitea.add_user("ana")
+    team = gitea.call(OWNER, "POST", f"/orgs/{ORGANIZATION}/teams", name="dev", units=["repo.code"], permission="read")
+    gitea.call(OWNER, "PUT", f"/teams/{team['id']}/members/ana")
+    client_id, secret = gitea.register_client(REDIRECT_URI)
+    journey.run("cat >sso-secret", f"{secret}\n")
+    provider = {"https://git.example": gitea.url, "CLIENT_ID": client_id}
+    output = journey.follow("users.md", "Set up single sign-on", provider)
+    assert f"{gitea.url} publishes its keys" in output
+    assert secret not in output
+
+    assert "as sso:ana (operator)" in ana.sign_in(login_line(journey))
+    with ana.web_ui():
+        job = {"jobName": "web", "command": ["sleep", "7777"], "node": "b"}
+        preview = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "preview"}, "spec": {"jobs": [job]}}
+        ana.run("rmctl apply -f - --wait", json.dumps(preview))
+        ana.page.until_text("main", "preview")
+    assert "sso:ana created" in journey.run("rmctl -p staging events --for bundle/preview").out
+    assert "limited to" in ana.run("rmctl -p default get bundle/shop", code=3).err
+    journey.run("rmctl backup")
+
+
+def login_line(journey: Journey) -> str:
+    (line,) = re.findall(r"rmctl login .+", journey.run("rmctl config users").err)
+    return line
+
+
+def follow_server(journey: Journey, ana: Colleague) -> None:
+    """Her token survives the restore, and so does the client secret, which a renewal needs."""
+    assert "keeps its credential" in ana.run(login_line(journey)).err
+    assert "as sso:ana (operator)" in ana.sign_in("rmctl login")
+
+
+def remove_colleague(journey: Journey, gitea: Gitea, ana: Colleague) -> None:
+    with ana.web_ui():
+        ana.page.until_text("main", "preview")
+        gitea.call(OWNER, "PATCH", "/admin/users/ana", login_name="ana", prohibit_login=True)
+        journey.follow("users.md", "Issue a token")
+        assert "sso:ana revoked" in journey.follow("users.md", "Remove someone")
+        assert ana.page.evaluate("fetch('/ui').then(response => response.status)") == 401
+        ana.page.visit(ana.page.evaluate("location.origin + '/ui'"))
+        assert "preview" not in ana.page.text("body")
+    assert "log in again" in ana.run("rmctl get bundles", code=3).err
+    with ana.browsing("rmctl login"):
+        assert "prohibited" in ana.page.text("body").lower()
+    journey.run("rmctl -p staging wait bundle/preview")
 
 
 def replace_first_machine(journey: Journey) -> None:

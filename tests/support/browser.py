@@ -159,12 +159,12 @@ class Browser:
 
 
 @contextmanager
-def browser() -> Iterator[Browser]:
-    """Launch a browser with a temporary profile."""
+def browser(*wrapper: str) -> Iterator[Browser]:
+    """Launch a browser with a temporary profile. `wrapper` is a command that runs it, such as `nsenter`."""
     with tempfile.TemporaryDirectory(prefix="rmctl-browser-", ignore_cleanup_errors=True) as profile:
         commands, responses = os.pipe(), os.pipe()
 
-        argv = [sys.executable, "-c", START, str(commands[0]), str(responses[1]), "chromium", *FLAGS]
+        argv = [sys.executable, "-c", START, str(commands[0]), str(responses[1]), *wrapper, "chromium", *FLAGS]
         argv += [f"--user-data-dir={profile}", "about:blank"]
         with subprocess.Popen(
             argv, pass_fds=(commands[0], responses[1]), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL

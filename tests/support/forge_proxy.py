@@ -17,13 +17,13 @@ ACTIONS = {"git-receive-pack": "push", "merge": "merge"}
 EVERY_SIDE = ("before push", "after push", "before merge", "after merge")
 
 
-def listen_on(machine) -> socket.socket:
+def listen_on(machine, port: int = 0) -> socket.socket:
     """Return a listener on the machine's loopback interface."""
 
     def listen():
         with Path(f"/proc/{machine.pid}/ns/net").open() as network:
             assert ctypes.CDLL(None).setns(network.fileno(), 0) == 0
-        return socket.create_server(("127.0.0.1", 0))
+        return socket.create_server(("127.0.0.1", port))
 
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(listen).result()

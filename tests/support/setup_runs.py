@@ -49,8 +49,8 @@ def interrupt(site: Site, hosts: str, after: str) -> str:
 
 
 @contextmanager
-def background(site: Site, script: str) -> Iterator[Any]:
-    command = site["laptop"].command("ops", script)
+def background(site: Site, script: str, user: str = "ops") -> Iterator[Any]:
+    command = site["laptop"].command(user, script)
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as nsenter:
         try:
             yield nsenter
