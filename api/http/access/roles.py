@@ -23,7 +23,7 @@ ROLES = ("viewer", DEPLOYER, "operator", "admin")
 """Ordered from least to most privileged. Each role includes the previous ones. The `agent` role has no access.
 
 A `member` is an operator whose token is limited to a personal project, which `personal.py` restricts further.
-A `deployer` is a viewer who can also call the routes with `deploys`, within the limits in `deployers.py`.
+A `deployer` is a viewer who can also call the routes with `deploys`, within the limits in `write_rules/deployers.py`.
 """
 DEPLOYED_KINDS = ("bundle", "template")
 EXCHANGE = f"{ROOT}/tokens/exchange"
@@ -64,7 +64,7 @@ class Permission(NamedTuple):
     It must be unable to run code there, or check for itself, as every route does that uses `resources/writes.py`.
     """
     deploys: bool = False
-    """Whether a deployer can call this operator's route. Its writes must pass the checks in `deployers.py`."""
+    """Whether a deployer can call this operator's route. Its writes must pass `write_rules/deployers.py`."""
 
     def action(self, plural: str) -> str:
         """Return the verb, followed by the plural name of the requested kind, if any."""

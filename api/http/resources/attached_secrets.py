@@ -7,12 +7,13 @@ from copy import deepcopy
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from rmctl.api.http.access import audit, deployers
+from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import AttachedSecret, Submission, printable
 from rmctl.api.http.problems import bad_request, conflict, invalid
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.secret_validation import name_errors, value_problem
 from rmctl.api.http.services import Caller
+from rmctl.api.http.write_rules import deployers
 from rmctl.controllers.fleet.traffic import secret_changed
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import quoted

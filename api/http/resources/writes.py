@@ -10,7 +10,7 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple
 
-from rmctl.api.http.access import audit, deployers, personal, projects
+from rmctl.api.http.access import audit, personal, projects
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.problems import (
     Problem,
@@ -29,6 +29,7 @@ from rmctl.api.http.write_rules import (
     caller_limits,
     deadlines,
     deletion_checks,
+    deployers,
     field_ownership,
     generated_names,
     grants,
