@@ -28,6 +28,8 @@ MAX_ERROR_CHARS = 600
 EXIT_SECONDS = 5.0
 CREDENTIAL_PART = re.compile(r"""[^\s"'=:,]{8,}""")
 """A credentials file may hold several values, as JSON or as NAME=VALUE lines, of which an error quotes only one."""
+WORD = re.compile(r"[\w+/-]{12,}")
+"""An error may also quote the beginning of a token, as Hetzner's does when it throttles."""
 TOKEN_LIKE = re.compile(r"[0-9A-Za-z+/]{64,}={0,2}")
 """Covers every join token, also in encoded user data. A listing's error may quote that of any instance."""
 
@@ -119,4 +121,5 @@ def _discard(output: IO[bytes]) -> None:
 def _masked(text: str, credentials: str) -> str:
     proxies = (os.environ.get(name, "") for name in NETWORK_VARIABLES)
     secrets = [credentials, *CREDENTIAL_PART.findall(credentials), *(url for url in proxies if "@" in url)]
+    secrets += (word for word in WORD.findall(text) if word in credentials)
     return TOKEN_LIKE.sub(MASK, mask(secrets)(text))

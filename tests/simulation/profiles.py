@@ -8,6 +8,7 @@ from random import Random
 from typing import Any
 
 from tests.simulation.model.cloud import Odds
+from tests.simulation.model.provider import PROVIDER
 
 
 @dataclass(frozen=True)
@@ -101,6 +102,8 @@ class Profile:
     """How long the fleet may take to settle after the last fault."""
     cloud: Callable[[Random], Odds] | None = None
     """Draws the cloud's failure rates; None if the profile has no cloud."""
+    provider: str = "aws"
+    """The kind of the elastic tiers."""
     evictions: int = 0
     """How many times a cloud instance with running jobs is evicted."""
     rented: float = 0.0
@@ -215,6 +218,12 @@ def a_cloud(random: Random) -> Odds:
         lag_seconds=pick([0.0, 15.0]),
         boot_seconds=pick([2.0, 20.0, 50.0]),
     )
+
+
+def a_careless_cloud(random: Random) -> Odds:
+    """A cloud behind a provider file. In some runs, its listings lag for longer than the server looks for a launch."""
+    pick = random.choice
+    return replace(a_cloud(random), omitted=pick([0.0, 0.3, 0.8]), lag_seconds=pick([0.0, 15.0, 120.0]))
 
 
 def a_fast_cloud(random: Random) -> Odds:
@@ -531,6 +540,31 @@ PROFILES = {
                 "disconnect": ("stop", "hold", "replace"),
                 "stops": (0.2, 8.0, 8.0),
                 "pool": {"tiers": [{"name": "local", "kind": "local-servers", "scaleOut": "fixed"}, LARGE_TIER]},
+            },
+        ),
+        Profile(
+            "providers",
+            Rates(kills=3, stops=0.5, cuts=1.5, agent_kills=0.5, crashes=1, torn=0.1),
+            operations={"apply": 5.0, "delete": 2.0, "again": 1.0, "spares": 1.0, "delete machine": 2.0},
+            cloud=a_careless_cloud,
+            provider=PROVIDER,
+            evictions=2,
+            capacity_milli=2000,
+            settle_seconds=1200.0,
+            **{
+                **SMALL,
+                "bundles": 3,
+                "changes": 10,
+                "nodes": 1,
+                "sizes": (1, 2, 3),
+                "disconnect": ("stop", "hold", "replace"),
+                "stops": (0.2, 8.0),
+                "pool": {
+                    "tiers": [
+                        {"name": "local", "kind": "local-servers", "scaleOut": "fixed"},
+                        {**LARGE_TIER, "kind": PROVIDER},
+                    ]
+                },
             },
         ),
         Profile(

@@ -209,7 +209,8 @@ class Watcher:
                 is_reclaimed = (
                     resource.status.reclaimed or resource.labels.get(INTERRUPTION_LABEL) == "spot-interruption"
                 )
-                (self._announced.add if is_reclaimed else self._announced.discard)(resource.name)
+                is_announced = is_reclaimed or resource.status.terminate is not None
+                (self._announced.add if is_announced else self._announced.discard)(resource.name)
                 is_terminating = any(entry.reason == "terminating" for entry in resource.status.no_schedule)
                 (self.terminating.add if is_terminating else self.terminating.discard)(resource.name)
                 if resource.status.given_up:

@@ -43,7 +43,9 @@ def assess(node: Node, view: ObservedNode, liveness: Liveness) -> Shutdown:
     launch, facts = view.effects.get(LAUNCH_KEY), view.facts
     if launch is None or not launch.final or facts is None:
         return Shutdown()
-    is_confirmed = machine.is_gone(view.effects)
+    trusts_listings = not traits_of(node.spec.provider).has_incomplete_listings
+    # A launch is also rejected if its instance was never listed, although this agent shows that there was one.
+    is_confirmed = machine.is_gone(view.effects) if trusts_listings else machine.is_termination_confirmed(view.effects)
     if liveness.phase == "running" and (facts.connected or not is_confirmed):
         return Shutdown(is_confirmed)
     region = launch.request.get("region", "")
@@ -52,10 +54,10 @@ def assess(node: Node, view: ObservedNode, liveness: Liveness) -> Shutdown:
     code = None if answer is None else answer.code
     is_audited = liveness.abandoned and ENDED_ANNOTATION in node.annotations
     is_off = is_audited or code == POWERED_OFF or (answer is not None and answer.state == "applied")
-    is_off |= traits_of(node.spec.provider).has_incomplete_listings and machine.is_termination_confirmed(view.effects)
+    is_off |= is_confirmed and not trusts_listings
     has_begun = is_confirmed or is_off or code == SHUTTING_DOWN or node.status.reclaimed
     has_jobs = any(allocation.owner.kind == "job" for allocation in view.job_allocations)
-    is_over = is_off or (has_begun and not has_jobs)
+    is_over = is_off or ((has_begun or machine.is_gone(view.effects)) and not has_jobs)
     reclaimed = node.status.reclaimed or (has_begun and node.status.terminate is None and code != POWERED_OFF)
     return Shutdown(has_begun, is_over, reclaimed, None if is_over else check, is_stopped=code == STOPPED)
 

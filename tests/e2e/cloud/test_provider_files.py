@@ -133,6 +133,20 @@ def test_an_instance_that_has_joined_is_kept_while_no_listing_shows_it(fleet):
     assert fleet.get(f"node/{node}").status.provider_id == f"eu-central-1/{FIRST}"
 
 
+def test_a_job_keeps_running_although_its_launch_expired_during_a_partition(fleet):
+    fleet.cloud.faults["launch"].append(Fault(happens="now"))
+    fleet.functions.hidden.add(FIRST)
+    node = running_node(fleet, onDisconnect="hold")
+    agent = fleet.agents[node]
+    fleet.disconnect(node)
+    fleet.advance(2 * SETTLE_SECONDS, step=10)
+    assert launch_of(fleet).code == "EXPIRED"
+    assert f"rmctl node lost {node}" in fleet.condition(JOB)[1]
+    fleet._connect(agent)
+    fleet.advance(60)
+    assert (fleet.is_running(), fleet.get(JOB).status.node, len(agent.starts)) == (True, node, 1)
+
+
 @pytest.mark.parametrize("listing", ["omits it", "fails"])
 def test_a_job_with_hold_is_not_started_again_until_the_missing_instance_is_terminated(fleet, listing):
     node = running_node(fleet, onDisconnect="hold")

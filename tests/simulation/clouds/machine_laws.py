@@ -10,6 +10,7 @@ from sqlalchemy import select
 from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.controllers.providers.machines.cloud import EFFECT_TAG
 from rmctl.resources.kinds.node import Node
+from rmctl.resources.names import Ref
 from rmctl.store import effects, resources
 from rmctl.store.db.tables import machines as slots
 from rmctl.store.db.transaction import Tx
@@ -50,6 +51,20 @@ class MachineLaws:
         claims = [claim.id for claim in watcher.allocations.values() if claim.node == agent.name and not claim.service]
         if claims and not watcher.is_lost(agent.name) and not watcher.drains.forced_drain_timed_out(agent.name):
             self._world.fail(WrongStop(f"the instance of {agent.name} was terminated while holding {claims}"))
+        if self._machines.provider_file is not None and not watcher.is_lost(agent.name):
+            self._check_grace(agent)
+
+    def _check_grace(self, agent: SimAgent) -> None:
+        """Where a termination cuts the power, every job has first had its grace period."""
+        world = self._world
+        with world.committed() as tx:
+            node = resources.find(tx, Ref("node", agent.name))
+        if node is None or node.status.terminate is None:
+            return
+        for process in agent.machine.alive():
+            job = world.watcher.jobs.get(process.facts.uid)
+            if job and world.scheduler.now < node.status.terminate.issued_at + job.spec.stop_grace_seconds:
+                world.fail(WrongStop(f"the power of {agent.name} was cut within the grace period of {job.ref}"))
 
     def forking(self, command: StartJob) -> None:
         """A job with `onDisconnect: stop` or `hold` does not start while it still runs on a terminating machine.
@@ -73,9 +88,13 @@ class MachineLaws:
             self._launched.add(node.name)
 
     def deleted(self, node: Node) -> None:
-        """A node is not removed while its instance may still exist."""
+        """A node is not removed while its instance may still exist.
+
+        A provider file may keep an instance from the server for longer than any launch is awaited. The audit must then
+        find it, which `leftovers` checks.
+        """
         self._launched.discard(node.name)
-        if node.uid in self._owners():
+        if node.uid in self._owners() and not self._was_concealed(node):
             self._world.fail(f"{node.ref} was deleted while its instance still exists")
 
     def problems(self, tx: Tx) -> Iterator[str]:
@@ -100,6 +119,15 @@ class MachineLaws:
         if known != live:
             yield f"the live instances are {live}, but the nodes have {known}"
         yield from self.problems(tx)
+
+    def _was_concealed(self, node: Node) -> bool:
+        """Return True if no response mentioned the node's instance for as long as the server must look for it."""
+        provider, cloud = self._machines.provider_file, self._machines.cloud
+        if provider is None or cloud is None:
+            return False
+        (instance,) = (each for each in cloud.live_instances if each.request.node == node.name)
+        revealed_at = provider.revealed_at.get(instance.id, self._world.scheduler.now)
+        return revealed_at - instance.launched_at >= cloud.odds.settle_seconds - cloud.odds.late_seconds
 
     def _owners(self) -> set[str]:
         """Return the UIDs of the nodes that have a live instance."""

@@ -29,14 +29,16 @@ from tests.simulation.model.catalog import SimulatedCatalog
 from tests.simulation.model.cloud import CloudWorld, Odds, SimInstance, SimulatedCloud
 from tests.simulation.model.environment import Simulated
 from tests.simulation.model.hardware import boot
+from tests.simulation.model.provider import PROVIDER, SimulatedProvider
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
 REGION, FLEET = "eu-central-1", "fleet-of-the-simulation"
-PROVIDERS = frozenset({"aws"})
 ZONES = ("zone-a", "zone-b", "zone-c")
 AUDIT_SECONDS = 30.0
+KEEP_UNLISTED_SECONDS = 300.0
+"""An instance that vanishes from the listing of a provider file is kept like any lost one."""
 BOOT_POLL_SECONDS = 1.0
 SHORTAGE_SECONDS = (2.0, 10.0, 30.0)
 """How long a set of zones stays out of capacity."""
@@ -50,6 +52,7 @@ class Machines:
         self._world = world
         self.laws = MachineLaws(world, self)
         self.cloud: CloudWorld | None = None
+        self.provider_file: SimulatedProvider | None = None
         self.cloud_laws: CloudLaws | None = None
         self.keep_lost_seconds = DEFAULT_SCHEDULING.keep_lost_seconds
         self._agents: dict[str, SimAgent] = {}
@@ -59,10 +62,14 @@ class Machines:
         if odds is not None:
             self.settle_seconds = odds.settle_seconds
             seconds, self.agent_stops_first = draw_shutdown(world.seed)
-            odds = replace(odds, shutdown_seconds=odds.shutdown_seconds or seconds)
+            is_file = world.profile.provider == PROVIDER
+            odds = replace(odds, shutdown_seconds=0.0 if is_file else odds.shutdown_seconds or seconds)
             self.cloud = CloudWorld(
                 world.outside, odds, create=self._create, destroy=self._destroy, on_launch_call=self._on_launch_call
             )
+            if is_file:
+                self.provider_file = SimulatedProvider(self.cloud)
+                self.keep_lost_seconds = KEEP_UNLISTED_SECONDS
             self.cloud_laws = CloudLaws(world, self.cloud) if world.profile.mixed else None
 
     def begin(self) -> None:
@@ -77,7 +84,7 @@ class Machines:
     def heal(self) -> None:
         """Stop failing calls and boots. Capacity shortages injected by the `clouds` profile persist."""
         if self.cloud is not None:
-            self.cloud.odds = replace(self.cloud.odds, lost=0.0, throttled=0.0, stillborn=0.0)
+            self.cloud.odds = replace(self.cloud.odds, lost=0.0, throttled=0.0, stillborn=0.0, omitted=0.0)
             self.cloud.termination_refusal = None
             for failures in (self.cloud.outages, self.cloud.failing, self.cloud.broken_images):
                 failures.clear()
@@ -87,7 +94,8 @@ class Machines:
     def drivers(self, environment: Simulated) -> tuple[MachineDriver, ...]:
         if self.cloud is None:
             return ()
-        cloud = SimulatedCloud(self.cloud, region=REGION)
+        functions = self.provider_file
+        cloud = functions.client(environment, REGION) if functions else SimulatedCloud(self.cloud, region=REGION)
         driver = MachineDriver(
             cloud, environment, fleet=FLEET, join_token=join_token, settle_seconds=self.settle_seconds
         )
@@ -105,9 +113,10 @@ class Machines:
     def scheduling(self) -> Scheduling:
         if self.cloud is None:
             return DEFAULT_SCHEDULING
-        catalogs = PROVIDERS if self._world.profile.mixed else frozenset()
+        clouds = frozenset({self._world.profile.provider})
+        catalogs = clouds if self._world.profile.mixed else frozenset()
         return Scheduling(
-            clouds=PROVIDERS, catalogs=catalogs, agents="server.invalid:7443", keep_lost_seconds=self.keep_lost_seconds
+            clouds=clouds, catalogs=catalogs, agents="server.invalid:7443", keep_lost_seconds=self.keep_lost_seconds
         )
 
     # Cloud hooks
@@ -184,6 +193,13 @@ class Machines:
             self.cloud.end(machine, "RECLAIMED")
             self._switch_off(machine)
             self._world.disturb()
+            if self.provider_file is not None:
+                self._world.run_fault(f"operator-{machine}", partial(self._give_up, instance.request.node))
+
+    def _give_up(self, node: str) -> None:
+        """A listing cannot show that the instance is gone, so an operator deletes its node once it is lost."""
+        self._world.scheduler.sleep(90.0)
+        stories.write(self._world, partial(_delete, node))
 
     def _reclaim_some(self) -> None:
         """Occasionally reclaim an instance without notice."""
@@ -218,6 +234,11 @@ class Machines:
 def _drain(node: str, document: Document, tx: Tx) -> None:
     if resources.contains(tx, Ref("node", node)):
         drains.request(tx, node, document)
+
+
+def _delete(node: str, tx: Tx) -> None:
+    if (stored := resources.find(tx, Ref("node", node))) is not None:
+        resources.request_deletion(tx, stored)
 
 
 def draw_shutdown(seed: int) -> tuple[float, bool]:

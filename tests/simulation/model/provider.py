@@ -23,8 +23,8 @@ class SimulatedProvider:
         self._launches = 0
         self.hidden: set[str] = set()
         """The instances that every listing omits."""
-        self.revealed: set[str] = set()
-        """The instances whose ID any response has contained."""
+        self.revealed_at: dict[str, float] = {}
+        """When each instance first appeared in a response."""
         self.shuts_down_first = False
         """Whether a termination without `force` only stops the instance."""
 
@@ -63,6 +63,6 @@ class SimulatedProvider:
         return instance.id in self.hidden or self._world.chance(self._world.odds.omitted)
 
     def _reveal(self, instance: SimInstance) -> Instance:
-        self.revealed.add(instance.id)
+        self.revealed_at.setdefault(instance.id, self._world.environment.now())
         state = "stopped" if instance.stopped else "running"
         return Instance(instance.id, instance.request.tags, state, instance.request.instance_type, instance.zone)

@@ -101,13 +101,13 @@ def test_errors_and_the_console_show_no_credential_and_no_join_token(provider):
         def launch(config, request):
             key = json.loads(config.credentials)["key"]
             encoded = base64.b64encode(request.user_data.encode())
-            raise OSError(f"Bearer {key} {base64.b64encode(key.encode())} {request.user_data} {encoded}")
+            raise OSError(f"Bearer {key} {key[:14]}... {base64.b64encode(key.encode())} {request.user_data} {encoded}")
         def console(config, region, id):
             return config.credentials + "\\nlogin:"
     """
     process = provider(source, json.dumps({"user": "ops", "key": TOKEN}))
     assert failure(process.launch, REQUEST)[1] == (
-        "launch raised OSError: Bearer *** b'***' RM_JOIN_TOKEN=***.*** b'***' (mine.py, line 10)"
+        "launch raised OSError: Bearer *** ***... b'***' RM_JOIN_TOKEN=***.*** b'***' (mine.py, line 10)"
     )
     assert process.console("r", "1") == "***\nlogin:"
 
