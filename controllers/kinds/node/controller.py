@@ -486,6 +486,8 @@ def _describe_unreachable_instance(builder: NodeDecisionBuilder, ready: Conditio
     if ready.reason != "Lost" or lost_at is None:
         return ready
     state = stopped if builder.shutdown.is_stopped else "has stopped sending heartbeats"
+    if builder.shutdown.is_unlisted:
+        state += f", and {node.spec.provider} does not list its instance"
     jobs = (view.specs.get(allocation.owner) for allocation in view.job_allocations)
     give_up = f"Run {node_lost_command(node.name)} if it will not return"
     if builder.status.terminate is not None:

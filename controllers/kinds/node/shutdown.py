@@ -14,6 +14,7 @@ from rmctl.controllers.cloud.provider_requests import (
     POWERED_OFF,
     SHUTTING_DOWN,
     STOPPED,
+    UNLISTED,
     check_effect,
 )
 from rmctl.controllers.kinds.node import machine
@@ -36,6 +37,7 @@ class Shutdown:
     """The effect that asks the provider, for as long as its answer matters."""
     is_stopped: bool = False
     """The instance was stopped at its provider. It keeps its disk, and may be started again."""
+    is_unlisted: bool = False
 
 
 def assess(node: Node, view: ObservedNode, liveness: Liveness) -> Shutdown:
@@ -59,7 +61,14 @@ def assess(node: Node, view: ObservedNode, liveness: Liveness) -> Shutdown:
     has_jobs = any(allocation.owner.kind == "job" for allocation in view.job_allocations)
     is_over = is_off or ((has_begun or machine.is_gone(view.effects)) and not has_jobs)
     reclaimed = node.status.reclaimed or (has_begun and node.status.terminate is None and code != POWERED_OFF)
-    return Shutdown(has_begun, is_over, reclaimed, None if is_over else check, is_stopped=code == STOPPED)
+    return Shutdown(
+        has_begun,
+        is_over,
+        reclaimed,
+        None if is_over else check,
+        is_stopped=code == STOPPED,
+        is_unlisted=code == UNLISTED,
+    )
 
 
 def obsolete_checks(shutdown: Shutdown, effects: machine.Effects) -> tuple[str, ...]:

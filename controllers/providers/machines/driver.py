@@ -15,6 +15,7 @@ from rmctl.controllers.cloud.provider_requests import (
     POWERED_OFF,
     SHUTTING_DOWN,
     STOPPED,
+    UNLISTED,
     CloudInstance,
     MachineRequest,
     RejectionCode,
@@ -360,10 +361,10 @@ class MachineDriver:
                 return self._defer(region, error, str(error))
             return Deferred(str(error), delay, error.kind)
         if machine is None:  # it is either not visible yet, or ended long ago
+            if self.traits.has_incomplete_listings:
+                return Deferred("the instance is not listed", delay, UNLISTED)
             is_settled = self._environment.now() >= effect.created_at + self.settle_seconds
-            if is_settled and not self.traits.has_incomplete_listings:
-                return Applied("no longer listed")
-            return Deferred("the instance is not listed", delay)
+            return Applied("no longer listed") if is_settled else Deferred("the instance is not listed", delay)
         if machine.exists:
             code = STOPPED if machine.state == "stopped" else ""
             return Deferred(f"{machine.provider_id} is {machine.state}", delay, code)

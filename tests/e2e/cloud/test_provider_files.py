@@ -158,6 +158,7 @@ def test_a_job_with_hold_is_not_started_again_until_the_missing_instance_is_term
         fleet.advance(SETTLE_SECONDS, step=10)
         assert "ended" not in dict(findings(fleet))
     assert (fleet.get(JOB).status.node, len(fleet.cloud.instances)) == (node, 1)
+    assert ("does not list its instance" in fleet.condition(f"node/{node}")[1]) == (listing == "omits it")
 
     fleet.cloud.outages.clear()
     fleet.write(lambda tx: drains.request(tx, node, {"force": True, "timeoutMs": 0}))
