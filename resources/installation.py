@@ -19,8 +19,8 @@ REQUIREMENTS = f"{CONFIGURATION}/requirements.txt"
 SETTINGS = f"{CONFIGURATION}/server.toml"
 SETTINGS_HEADER = "# Written by rmctl setup, whose --config replaces it. Scheduled backups include it.\n"
 SENT_FILES = f"{CONFIGURATION}/files"
-CLIENT_SECRET = "sso.clientSecretFile"  # noqa: S105
-"""The only file in SENT_FILES that scheduled backups include."""
+BACKED_UP_FILES = ("sso.*", "providers.*", "providers.*/*")
+"""The files in SENT_FILES that scheduled backups include, as patterns."""
 DEFINITIONS = f"{CONFIGURATION}/definitions"
 DEFINITION_DIRECTORIES = ("resource-managers", "workflows")
 IN_BACKUP = "setup"

@@ -18,7 +18,7 @@ from rmctl.cli.server.settings import Backup, user_directory
 from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.resources.backups import Keep
 from rmctl.resources.installation import (
-    CLIENT_SECRET,
+    BACKED_UP_FILES,
     DEFINITION_DIRECTORIES,
     DEFINITIONS,
     IN_BACKUP,
@@ -187,15 +187,19 @@ class ServerBackups:
 
 
 def _stage_installation(config: Path | None, target: Path) -> None:
-    """Copy the settings, definitions and client secret that `rmctl setup` has sent. Other keys are left out."""
+    """Copy the settings, definitions and BACKED_UP_FILES that `rmctl setup` has sent. Other keys are left out."""
     shutil.rmtree(target, ignore_errors=True)  # a restore by hand leaves the old ones in the data directory
     if (user_directory() / DEFINITION_DIRECTORIES[0]).resolve().parent == Path(DEFINITIONS).resolve():
         shutil.copytree(Path(DEFINITIONS).resolve(), target)
     if config is not None and config.is_file() and config.read_bytes().startswith(SETTINGS_HEADER.encode()):
         target.mkdir(exist_ok=True)
         shutil.copyfile(config, target / "server.toml")
-        if (secret := Path(SENT_FILES, CLIENT_SECRET)).is_file() and bytes(secret) in config.read_bytes():
-            shutil.copy(secret, target)
+        settings = config.read_text(encoding="utf-8")
+        for file in (file for pattern in BACKED_UP_FILES for file in Path(SENT_FILES).glob(pattern)):
+            if file.is_file() and str(file) in settings:
+                copy = target / "files" / file.relative_to(SENT_FILES)
+                copy.parent.mkdir(parents=True, exist_ok=True)
+                shutil.copy(file, copy)
 
 
 def forget_unless_configured(tx: Tx) -> None:

@@ -15,7 +15,7 @@ from rmctl.cli.setup.host import backups, server_api
 from rmctl.cli.setup.inputs import KEYS_FILE, PASSWORD_FILE, BackupSource, UserSettings
 from rmctl.cli.setup.plan import SetupPlan, SetupRequest
 from rmctl.cli.setup.settings import parse_stored
-from rmctl.resources.installation import CLIENT_SECRET, SENT_FILES
+from rmctl.resources.installation import SENT_FILES
 from rmctl.resources.records.messages import abridged
 
 CHUNK_BYTES = 4 * 1024 * 1024
@@ -30,7 +30,7 @@ def unpack_backup(plan: SetupPlan, source: BackupSource, server: Connection) -> 
     out(safe(f"{server.target}  read {source.file or unpacked.description}"))
     request = replace(plan.request, restore=replace(source, unpacked=unpacked))
     if request.settings is None and (values := parse_stored(unpacked.settings)):
-        request = replace(request, settings=_with_credentials(values, source, unpacked.client_secret))
+        request = replace(request, settings=_with_credentials(values, source, unpacked.files))
     if request.definitions is None:
         request = replace(request, definitions=unpacked.definitions or None)
 
@@ -58,10 +58,9 @@ def _unpack(release: str, source: BackupSource, server: Connection) -> backups.U
     return server.call(backups.unpack_file, release)
 
 
-def _with_credentials(values: dict[str, Any], source: BackupSource, client_secret: str) -> UserSettings:
-    """Of the files that its settings name, a backup holds only the client secret. The user supplies `[backup]`'s."""
+def _with_credentials(values: dict[str, Any], source: BackupSource, held: dict[str, str]) -> UserSettings:
+    """A backup holds only some of the files that its settings name. The user has just supplied those of `[backup]`."""
     backup = values.pop("backup", {})
-    held = {f"{SENT_FILES}/{CLIENT_SECRET}": client_secret} if client_secret else {}
     named = {name: str(value) for name, value in flatten(values).items()}
     if missing := [name for name, value in named.items() if SENT_FILES in value and value not in held]:
         problem = f"the backup has the settings, but not the files of {', '.join(missing)}; add --config with your copy"

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from rmctl.cli.setup.host.configuration import read_definitions
 from rmctl.cli.setup.host.system import read, run
-from rmctl.resources.installation import CLIENT_SECRET, IN_BACKUP, SERVER_DATA
+from rmctl.resources.installation import IN_BACKUP, SENT_FILES, SERVER_DATA
 from rmctl.store.capacity.offline_facts import Database, Roles, read_database, read_roles
 
 UNPACKED = Path(SERVER_DATA, "unpacked")
@@ -28,7 +28,8 @@ class Unpacked:
     roles: Roles
     authority: str = ""
     settings: str = ""
-    client_secret: str = field(default="", repr=False)
+    files: dict[str, str] = field(default_factory=dict, repr=False)
+    """The files that the settings name, by their path on the server."""
     definitions: dict[str, str]
 
 
@@ -58,13 +59,14 @@ def unpack_snapshot(release: str, repository: str, password: str, keys: dict[str
 def _unpack(release: str, source: list[str], keys: dict[str, str]) -> Unpacked:
     restore = (f"{release}/bin/rmctl", f"--server=unix:{UNPACKED}/rmctl.sock", "restore", f"--data={UNPACKED}")
     result = json.loads(run(*restore, *source, "-o", "json", variables=keys))
+    sent = UNPACKED / IN_BACKUP / "files"
     return Unpacked(
         description=result["file"],
         database=read_database(str(UNPACKED)),
         roles=read_roles(str(UNPACKED)),
         authority=read(UNPACKED / "tls/ca.pem").strip(),
         settings=read(UNPACKED / IN_BACKUP / "server.toml"),
-        client_secret=read(UNPACKED / IN_BACKUP / CLIENT_SECRET),
+        files={f"{SENT_FILES}/{file.relative_to(sent)}": read(file) for file in sent.rglob("*") if file.is_file()},
         definitions=read_definitions(UNPACKED / IN_BACKUP),
     )
 

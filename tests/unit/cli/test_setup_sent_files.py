@@ -1,4 +1,4 @@
-"""`setup --config` sends `sso.clientSecretFile`, scheduled backups hold it, and `setup --restore` puts it back."""
+"""`setup --config` sends the files of `[sso]` and `[providers]`, backups hold them, and `--restore` puts them back."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ from rmctl.cli.server import backups
 from rmctl.cli.setup import inputs, restoring
 from rmctl.cli.setup.checks import SetupRefused
 from rmctl.cli.setup.settings import describe_difference, plan_settings
-from rmctl.resources.installation import CLIENT_SECRET, SENT_FILES, SETTINGS, SETTINGS_HEADER
+from rmctl.resources.installation import SENT_FILES, SETTINGS, SETTINGS_HEADER
 
-SENT = f"{SENT_FILES}/{CLIENT_SECRET}"
+SENT = f"{SENT_FILES}/sso.clientSecretFile"
+HELD = ["providers.mine.credentials", "providers.mine/mine.py", "sso.clientSecretFile"]
 TEXT = """
 [sso]
 issuer = "https://git.example.com"
@@ -44,19 +45,22 @@ def test_the_secret_is_sent_and_not_shown(sent):
 
 
 @pytest.mark.parametrize("is_named", [True, False])
-def test_a_backup_holds_the_secret_that_the_settings_name_and_no_other_key(tmp_path, monkeypatch, is_named):
+def test_a_backup_holds_the_files_that_the_settings_name_and_no_other_key(tmp_path, monkeypatch, is_named):
     monkeypatch.setattr(backups, "SENT_FILES", str(tmp_path))
-    for name in (CLIENT_SECRET, "aws.credentials"):
+    (tmp_path / "providers.mine").mkdir()
+    for name in (*HELD, "aws.credentials"):
         (tmp_path / name).write_text("hush")
-    text = TEXT.replace("sso-secret", str(tmp_path / CLIENT_SECRET)) if is_named else ""
-    (tmp_path / "server.toml").write_text(SETTINGS_HEADER + text)
+    named = [*HELD, "aws.credentials"] if is_named else []
+    (tmp_path / "server.toml").write_text(f"{SETTINGS_HEADER}files = {[str(tmp_path / name) for name in named]}")
     backups._stage_installation(tmp_path / "server.toml", tmp_path / "staged")
-    staged = sorted(path.name for path in (tmp_path / "staged").iterdir())
-    assert staged == (["server.toml", CLIENT_SECRET] if is_named else ["server.toml"])
+    files = tmp_path / "staged" / "files"
+    assert sorted(str(path.relative_to(files)) for path in files.rglob("*") if path.is_file()) == (
+        HELD if is_named else []
+    )
 
 
 def test_a_restore_needs_no_copy_of_the_secret(sent):
     source = inputs.BackupSource("/srv/backups")
-    assert restoring._with_credentials(dict(sent.values), source, "hush") == sent
+    assert restoring._with_credentials(dict(sent.values), source, {SENT: "hush"}) == sent
     with pytest.raises(SetupRefused):
-        restoring._with_credentials(dict(sent.values), source, "")
+        restoring._with_credentials(dict(sent.values), source, {})
