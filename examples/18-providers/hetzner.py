@@ -4,6 +4,8 @@ The region is a location such as fsn1. A tier's subnet is the ID of a network, a
 firewalls. Set the option `sshKeys`, or Hetzner sends a root password by e-mail for every server.
 """
 
+from typing import Any
+
 from hcloud import APIException, Client
 from hcloud.firewalls import Firewall
 from hcloud.images import Image
@@ -13,10 +15,10 @@ from hcloud.server_types import ServerType
 from hcloud.servers import Server
 from hcloud.ssh_keys import SSHKey
 
-from rmctl.providers import Instance, Refused
+from rmctl.providers import Config, Instance, Launch, Refused
 
 # uniqueness_error is left out: hcloud repeats a request that has timed out, so the first one may have succeeded.
-REFUSALS = {
+REFUSALS: dict[Any, Any] = {
     **dict.fromkeys(("resource_unavailable", "placement_error", "maintenance"), "NO_CAPACITY"),
     **dict.fromkeys(("unauthorized", "forbidden", "token_readonly"), "CREDENTIALS"),
     **dict.fromkeys(("invalid_input", "not_found", "protected"), "INVALID"),
@@ -25,7 +27,7 @@ REFUSALS = {
 }
 
 
-def call(config, method, *arguments, **keywords):
+def call(config: Config, method: str, *arguments: Any, **keywords: Any) -> Any:
     client = Client(config.credentials, config.options.get("endpoint", "https://api.hetzner.cloud/v1"))
     try:
         return getattr(client.servers, method)(*arguments, **keywords)
@@ -37,12 +39,12 @@ def call(config, method, *arguments, **keywords):
         raise
 
 
-def instance_of(server):
-    state = "stopped" if server.status == "off" else "running"
+def instance_of(server: Any) -> Instance:
+    state: Any = "stopped" if server.status == "off" else "running"
     return Instance(server.id, server.labels, state, server.server_type.name, server.location.name)
 
 
-def launch(config, request):
+def launch(config: Config, request: Launch) -> Instance:
     if request.spot or request.disk_gib or request.zone not in (None, request.region):
         raise Refused("INVALID", "Hetzner has no spot instances, disk sizes or zones; use one tier per location")
     response = call(
@@ -61,10 +63,10 @@ def launch(config, request):
     return instance_of(response.server)
 
 
-def list_instances(config, region):
+def list_instances(config: Config, region: str) -> list[Instance]:
     servers = call(config, "get_all", label_selector="rmctl-fleet")
     return [instance_of(server) for server in servers if server.location.name == region]
 
 
-def terminate(config, region, id, force):
+def terminate(config: Config, region: str, id: str, force: bool) -> None:
     call(config, "delete", Server(id=int(id)))
