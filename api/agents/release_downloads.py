@@ -1,6 +1,6 @@
 """Serves this server's wheel to the cloud instances that it has launched.
 
-An instance can reach only the agents' port, and has nothing but curl. So this is a gRPC service whose messages are
+An instance can reach only the agents' port, and has no gRPC library yet. So this is a gRPC service whose messages are
 plain bytes: the boot script sends an empty one, and strips the five bytes that frame the response.
 """
 

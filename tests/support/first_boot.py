@@ -8,13 +8,14 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
-RECORDED = ("apt-get", "install", "sleep", "systemctl", "useradd", "usermod")
-REAL = "cat chmod cp curl cut grep ln mkdir mktemp mv openssl rm sed seq sha256sum tail touch tr".split()
-SYSTEM_PATHS = re.compile(r"/(?:etc/rmctl|etc/systemd|opt/rmctl|usr/local/bin)\b")
+RECORDED = ("apt-get", "install", "ip", "sleep", "systemctl", "useradd", "usermod")
+REAL = "base64 cat chmod cp curl cut find grep ln mkdir mktemp mv rm sed seq sha256sum tail touch tr".split()
+SYSTEM_PATHS = re.compile(r"/(etc/rmctl|etc/systemd|opt/rmctl|run/docker|usr/bin|usr/local/bin)\b")
 
 
 class Instance:
@@ -22,13 +23,15 @@ class Instance:
         self.root = root
         self.env_file = root / "etc/rmctl/agent.env"
         self.environment = {"PATH": str(root / "bin"), "TMPDIR": str(root / "tmp")}
-        for directory in ("bin", "tmp", "etc/rmctl", "etc/systemd/system", "usr/local/bin"):
+        for directory in ("bin", "tmp", "etc/rmctl", "etc/systemd/system", "run", "usr/bin", "usr/local/bin"):
             (root / directory).mkdir(parents=True)
         for name in REAL:
             (root / "bin" / name).symlink_to(next(filter(Path.exists, _candidates(name)), name))
         (root / "bin/python3").symlink_to(Path(sys.executable).resolve())
         for name in RECORDED:
             self.program(name)
+        # The paths in compressed steps must be redirected too.
+        self.program("gzip", f"""{shutil.which("gzip")} "$@" | sed -E 's#{SYSTEM_PATHS.pattern}#{root}&#g'""")
         self.program("id", "exit 1")
         self.program("hostname", "echo 127.0.0.1 ::1")
         self.program("journalctl", "echo rmctl agent ready")

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import base64
+import json
 from typing import Any
 
 import pytest
 
 from rmctl.api.http.write_rules.hooks import hooks_of
 from rmctl.cli.views.improvements import improvement_lines
+from rmctl.controllers.cloud import boot_script
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.planning.improvement.planner import Planner
 from rmctl.controllers.planning.improvement.preview import preview_improvement
@@ -482,6 +485,21 @@ def test_the_old_instance_stays_if_a_restarted_job_fails_on_the_new_one(fleet: E
     fleet.becomes_ready = True
     fleet.advance(700, step=50)
     assert fleet.is_running()
+
+
+def test_a_release_with_another_boot_script_leaves_instances_alone(fleet: ElasticFleet, monkeypatch) -> None:
+    set_tier(fleet)
+    node = rent(fleet, a=1)
+    improve(fleet, "outdated")
+    before = fleet.get(f"node/{node}").spec
+    monkeypatch.setattr(boot_script, "START", f"{boot_script.START}echo new\n")
+    fleet.restart_server()
+    play(fleet, rounds=2)
+    assert plan(fleet)[2].endswith("no instance is outdated")
+    assert (fleet.get(f"node/{node}").spec, len(fleet.cloud.instances)) == (before, 1)
+    rent(fleet, b=4)
+    scripts = [json.loads(instance.request.user_data)["UserData"] for instance in fleet.cloud.live_instances]
+    assert [b"echo new" in base64.b64decode(script) for script in scripts] == [False, True]
 
 
 def test_only_a_changed_value_or_age_makes_an_instance_outdated(fleet: ElasticFleet) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -13,7 +14,7 @@ import pytest
 
 from rmctl.controllers.cloud.boot_script import boot_script
 from rmctl.controllers.cloud.provider_requests import JOIN_TOKEN
-from rmctl.resources.kinds.boot_rules import MAX_USER_DATA_BYTES, RESERVED_BYTES, SERVER_DOWNLOAD_BYTES
+from rmctl.resources.kinds.boot_rules import MAX_USER_DATA_BYTES, RESERVED_BYTES
 from rmctl.resources.kinds.pool import Install, Machine, Tier
 from rmctl.resources.kinds.tier_rules import tier_findings
 from tests.architecture.tree import ROOT
@@ -114,6 +115,86 @@ def test_an_image_built_from_a_launched_instance_drops_its_launch_settings(insta
     boot(instance, ["--node", "m0", "--capability", "fast"])
     boot(instance)
     assert instance.agent() == (["--share", "/data", *FLAGS, *ADDRESS], SETTINGS)
+
+
+def test_user_data_that_runs_again_after_a_reboot_changes_nothing(instance: Instance) -> None:
+    setup = "echo RMCTL_AGENT_FLAGS=--share /data >>/etc/rmctl/agent.env"
+    flags = [*FLAGS, "--label", f"a=[{SPECIAL}]*"]
+    boot(instance, flags, setup=setup)
+    settings = instance.env_file.read_bytes()
+    instance.program("hostname", "echo 10.0.0.9")
+    assert boot(instance, flags, setup=setup) == (0, ["rmctl: this instance is already set up"])
+    assert instance.env_file.read_bytes() == settings
+    # The first run may have ended just before it enabled the agent.
+    assert instance.calls("systemctl") == ["systemctl enable --now rmctl-agent"] * 2
+
+
+def test_user_data_that_runs_again_finishes_a_failed_boot(instance: Instance) -> None:
+    instance.program("hostname")
+    assert boot(instance)[1][-1].endswith("the instance has no IP address")
+    instance.program("hostname", "echo 127.0.0.1")
+    assert boot(instance)[1][-1] == "rmctl: the agent has joined"
+    assert instance.agent() == ([*FLAGS, *ADDRESS], SETTINGS)
+
+
+def test_an_image_from_an_earlier_node_of_the_same_name_gets_the_new_token(instance: Instance) -> None:
+    instance.boot(boot_script(Machine(), SERVER, FLAGS).replace(JOIN_TOKEN, "used"))
+    boot(instance)
+    assert instance.agent() == ([*FLAGS, *ADDRESS], SETTINGS)
+
+
+def give_addresses(instance: Instance, interfaces: str) -> None:
+    """`interfaces` has the form "NAME=ADDRESS ...", in the kernel's order."""
+    pairs = [word.split("=") for word in interfaces.split()]
+    lines = (
+        f"{index}: {name}    inet {address}/24 brd 10.9.9.255 scope global {name}\\       valid_lft forever\n"
+        for index, (name, address) in enumerate([("lo", "127.0.0.1"), *pairs], 1)
+    )
+    instance.program("ip", f"cat <<'END'\n{''.join(lines)}END")
+    instance.program("hostname", f"echo {' '.join(address for _, address in pairs)} 2001:db8::1")
+
+
+@pytest.mark.parametrize(
+    ("interfaces", "address"),
+    [
+        ("eth0=203.0.113.2 docker0=172.17.0.1 enp7s0=10.0.0.2", "10.0.0.2"),
+        ("eth0=172.32.0.2 br-5f1c=172.18.0.1 podman0=10.88.0.1 br0=192.168.1.2", "192.168.1.2"),
+        ("eth0=100.128.0.2 eth1=100.64.0.2", "100.64.0.2"),
+        # On AWS and OCI, the primary interface comes first, and its network need not be private.
+        ("ens5=172.31.4.2 ens6=10.0.0.2 docker0=172.17.0.1", "172.31.4.2"),
+        ("ens5=100.64.4.2 ens6=10.0.0.2", "100.64.4.2"),
+        ("ens3=198.19.0.2 docker0=172.17.0.1 wg0=10.8.0.2 tailscale0=100.90.0.2", "198.19.0.2"),
+        ("", "2001:db8::1"),
+    ],
+)
+def test_the_node_gets_the_first_private_address_of_a_network_card(
+    instance: Instance, interfaces: str, address: str
+) -> None:
+    give_addresses(instance, interfaces)
+    assert boot(instance)[0] == 0
+    assert instance.agent()[0] == [*FLAGS, "--address", address]
+
+
+@pytest.mark.parametrize("line", ["RMCTL_ADDRESS=10.8.0.2", ' RMCTL_ADDRESS = "10.8.0.2"\r'])
+def test_setup_may_choose_the_address(instance: Instance, line: str) -> None:
+    give_addresses(instance, "eth0=10.0.0.2 wg0=10.8.0.2")
+    instance.env_file.write_text("RMCTL_ADDRESS=10.8.0.1\n")
+    assert boot(instance, setup=f"echo '{line}' >>/etc/rmctl/agent.env")[0] == 0
+    assert instance.agent()[0] == [*FLAGS, "--address", "10.8.0.2"]
+
+
+@pytest.mark.parametrize(("docker_started_at", "restarts"), [(0, True), (2**32, False), (None, False)])
+def test_docker_is_restarted_only_if_it_is_older_than_the_nvidia_toolkit(
+    instance: Instance, docker_started_at: int | None, restarts: bool
+) -> None:
+    if docker_started_at is not None:
+        (instance.root / "run/docker.pid").touch()
+        os.utime(instance.root / "run/docker.pid", (docker_started_at, docker_started_at))
+    # A package keeps its files' modification times.
+    status, console = boot(instance, containers=True, setup="touch -d @0 /usr/bin/nvidia-container-runtime-hook")
+    assert (status, [line for line in console if not line.startswith("rmctl: ")]) == (0, [])
+    restart = ["systemctl restart docker"] if restarts else []
+    assert instance.calls("systemctl") == [*restart, "systemctl enable --now rmctl-agent"]
 
 
 def test_special_characters_in_flags_and_setup_are_not_expanded(instance: Instance) -> None:
@@ -268,11 +349,29 @@ def test_the_largest_accepted_settings_fit_the_limit() -> None:
     assert len(script.replace(JOIN_TOKEN, TOKEN).encode()) <= MAX_USER_DATA_BYTES
 
 
-def test_the_servers_wheel_fits_in_the_space_that_is_reserved_for_it() -> None:
+@pytest.mark.parametrize(("install", "free_bytes"), [({"url": "server"}, 9210), (INSTALL, 10209)])
+def test_the_longest_setup_that_was_ever_accepted_still_fits(install: dict[str, str], free_bytes: int) -> None:
+    machine = {"install": install, "containers": True, "setup": "x" * free_bytes}
+    assert (findings(**machine), len(findings(**{**machine, "setup": "x" * (free_bytes + 1)}))) == ([], 1)
     flags = ["--node", "n" * 63, "--zone", "z" * 255, "--metadata", "ec2"]
-    machine = Machine.model_validate({"stockImage": "debian-12", "containers": True, "setup": "x"})
-    script = boot_script(machine, ",".join(["h" * 253 + ":7444"] * 3), flags)
-    assert len(script.replace(JOIN_TOKEN, TOKEN).encode()) <= RESERVED_BYTES + SERVER_DOWNLOAD_BYTES
+    script = boot_script(Machine.model_validate(machine), ",".join(["h" * 253 + ":7444"] * 3), flags)
+    assert len(script.replace(JOIN_TOKEN, TOKEN).encode()) <= MAX_USER_DATA_BYTES
+
+
+def test_no_length_of_setup_falls_between_plain_and_compressed_steps() -> None:
+    plain_bytes = len(boot_script(Machine(setup="#!"), SERVER, FLAGS).replace(JOIN_TOKEN, TOKEN))
+    for extra in range(-2, 3):
+        setup = "#!" + "x" * (MAX_USER_DATA_BYTES - plain_bytes + extra)
+        assert len(boot_script(Machine(setup=setup), SERVER, FLAGS).replace(JOIN_TOKEN, TOKEN)) <= MAX_USER_DATA_BYTES
+
+
+def test_compressed_steps_run_like_plain_ones(instance: Instance) -> None:
+    setup = f"# {'x' * MAX_USER_DATA_BYTES}\n[ -e ready ]"
+    assert boot(instance, setup=setup)[1][-1].endswith("while running machine.setup: it exited with status 1")
+    (instance.root / "ready").touch()
+    assert boot(instance, setup=setup)[0] == 0
+    assert instance.agent() == ([*FLAGS, *ADDRESS], SETTINGS)
+    assert instance.calls("gzip") == ["gzip -d"] * 2
 
 
 def test_only_a_url_takes_a_digest() -> None:
