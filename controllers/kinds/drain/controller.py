@@ -248,7 +248,9 @@ def _entries(context: _ReconcileContext) -> tuple[tuple[DrainedJob, ...], tuple[
         if not observed.on_node:
             entries.append(jobs.departed_job(observed, node, before))
             continue
-        if before is not None and before.requeued and observed.is_preempted:
+        # An evicted job may still be stopping after the drain is done.
+        is_evicted = before is not None and before.status == "terminated" and context.status.phase == "done"
+        if before is not None and (is_evicted or (before.requeued and observed.is_preempted)):
             entries.append(before)
             continue
         if observed.ref in requeued:

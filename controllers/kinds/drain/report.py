@@ -185,8 +185,11 @@ def _remedy(drain: Drain, status: DrainStatus, view: DrainView) -> str:
 def events(drain: Drain, status: DrainStatus) -> tuple[Event, ...]:
     """Return one event if the phase or any job's state has changed."""
     before = {(job.project, job.job_id): job.status for job in drain.status.jobs}
+    words = {"terminated": "evicted"} if status.force and status.phase == "terminating" else {}
     changed = [
-        f"{job.job_id} {job.status}" for job in status.jobs if before.get((job.project, job.job_id)) != job.status
+        f"{job.job_id} {words.get(job.status, job.status)}"
+        for job in status.jobs
+        if before.get((job.project, job.job_id)) != job.status
     ]
     begun = drain.status.started is None
     if not changed and not begun and (status.phase, status.cancelled) == (drain.status.phase, drain.status.cancelled):

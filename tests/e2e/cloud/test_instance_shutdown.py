@@ -12,7 +12,7 @@ from rmctl.controllers.providers.machines.driver import SETTLE_SECONDS
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect_kinds import CHECK_MACHINE
-from rmctl.store import effects, resources
+from rmctl.store import effects, events, resources
 from tests.simulation.model.cloud import Odds
 from tests.support.builders import POOL, a_job_entry
 from tests.support.cloud_fleet import JOB, CloudAgent, CloudFleet, cloud_fleet
@@ -69,6 +69,19 @@ def test_an_evicted_job_waits_while_its_agent_is_connected(stage: CloudFleet, on
     assert (agent.machine.ended, starts(stage), stage.get(JOB).status.phase) == (True, 1, "stopping")
     stage.run(15, stage.is_running)
     assert (outcome(stage), stage.get(Ref("node", agent.name))) == (("running", "evicted", 0), None)
+
+
+def test_a_job_that_is_evicted_while_its_target_boots_is_neither_stuck_nor_moved(stage: CloudFleet) -> None:
+    agent = start(stage, "stop")
+    stage.boots = lambda _machine: False
+    evict(stage, agent, timeout_ms=5000)
+    stage.run(15)
+    drain = stage.get(Ref("drain", agent.name))
+    with stage.store.read() as tx:
+        messages = [event.message for event in events.list_for(tx, drain.ref, limit=2)]
+    (job,) = drain.status.jobs
+    assert messages == ["drain completed", f"drain is finishing: {job.job_id} evicted"]
+    assert job.reason == "was evicted; it will restart elsewhere without penalty"
 
 
 def test_a_connected_agent_keeps_its_job_even_if_the_instance_is_reported_as_terminated(stage: CloudFleet) -> None:
