@@ -18,7 +18,7 @@ from rmctl.resources.installation import LOCK, PREFIX, PROGRAM, RELEASE_SERVICE,
 from rmctl.resources.kinds.boot_rules import MAX_USER_DATA_BYTES
 from rmctl.resources.kinds.pool import Machine
 
-JOIN_TOKEN_BYTES = 108
+JOIN_TOKEN_BYTES = 129
 
 # cloud-init copies a script's output to the console. `set -x` would put the join token there.
 PRELUDE = r"""

@@ -21,7 +21,7 @@ from tests.architecture.tree import ROOT
 from tests.support.first_boot import Instance
 from tests.support.wheel_files import wheel
 
-TOKEN = "t" * 43 + "." + "0" * 64
+TOKEN = "t" * 64 + "." + "0" * 64
 SERVER = "manager.example:7444"
 FLAGS = ["--node", "m1", "--zone", "eu-central-1a"]
 ADDRESS = ["--address", "127.0.0.1"]
@@ -76,7 +76,7 @@ def instance(tmp_path: Path) -> Instance:
 
 def boot(instance: Instance, flags: list[str] = FLAGS, **machine: Any) -> tuple[int, list[str]]:
     status, console = instance.boot(boot_script(Machine(**machine), SERVER, flags).replace(JOIN_TOKEN, TOKEN))
-    assert TOKEN[:43] not in "".join(console)
+    assert TOKEN[:64] not in "".join(console)
     assert list((instance.root / "tmp").iterdir()) == []
     return status, console
 
