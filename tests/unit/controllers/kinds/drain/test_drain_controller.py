@@ -181,6 +181,13 @@ def test_moves_past_their_point_of_no_return_complete_after_the_deadline() -> No
     assert job_states(decide(forced, a_view(early), 2.0))[0][1] == "terminated"
 
 
+def test_a_node_is_not_called_empty_while_a_moving_job_is_still_stopping() -> None:
+    job = a_job()
+    view = a_view(here(job, a_move(job, "stoppingSource", target_node="b")))
+    status = decide(a_drain(timeoutMs=1000, force=True, reason="now"), view, 2.0).status
+    assert (status.phase, status.conditions[0].message) == ("terminating", "is evicting the remaining jobs on a")
+
+
 @pytest.mark.req("F265", "F383")
 def test_each_job_state_change_emits_one_event() -> None:
     drain, view = a_drain(), a_view(here(a_job()), spare_vcpu=0)
