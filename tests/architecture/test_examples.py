@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import textwrap
 from pathlib import Path
 from typing import Any
 
@@ -75,3 +76,8 @@ def test_the_seed_bundle_is_valid_without_its_bundle_id() -> None:
     pools = {document["metadata"]["name"] for document in documents(DATA / "seed-fleet.yaml")}
     assert (name, spec.replica_count) == ("my-channel-1", 2)
     assert {spec.pool, spec.resilience_policy.pool if spec.resilience_policy else None} <= pools
+
+
+def test_the_provider_guide_shows_the_file_that_the_journey_runs() -> None:
+    source = (DIRECTORY / "18-providers/local_hosts.py").read_text(encoding="utf-8")
+    assert textwrap.indent(source, "    ") in (ROOT / "docs/providers.md").read_text(encoding="utf-8")

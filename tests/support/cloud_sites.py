@@ -267,10 +267,13 @@ class Ec2(Site):
                 if parameters["InstanceId"] not in self.world.instances:
                     raise CallFailed("NOT_FOUND", "no such instance")
                 require(self.nitro or not parameters.get("Latest"), "UnsupportedOperation", "Latest requires Nitro")
-                output = base64.b64encode(self.console.encode()).decode()
+                output = base64.b64encode(self.console_of(parameters["InstanceId"]).encode()).decode()
                 return _xml(action, f"<output>{output}</output>" if output else "")
             case _:
                 return self._forward(environ, body)
+
+    def console_of(self, machine: str) -> str:
+        return self.console
 
     def refusal(self, failed: CallFailed) -> Reply:
         return ec2_error(*EC2_ERRORS[failed.kind], str(failed))

@@ -12,6 +12,7 @@ With RMCTL_QUICK=1, releases borrow their modules from the checkout, which saves
 from __future__ import annotations
 
 import hashlib
+import importlib.metadata
 import os
 import re
 import shutil
@@ -106,6 +107,14 @@ def install_released_client(site: Site, commit: str) -> str:
         subprocess.run(["tar", "-x", "-C", source], input=archive, check=True)
         shutil.copytree(ensure_locked_wheels(Path(source)), site.shared / "wheels", dirs_exist_ok=True)
         return _install_from(site, Path(source), "released")
+
+
+def offer_libraries(site: Site, *names: str) -> None:
+    """Add wheels that are not in the lock, such as those of an extra, in the versions that the tests use."""
+    with tempfile.TemporaryDirectory() as source:
+        pins = "".join(f"{name}=={importlib.metadata.version(name)}\n" for name in names)
+        Path(source, "requirements.lock").write_text(pins)
+        shutil.copytree(ensure_locked_wheels(Path(source)), site.shared / "wheels", dirs_exist_ok=True)
 
 
 def _install_from(site: Site, source: Path, name: str) -> str:

@@ -165,13 +165,8 @@ class Lan(Fleet):
     @contextmanager
     def inside(self) -> Iterator[None]:
         """Put this thread, and the threads and sockets that it creates, on the hub."""
-        libc = ctypes.CDLL(None, use_errno=True)
-        with Path("/proc/thread-self/ns/net").open() as own, Path(f"/proc/{self.hub.holder.pid}/ns/net").open() as hub:
-            assert libc.setns(hub.fileno(), CLONE_NEWNET) == 0
-            try:
-                yield
-            finally:
-                assert libc.setns(own.fileno(), CLONE_NEWNET) == 0
+        with network_namespace(Path(f"/proc/{self.hub.holder.pid}/ns/net")):
+            yield
 
     def socket(self, kind: int = socket.SOCK_STREAM) -> socket.socket:
         with self.inside():
@@ -277,6 +272,17 @@ def a_lan(*server_flags: str) -> Iterator[Lan]:
             yield lan
         finally:
             lan.end()
+
+
+@contextmanager
+def network_namespace(path: Path) -> Iterator[None]:
+    libc = ctypes.CDLL(None, use_errno=True)
+    with Path("/proc/thread-self/ns/net").open() as own, path.open() as other:
+        assert libc.setns(other.fileno(), CLONE_NEWNET) == 0
+        try:
+            yield
+        finally:
+            assert libc.setns(own.fileno(), CLONE_NEWNET) == 0
 
 
 def a_certificate(*hosts: str, days: float = 30, key: Any = None) -> tuple[str, str]:

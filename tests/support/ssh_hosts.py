@@ -20,6 +20,7 @@ import pytest
 
 from tests.support import lab
 from tests.support.lab import EARLY, Lab
+from tests.support.lan import network_namespace
 from tests.support.waiting import until
 
 PASSWORD = "it's a $ecret"
@@ -108,13 +109,16 @@ class Site:
     def __getitem__(self, name: str) -> Machine:
         return self.machines[name]
 
-    def add(self, name: str) -> None:
+    def add(self, name: str, number: int = 0) -> None:
+        """A machine that is not in NUMBERS needs a number. It loses power when the calling thread ends."""
         namespace = self._add_namespace(name)
         _ip(namespace, "link set lo up", "link add docker0 type bridge", "address add 172.17.0.1/16 dev docker0")
         networks = {"public": "203.0.113"} if name == "laptop" else {"public": "203.0.113", "private": "10.77.0"}
         for bridge, network in networks.items():
             _ip(self._switch, f"link add {bridge}-{name} up master {bridge} type veth peer {bridge}0 netns {namespace}")
-            _ip(namespace, f"address add {network}.{NUMBERS[name]}/24 dev {bridge}0", f"link set {bridge}0 up")
+            _ip(
+                namespace, f"address add {network}.{number or NUMBERS[name]}/24 dev {bridge}0", f"link set {bridge}0 up"
+            )
         (self._directory / name).mkdir()
         self.boot(name)
 
@@ -145,6 +149,16 @@ class Site:
 
     def power_off(self, name: str) -> None:
         self._power[name].close()
+
+    def disk(self, name: str) -> Path:
+        """Return the directory that holds a machine's files, except /etc and /usr, even while it is off."""
+        return self._directory / name / "root"
+
+    @contextmanager
+    def inside(self, name: str) -> Iterator[None]:
+        """Put this thread, and the threads and sockets that it creates, on a machine's network."""
+        with network_namespace(Path("/run/netns", self._namespace(name))):
+            yield
 
     def reinstall(self, name: str) -> None:
         self.power_off(name)
