@@ -343,6 +343,16 @@ class JobInstance:
         A reload succeeds if the job is still ready shortly afterwards. To save file descriptors, only jobs that have
         been sent a signal are watched this way.
         """
+        try:
+            await self.wait_for_process()
+        finally:
+            self._watches_exit = False
+        with anyio.CancelScope(shield=True):
+            if self.facts.state in ("running", "ready"):
+                await self.change(state="stopping")
+
+    async def wait_for_process(self) -> None:
+        """Return once the main process has exited, which is before the shim has cleaned up."""
         job = self.directory.job()
         handle = None if job is None else _pidfd(job.pid, job.start_time)
         try:
@@ -351,12 +361,8 @@ class JobInstance:
             while self._process_exists():  # noqa: ASYNC110 - there is no pidfd to wait for
                 await anyio.sleep(POLL_SECONDS)
         finally:
-            self._watches_exit = False
             if handle is not None:
                 os.close(handle)
-        with anyio.CancelScope(shield=True):
-            if self.facts.state in ("running", "ready"):
-                await self.change(state="stopping")
 
     def _process_exists(self) -> bool:
         job = self.directory.job()

@@ -247,8 +247,7 @@ async def _kill_with_job(instance: JobInstance, watched: WatchedCommand, request
         return
     if request.tty and not request.main and instance.facts.pid:
         # An interactive shell ignores SIGTERM, and would delay every stop by the whole grace period.
-        with suppress(ProcessLookupError), os.fdopen(os.pidfd_open(instance.facts.pid), "rb", 0) as main_process:
-            await anyio.wait_readable(main_process)
+        await instance.wait_for_process()
     else:
         await instance.ended.wait()
     _kill(watched)

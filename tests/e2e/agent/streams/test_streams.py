@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import secrets
+import signal
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from typing import NamedTuple
@@ -18,6 +20,7 @@ from rmctl.resources.streams import Connect, Exec, Exit, Frame, StreamChannel
 from tests.support import postgres
 from tests.support import stream_scenarios as scenarios
 from tests.support.fleet import SLEEPER, Fleet, Process, a_fleet
+from tests.support.fork_command import RMCTL
 from tests.support.job_streams import Terminal, client_of, find_processes, job_path, start_client
 from tests.support.proxies import haproxy
 from tests.support.servers import Servers, some_servers
@@ -28,6 +31,7 @@ JOB = "shop/main"
 SECRET = secrets.token_hex(20)
 SHOP = SLEEPER.replace("NAME", "shop") + "      secretEnv: {KEY: {secret: api, key: token}}\n"
 FAST_PINGS = {"RM_SERVER_CADENCE_HEARTBEATSECONDS": "0.5"}
+WITHOUT_PIDFDS = "import os; vars(os).pop('pidfd_open', None)\n"
 AGENT_LOST = "the agent on box disconnected before sleep finished; it may have partially run"
 
 
@@ -140,6 +144,20 @@ def test_control_characters_are_escaped_on_a_terminal_unless_it_is_passed_on(sit
         assert terminal.expect("\r") == "a\x1b[2Jü"
     code, _, err = run(site.fleet, "exec", "-it", JOB, "--", "sh")
     assert (code, err.splitlines()[0]) == (2, "rmctl: error: -t requires a terminal, but stdin is not one")
+
+
+def test_a_terminal_ends_with_its_job_on_a_python_without_pidfds() -> None:
+    with a_fleet() as fleet:
+        fleet.server()
+        token = fleet.rmctl("node", "token", "box").out.strip()
+        usual, fleet.command = fleet.command, (sys.executable, "-c", WITHOUT_PIDFDS + RMCTL)
+        fleet.joined("box", token, "--no-gpus")
+        fleet.command = usual
+        apply(fleet, SLEEPER.replace("NAME", "shop"))
+        with Terminal(fleet, "exec", "-it", JOB, "--", "env", "PS1=prompt>", "sh", "-i") as terminal:
+            terminal.expect("prompt>")
+            assert fleet.rmctl("delete", "bundle/shop", "--wait").code == 0
+            assert terminal.process.wait() == 128 + signal.SIGKILL
 
 
 def test_an_operator_enters_only_their_own_jobs_until_their_token_is_revoked(site: Site) -> None:
