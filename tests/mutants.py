@@ -13,7 +13,9 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 LIST = Path(__file__).with_name("mutants.toml")
-IGNORED_FILES = shutil.ignore_patterns(".git", ".venv*", ".demo", ".docs", ".night", ".engines", ".proxies", "*_cache")
+IGNORED_FILES = shutil.ignore_patterns(
+    ".git", ".venv*", ".demo", ".docs", ".night", ".engines", ".proxies", ".pythons", "*_cache"
+)
 """Bytecode is copied with its source's timestamps, so a run compiles only the files that were mutated."""
 PASSED, FAILED = 0, 1
 TIMEOUT_SECONDS = 1200

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import psutil
 
-from tests import defects, mutants, restic_versions
+from tests import defects, mutants, python_versions, restic_versions
 from tests.explore.fleets import FLEETS
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -62,7 +62,11 @@ def suites(day: int, seed: int) -> list[Suite]:
     some_fleets = list(FLEETS)[day % NIGHTS_PER_FLEET_CYCLE :: NIGHTS_PER_FLEET_CYCLE]
     some_releases = RELEASE_CYCLE[day % len(RELEASE_CYCLE)]
     journeys = list_journeys()
+    lap, journey = divmod(day, len(journeys))
     pytest = ("pytest", "-q", "--dist", "worksteal")
+    on_conda = [("tests.python_versions", version, *pytest[1:]) for version in python_versions.VERSIONS]
+    # Each journey moves on to the next Python whenever its turn comes again.
+    journey_pytest = (pytest, *on_conda)[(lap + journey) % (1 + len(on_conda))]
     shuffled = ("--random-order", f"--random-order-seed={seed}")
     database = ("--postgres",) if day % 2 else ()
     return [
@@ -89,7 +93,7 @@ def suites(day: int, seed: int) -> list[Suite]:
         # The tests that must catch a night's mutants run one at a time, and their length varies widely between nights.
         Suite("mutants", IN_BACKGROUND, ("tests.mutants", *(mutant.name for mutant in some_mutants))),
         Suite("powerloss", 3, ("tests.powerloss", "1000", str(seed))),
-        Suite("journey", IN_BACKGROUND, (*pytest, "-n", "0", "-s", journeys[day % len(journeys)])),
+        Suite("journey", IN_BACKGROUND, (*journey_pytest, "-n", "0", "-s", journeys[journey])),
         Suite("years", IN_BACKGROUND, (*pytest, "-n", "0", "--all", "tests/years")),
         # An edge that is short of CPU time lags, so the releases are further apart than when this suite runs alone.
         Suite("releases", IN_BACKGROUND, ("tests.releases", "--seed", str(seed), "--stagger", "20", *some_releases)),
@@ -97,6 +101,7 @@ def suites(day: int, seed: int) -> list[Suite]:
         Suite("guides", 4.5, ("docs.tools.page_commands", "--night")),
         Suite("proxies", IN_BACKGROUND, ("tests.proxy_versions",)),
         Suite("github", IN_BACKGROUND, ("tests.github_description",)),
+        Suite("pythons", IN_BACKGROUND, (*on_conda[day % len(on_conda)], "-n", "0")),
         Suite("failover", 4.5, ("tests.failover", "90", "10", str(seed))),
         Suite("executed", 7, (*pytest, "-n", "3"), {"RMCTL_EXEC": "1"}),
         Suite("tests", 24, (*pytest, "-n", "6", "--all", *shuffled, *some_files), {"RMCTL_WHOLE": "1"}),

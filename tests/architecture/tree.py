@@ -19,6 +19,7 @@ IGNORED_DIRECTORIES = {
     ".demo",
     ".docs",
     ".engines",
+    ".pythons",
     ".night",
     ".proxies",
     ".hypothesis",

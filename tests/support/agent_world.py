@@ -44,6 +44,7 @@ from rmctl.store.errors import Full
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.forks import Forked, start_python
+from tests.support.pidfds import pidfd_open
 from tests.support.waiting import TIMEOUT_SECONDS, gave_up
 
 TOKEN = "a-join-token-of-more-than-16-characters"
@@ -367,7 +368,7 @@ def alive(pid: int) -> bool:
 async def gone(pid: int) -> None:
     """Wait for a non-child process to exit."""
     with contextlib.suppress(ProcessLookupError):
-        handle = os.pidfd_open(pid)
+        handle = pidfd_open(pid)
         try:
             await anyio.wait_readable(handle)
         finally:

@@ -23,6 +23,7 @@ from typing import NoReturn
 
 from tests.support import preload
 from tests.support.fork_command import NUMBER
+from tests.support.pidfds import pidfd_open
 
 Request = tuple[str, Sequence[str], dict[str, str], str, bool]
 """The code, its arguments, its environment, its working directory, and whether it starts a new session."""
@@ -46,7 +47,7 @@ def serve(control: socket.socket) -> None:
                 _close(control.detach(), status, *children, *(pipe for _, pipe in children.values()))
                 _run(pickle.loads(message), streams)  # noqa: S301 - from the parent process
             _close(*streams)
-            children[os.pidfd_open(pid)] = pid, status
+            children[pidfd_open(pid)] = pid, status
             _report(status, pid)
 
 

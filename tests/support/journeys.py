@@ -29,7 +29,7 @@ import pytest
 from docs.tools.page_commands import blocks
 from tests.support.cli_runs import CliResult
 from tests.support.lab import ROOT
-from tests.support.setup_clients import WHEELS, install_client, offer_wheels
+from tests.support.setup_clients import WHEELS, find_pip_wheel, install_client, offer_wheels
 from tests.support.ssh_hosts import Site, a_site
 
 MARKS = [
@@ -134,13 +134,13 @@ def read_section(page: str, heading: str) -> str:
 def ensure_locked_wheels(source: Path = ROOT) -> Path:
     """Download the dependencies for the machines' Python, once per lock file."""
     lock = source / "requirements.lock"
-    cached = ROOT / ".wheels" / hashlib.sha256(lock.read_bytes()).hexdigest()[:12]
+    cached = ROOT / ".wheels" / f"{hashlib.sha256(lock.read_bytes()).hexdigest()[:12]}-{sys.implementation.cache_tag}"
     if not cached.exists():
-        pip = next(Path("/usr/share/python-wheels").glob("pip-*.whl"))
+        pip = find_pip_wheel()
         with tempfile.TemporaryDirectory() as scratch:
             wheels = Path(scratch, "wheels")
             download = ("download", "-q", "--no-deps", "--only-binary", ":all:", "-d", wheels, "-r", lock)
-            subprocess.run(["/usr/bin/python3", pip / "pip", *download], check=True)
+            subprocess.run([sys.executable, pip / "pip", *download], check=True)
             shutil.copy(pip, wheels)
             cached.parent.mkdir(exist_ok=True)
             shutil.move(wheels, cached)

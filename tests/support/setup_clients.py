@@ -9,6 +9,7 @@ from __future__ import annotations
 import compileall
 import hashlib
 import shutil
+import sysconfig
 from importlib.metadata import Distribution
 from pathlib import Path
 
@@ -31,9 +32,15 @@ def offer_wheels(site: Site) -> None:
     (site.shared / "wheels").mkdir()
     (site.shared / "wheels/libraries-1-py3-none-any.whl").write_bytes(LIBRARIES)
     (site.shared / "wheels/cloud_sdk-1-py3-none-any.whl").write_bytes(wheel("cloud_sdk", "1", {"cloud_sdk.py": ""}))
-    shutil.unpack_archive(next(Path("/usr/share/python-wheels").glob("pip-*.whl")), site.shared / "pip", "zip")
+    shutil.unpack_archive(find_pip_wheel(), site.shared / "pip", "zip")
     compileall.compile_dir(site.shared / "pip", quiet=2)
     (site.shared / "wheels/pip-1-py3-none-any.whl").write_bytes(wheel("pip", "1", {"pip/__main__.py": RUN_PIP}))
+
+
+def find_pip_wheel() -> Path:
+    """Debian's pip is too old for a newer Python, which brings its own."""
+    directories = (Path(sysconfig.get_path("stdlib"), "ensurepip/_bundled"), Path("/usr/share/python-wheels"))
+    return next(path for directory in directories for path in directory.glob("pip-*.whl"))
 
 
 def install_client(site: Site, patch: str = "") -> None:

@@ -3,12 +3,14 @@
 Machine N has the addresses 203.0.113.N (public), 10.77.0.N (private) and 172.17.0.1 (a container bridge), and no route
 out. The client `laptop` is only on the public network. The user ops has the sudo password PASSWORD. Every machine sees
 `Site.shared` as /srv/shared, the checkout as /srv/checkout, and the tests' libraries as /srv/libraries.
+Its `python3` has the version of the tests' own.
 """
 
 from __future__ import annotations
 
 import shutil
 import subprocess
+import sys
 import sysconfig
 import tempfile
 from collections.abc import Iterator
@@ -39,7 +41,7 @@ BOOT = f"""\
 [ $$ = 1 ]
 mount --make-rprivate /
 hostname $NAME
-mkdir -p root/{{usr,etc,proc,sys,dev,run,tmp,opt,home,root,old,var/{{lib,log,tmp}},srv/{{shared,checkout,libraries}}}}
+mkdir -p root/{{usr,etc,proc,sys,dev,run,tmp,opt,home,root,old,var/{{lib,log,tmp}},srv/{{shared,checkout,libraries,python}}}}
 mount --bind root root
 for path in usr etc; do
     mkdir -p $path/{{upper,work}}
@@ -48,6 +50,7 @@ done
 mount --bind -o ro ../shared root/srv/shared
 mount --bind -o ro "$CHECKOUT" root/srv/checkout
 mount --bind -o ro "$LIBRARIES" root/srv/libraries
+mount --bind -o ro "$PYTHON" root/srv/python
 cd root
 for path in bin sbin lib lib64; do ln -sfn usr/$path $path; done
 ln -sfn /run var/run
@@ -76,6 +79,7 @@ FIRST_BOOT = """\
 rm -rf /etc/{systemd/system,rmctl,pip.conf,xdg/pip,machine-id,hostname,hosts,resolv.conf,environment,ssh/*}
 rm -rf /usr/local/bin
 mkdir /etc/systemd/system /usr/local/bin
+[ -e /usr/bin/$PYTHON_NAME ] || ln -s /srv/python/bin/$PYTHON_NAME /usr/local/bin/python3
 sed -i -E '/^(rmctl|rmctl-agent|ops):/d' /etc/{passwd,group,shadow,gshadow}
 tr -d - </proc/sys/kernel/random/uuid >/etc/machine-id
 printf '127.0.0.1 localhost\\n127.0.1.1 %s\\n' $NAME >/etc/hosts
@@ -129,6 +133,7 @@ class Site:
         enter = f"setpriv --pdeathsig KILL nsenter --net=/run/netns/{self._namespace(name)}"
         unshare = "unshare --pid --fork --kill-child --mount --cgroup --ipc --uts"
         paths = {"PATH": lab.PATH, "CHECKOUT": str(lab.ROOT), "LIBRARIES": sysconfig.get_path("purelib")}
+        paths |= {"PYTHON": sys.base_prefix, "PYTHON_NAME": f"python{sysconfig.get_python_version()}"}
         holder = subprocess.Popen(
             ["sh", "-ec", f'echo 0 > {cgroup}/cgroup.procs; exec {enter} {unshare} bash -ec "$0"', BOOT],
             cwd=self._directory / name,

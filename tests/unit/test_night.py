@@ -50,6 +50,14 @@ def test_consecutive_nights_cover_every_journey():
     assert [suite.arguments[-1] for suite in suites] == night.list_journeys()
 
 
+def test_consecutive_nights_run_the_default_tests_and_every_journey_on_each_python():
+    journeys = night.list_journeys()
+    suites = [suite for day in range(3 * len(journeys)) for suite in night.suites(day, 0)]
+    assert {suite.arguments[1] for suite in suites if suite.name == "pythons"} == {"3.12", "3.14"}
+    runs = {(suite.arguments[1], suite.arguments[-1]) for suite in suites if suite.name == "journey"}
+    assert runs >= {(version, journey) for version in ("3.12", "3.14") for journey in journeys}
+
+
 def test_consecutive_nights_explore_every_fleet():
     days = range(night.NIGHTS_PER_FLEET_CYCLE)
     suites = (suite for day in days for suite in night.suites(day, 0) if suite.name == "explore")

@@ -37,7 +37,8 @@ import os, signal
 for name in ("SIGQUIT", "SIGHUP", "SIGUSR1", "SIGCHLD"):
     signal.signal(getattr(signal, name), signal.SIG_IGN)
 signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGUSR2})
-del os.memfd_create, os.pidfd_open, signal.pidfd_send_signal
+for module, name in ((os, "memfd_create"), (os, "pidfd_open"), (signal, "pidfd_send_signal")):
+    vars(module).pop(name, None)
 """
 SHOW_SIGNALS = ["grep", "-E", "^Sig(Blk|Ign)", "/proc/self/status"]
 NO_SIGNALS = "SigBlk:\t0000000000000000\nSigIgn:\t0000000000000000\n"

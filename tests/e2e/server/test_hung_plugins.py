@@ -14,6 +14,7 @@ import psutil
 import pytest
 
 from tests.support.fleet import SLEEPER, Fleet, a_fleet
+from tests.support.pidfds import pidfd_open
 from tests.support.waiting import until
 
 PLUGIN = """
@@ -65,7 +66,7 @@ def start_server(fleet: Fleet) -> tuple[subprocess.Popen[str], int]:
         if "rmctl.controllers.plugins.worker" in child.cmdline()
     ]
     assert len(children) == 1
-    return server, os.pidfd_open(children[0].pid)
+    return server, pidfd_open(children[0].pid)
 
 
 def apply_bundle(fleet: Fleet, name: str, pool: str = "default") -> None:

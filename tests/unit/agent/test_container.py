@@ -11,11 +11,12 @@ UNSHARE = ["unshare", "--map-root-user", "--pid", "--fork", "--mount-proc"]
 SCRIPT = """
 import os, select, signal, subprocess, sys
 from rmctl.agent.signals import run_with_init
+from tests.support.pidfds import pidfd_open
 
 def run():
     started = subprocess.run(["sh", "-c", "sleep 0.1 >/dev/null & echo $!"], stdout=subprocess.PIPE, check=True)
     orphan = int(started.stdout)
-    select.select([os.pidfd_open(orphan)], [], [])
+    select.select([pidfd_open(orphan)], [], [])
     for _ in range(100_000):
         if not os.path.exists(f"/proc/{orphan}"):
             break

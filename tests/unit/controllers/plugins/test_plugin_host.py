@@ -28,6 +28,7 @@ from rmctl.placement.plugins.interface import Plugin
 from rmctl.placement.policy import with_scorers
 from rmctl.resources.validation import Invalid
 from tests.support.definition_host import has_exited
+from tests.support.pidfds import pidfd_open
 from tests.support.placement_gpus import a_gpu_node, gpus
 from tests.support.placement_worlds import LOCAL, a_claim, a_fleet, a_node, a_request
 
@@ -355,7 +356,7 @@ host = PluginHost([{str(path)!r}], lambda: 0.0, PluginLimits(response_seconds=1e
 plan(a_request(), a_fleet(a_node("a")), PoolPolicy(tiers=(LOCAL,), plugins=host.load()))
 """
     with subprocess.Popen([sys.executable, "-c", server]) as popen:
-        child = os.pidfd_open(int(fifo.read_text()))
+        child = pidfd_open(int(fifo.read_text()))
         popen.kill()
     select.select([child], [], [])
     os.close(child)
