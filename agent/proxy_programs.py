@@ -9,6 +9,7 @@ from functools import cache
 from pathlib import Path
 
 from rmctl.agent.errors import JobRejected
+from rmctl.resources.distributions import advise_installing, list_ids
 from rmctl.resources.records.effect import INVALID_SPEC, NO_PROGRAM
 from rmctl.resources.records.program_versions import Version, parse_version, version_problem
 from rmctl.resources.records.proxies import CONFIG, PROGRAMS
@@ -25,7 +26,7 @@ def command_of(name: str, *, check: bool = False) -> tuple[str, ...]:
         raise JobRejected(INVALID_SPEC, f"command: expected one of {', '.join(PROGRAMS)} for a proxy")
     path = shutil.which(name, path=f"{os.environ.get('PATH', os.defpath)}:/usr/local/sbin:/usr/sbin")
     if path is None:
-        raise JobRejected(NO_PROGRAM, f"{name} is not installed (on Debian: apt install {program.packages})")
+        raise JobRejected(NO_PROGRAM, f"{name} is not installed; {advise_installing(name, list_ids())}")
     version = _find_version(path)
     if problem := version_problem(name, version):
         raise JobRejected(NO_PROGRAM, problem)

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 CLOSED_PIPE = 0
 INTERRUPTED = 130
+UNIX_MODULES = ("fcntl", "grp", "pwd", "resource", "termios")
 GC_THRESHOLD = 50_000
 """Higher than Python's default, since a short-lived command retains nearly all of its objects until it exits."""
 
@@ -199,6 +200,9 @@ def _report_unhandled(kind: type[BaseException], error: BaseException, trace: Tr
     from rmctl.cli.output.terminal import print_info
 
     print_info(f"rmctl: error: {' '.join(f'{kind.__name__}: {error}'.split())}")
+    if sys.platform == "win32" or (isinstance(error, ModuleNotFoundError) and error.name in UNIX_MODULES):
+        print_info("hint: this command needs Linux or macOS; on Windows, install and run rmctl in WSL")
+        return
     print_info("hint: this is a bug in rmctl; set RMCTL_TRACEBACK=1 to print the traceback")
 
 

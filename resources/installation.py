@@ -39,6 +39,7 @@ FROM_LOCK = "--require-hashes --only-binary :all: -r"
 PYTHON_VERSIONS = "3.11 to 3.14"
 """The versions for which the lock file has wheels."""
 CHECK_PYTHON = "import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14))"
+CHECK_FINAL_PYTHON = CHECK_PYTHON.removesuffix(")") + ' or sys.version_info[3] < "final")'
 
 DEFINE_RETRY = """\
 retry() {
@@ -50,12 +51,6 @@ retry() {
     "$@" || fail "6 attempts failed"
 }"""
 
-DEFINE_APT_INSTALL = """\
-apt_install() {
-    apt-get -qq update || :
-    DEBIAN_FRONTEND=noninteractive apt-get -qq -o DPkg::Lock::Timeout=60 --no-install-recommends install "$@" >/dev/null
-}"""
-
 ADD_SERVER_USER = """\
 id rmctl >/dev/null 2>&1 ||
     useradd --system --home-dir /var/lib/rmctl --shell /usr/sbin/nologin rmctl"""
@@ -64,16 +59,6 @@ ADD_AGENT_USER = """\
 id rmctl-agent >/dev/null 2>&1 ||
     useradd --system --home-dir /var/lib/rmctl-agent-home --shell /usr/sbin/nologin rmctl-agent
 install -d -m 700 -o rmctl-agent -g rmctl-agent /var/lib/rmctl-agent-home"""
-
-INSTALL_DOCKER = """\
-command -v dockerd >/dev/null || retry apt_install docker.io apparmor
-# Debian 13 packages the client separately.
-command -v docker >/dev/null || retry apt_install docker-cli
-retry apt_install restic rsync"""
-
-GRANT_DOCKER = """\
-usermod -aG docker rmctl-agent
-systemctl enable --now docker"""
 
 
 def join_flags(flags: Iterable[str]) -> str:

@@ -21,8 +21,8 @@ CAP_SYS_RESOURCE = 1 << 24
 NO_TOOLKIT = re.compile("unresolvable CDI devices nvidia|could not select device driver|no known GPU vendor found")
 """How Podman, and Docker without and with CDI, say that they cannot pass GPUs through."""
 TOOLKIT_REMEDY = (
-    "the engine cannot find the GPUs: install the NVIDIA Container Toolkit and, for Podman, run"
-    " `nvidia-ctk cdi generate --output=/etc/cdi/nvidia.yaml`"
+    "the engine cannot find the GPUs: install the NVIDIA Container Toolkit, and then restart Docker or, for Podman,"
+    " run `nvidia-ctk cdi generate --output=/etc/cdi/nvidia.yaml`"
 )
 ALL_UIDS = ["0", "0", "4294967295"]
 

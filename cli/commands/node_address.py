@@ -18,6 +18,7 @@ import typer
 from rmctl.cli import vrrp
 from rmctl.cli.errors import BadEnvironment, UsageError
 from rmctl.cli.output.terminal import out, print_info, warn
+from rmctl.resources.distributions import advise_installing, list_ids
 from rmctl.resources.records.floating import (
     CONFIG_DIRECTORY,
     RANK_DIRECTORY,
@@ -146,7 +147,7 @@ def _find_program(name: str) -> str | None:
 
 def _find_keepalived() -> str:
     if (path := _find_program("keepalived")) is None:
-        raise BadEnvironment("keepalived is not installed (on Debian: apt install keepalived)")
+        raise BadEnvironment(f"keepalived is not installed; {advise_installing('keepalived', list_ids())}")
     if problem := version_problem("keepalived", parse_version(_run(path, "-v"))):
         raise BadEnvironment(problem)
     return path

@@ -37,7 +37,7 @@ MIN_AGENT_TIMEOUT_SECONDS = 8.0
 RECONNECT_SECONDS = 10.0
 """The old server's shutdown, and the longest pause between an agent's connection attempts."""
 MAX_NAMED = 5
-MIN_OWNER_SYSTEMD_VERSION = 252
+MIN_OWNER_SYSTEMD_VERSION = 249
 DISABLE_SERVER = "`systemctl disable --now rmctl-server`"
 NOT_RESTORED = "nothing was restored, and no node was changed"
 
@@ -77,9 +77,13 @@ def list_problems(plan: SetupPlan) -> list[str]:
 def _system(_plan: SetupPlan, host: HostPlan) -> Iterator[str]:
     version, python = host.facts.systemd_version, host.facts.python.executable
     if version < MIN_SYSTEMD_VERSION:
-        yield f"systemd {version} is too old; upgrade to a distribution with {MIN_SYSTEMD_VERSION} or newer"
+        yield describe_old_systemd(version)
     if PurePath(python).parts[1] in ("home", "root"):
         yield f"{python} is in a home directory, which the units cannot read; install Python under /usr or /opt"
+
+
+def describe_old_systemd(version: int) -> str:
+    return f"systemd {version} is too old; upgrade to a distribution with {MIN_SYSTEMD_VERSION} or newer"
 
 
 def _disk_space(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
@@ -100,14 +104,12 @@ def _disk_space(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
 
 def _packages(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
     facts, lock, files = host.facts, plan.request.wheel.lock, plan.request.wheel_files
-    wanted = [
-        *host.venv_packages,
-        *host.proxy_packages,
-        *(("restic",) if host.installs_restic else ()),
-        *(("docker", "restic", "rsync") if host.installs_docker else ()),
-    ]
-    if wanted and "apt-get" not in facts.programs:
-        yield f"there is no apt; install these packages or their equivalents: {', '.join(wanted)}"
+    if host.lacks_venv and not (host.distribution and host.distribution.manager == "apt"):
+        yield f"{facts.python.executable} lacks the module ensurepip; install its package, or pass --wheels"
+    if host.distribution is None and host.missing_programs:
+        yield f"setup does not know this distribution's packages; install {', '.join(host.missing_programs)}"
+    elif host.installs_restic and "restic" not in host.packages:
+        yield "backups need restic, which this distribution does not package; put its binary in /usr/local/bin"
     if host.stages and files is not None and (missing := list_missing_wheels(lock, files, facts.python)):
         platform = f"Python 3.{facts.python.minor} on {facts.python.architecture}"
         yield f"--wheels lacks {abridged(missing, MAX_NAMED)} for {platform}; see {REFERENCE}#hosts-without-an-index"

@@ -6,7 +6,7 @@ import os
 import re
 import sys
 from contextlib import ExitStack
-from dataclasses import replace
+from functools import partial
 from importlib.metadata import distribution
 from ipaddress import IPv4Network
 from pathlib import Path
@@ -128,20 +128,26 @@ def setup(
 def _install(
     request: SetupRequest, targets: list[str], wheels: Path | None, *, dry_run: bool, plans_definitions: bool, yes: bool
 ) -> int:
-    from rmctl.cli.setup.connection import resolve_host_name
+    from rmctl.cli.setup.checks import SetupRefused
     from rmctl.cli.setup.context import ensure_context
     from rmctl.cli.setup.definitions_plan import print_definitions_plan
     from rmctl.cli.setup.fitness import list_warnings
+    from rmctl.cli.setup.interpreters import survey_with_python
     from rmctl.cli.setup.restoring import print_audit
     from rmctl.cli.setup.steps import carry_out
     from rmctl.cli.setup.summary import describe_plan
-    from rmctl.cli.setup.survey import connect, survey
+    from rmctl.cli.setup.survey import Hosts
 
     with ExitStack() as cleanup:
-        connections, errors = connect(targets, cleanup)
-        if connections:
-            request = replace(request, public_name=resolve_host_name(targets[0]))
-        plan = survey(request, connections, "nothing was changed", [error.message for error in errors])
+        # Without an index there is no better Python to be had.
+        hosts = Hosts(targets, cleanup, accepts_prerelease=wheels is not None)
+        only_shows = dry_run or plans_definitions
+        surveyed = survey_with_python(request, hosts, None if only_shows else partial(_confirm, yes=yes))
+        connections, plan = surveyed.connections, surveyed.plan
+        if plan is None:
+            if plans_definitions:
+                raise SetupRefused([f"{targets[0]}: --plan needs a running server; run this without --plan"])
+            return 0
         out_lines(describe_plan(plan))
         for host in plan.hosts:
             for warning in list_warnings(request, host):
@@ -151,8 +157,8 @@ def _install(
         if dry_run:
             return 0
         out()
-        if not yes and plan.has_changes:
-            _confirm()
+        if plan.has_changes:
+            _confirm(surveyed.changes, yes=yes)
         plan = carry_out(plan, connections, wheels)
         name = ensure_context(plan, connections[targets[0]])
         if request.restore and plan.fleet and plan.fleet.is_paused:
@@ -196,12 +202,14 @@ def _list_wheels(directory: Path | None) -> tuple[str, ...] | None:
     return tuple(path.name for path in directory.glob("*.whl"))
 
 
-def _confirm() -> Literal[True]:
+def _confirm(changes: str = "nothing was changed", *, yes: bool = False) -> Literal[True]:
+    if yes:
+        return True
     if not sys.stdin.isatty():
-        raise UsageError("nothing was changed, because there is no terminal to confirm the plan", hint="add --yes")
+        raise UsageError(f"{changes}, because there is no terminal to confirm the plan", hint="add --yes")
     print("Continue? [y/N] ", end="", file=sys.stderr, flush=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise CliError("cancelled; nothing was changed")
+        raise CliError(f"cancelled; {changes}")
     return True
 
 

@@ -9,13 +9,14 @@ import getpass
 import inspect
 import json
 import os
+import re
 import select
 import shlex
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import ParamSpec, TypeVar, get_type_hints
+from typing import NamedTuple, ParamSpec, TypeVar, get_type_hints
 
 from pydantic import TypeAdapter
 
@@ -33,7 +34,7 @@ from rmctl.cli.setup.host import (
     system,
     uninstall,
 )
-from rmctl.resources import installation
+from rmctl.resources import distributions, installation
 from rmctl.store.capacity import offline_facts
 
 P = ParamSpec("P")
@@ -41,6 +42,7 @@ T = TypeVar("T")
 
 HOST_MODULES = (
     installation,
+    distributions,
     system,
     env_files,
     releases,
@@ -58,16 +60,15 @@ SSH_FAILED, NO_PYTHON, NO_SUDO = 255, 90, 91
 LOGIN_TIMEOUT_SECONDS = 300
 CALL_TIMEOUT_SECONDS = 2 * system.COMMAND_TIMEOUT_SECONDS
 PASSWORD_PROMPT, STARTED = "RMCTL-SETUP-PASSWORD", "RMCTL-SETUP-STARTED"
+BARE_HOST = "RMCTL-SETUP-BARE-HOST"
 # The marker is in lower case here, because sudo quotes a command that it rejects.
 BOOTSTRAP = f'import json; print("{STARTED.lower()}".upper(), flush=True); exec(json.loads(input()))'
-# One line without backslashes, so that every login shell passes it on unchanged.
-LOGIN_SCRIPT = (
+# These scripts are one line without backslashes, so that every login shell passes them on unchanged.
+FIND_SUDO = (
     f"exec 2>&1; PATH={system.SYSTEM_PATH}; "
     f'[ "$(id -u)" = 0 ] || {{ command -v sudo >/dev/null || exit {NO_SUDO}; set -- sudo -S -p {PASSWORD_PROMPT}; }}; '
-    "for python in python3 python3.11 python3.12 python3.13 python3.14; do "
-    f"$python -IS -c '{installation.CHECK_PYTHON}' 2>/dev/null && "
-    f"""exec "$@" "$(command -v $python)" -IBS -c '{BOOTSTRAP}'; done; exit {NO_PYTHON}"""
 )
+SHELL_SCRIPT = f"""{FIND_SUDO}exec "$@" sh -c 'echo {STARTED.lower()} | LC_ALL=C tr a-z A-Z; eval "$(cat)"'"""
 LOADER = """
 import sys, types
 for name, source in json.loads(input()).items():
@@ -76,8 +77,6 @@ for name, source in json.loads(input()).items():
 """
 LOGIN_PROBLEMS = {
     SSH_FAILED: "ssh cannot log in; check the host's name, and set its user, port and key in ~/.ssh/config",
-    NO_PYTHON: f"Python {installation.PYTHON_VERSIONS} is not installed; run `apt install python3` there, "
-    "or if that is another version, install a package such as python3.12 beside it",
     NO_SUDO: "sudo is not installed; install it, or connect as root@HOST",
 }
 
@@ -90,6 +89,42 @@ class HostError(CliError):
 
 class SshFailed(HostError):
     """ssh could not reach the host, or was not let in."""
+
+
+class BareHost(NamedTuple):
+    """What a shell can tell about a host that has no suitable Python."""
+
+    ids: tuple[str, ...]
+    has_python3: bool
+    systemd_version: int | None
+    """None unless systemd is running."""
+
+
+class PythonMissing(HostError):
+    def __init__(self, target: str, host: BareHost) -> None:
+        super().__init__(target, f"Python {installation.PYTHON_VERSIONS} is not installed")
+        self.host = host
+
+
+def login_script(*, accepts_prerelease: bool) -> str:
+    """Start Python. An installation keeps its own interpreter, since another one would mean a new release."""
+    check = installation.CHECK_PYTHON if accepts_prerelease else installation.CHECK_FINAL_PYTHON
+    start = f"""2>/dev/null && exec "$@" "$(command -v "$python")" -IBS -c '{BOOTSTRAP}'"""
+    return (
+        f"{FIND_SUDO}program=$(readlink -e {installation.PROGRAM}) && "
+        'python=$(readlink -e "${program%/*}/python") && '
+        "case $python in /home/*|/root/*) false;; esac && "  # the units cannot read those
+        f""""$python" -IS -c '{installation.CHECK_PYTHON}' {start}; """
+        f"""for python in {distributions.PYTHONS}; do "$python" -IS -c '{check}' {start}; done; """
+        "[ -d /run/systemd/system ] && systemd=$(systemctl --version | head -n 1); "
+        f'echo {BARE_HOST} $({distributions.LIST_IDS}) "|$(command -v python3)|$systemd"; exit {NO_PYTHON}'
+    )
+
+
+def parse_bare_host(output: str) -> BareHost:
+    ids, python, systemd = output.rpartition(BARE_HOST)[2].partition("\n")[0].split("|")
+    version = re.search(r"\d+", systemd)
+    return BareHost(tuple(ids.split()), bool(python), int(version[0]) if version else None)
 
 
 class SudoPasswords:
@@ -116,9 +151,9 @@ class SudoPasswords:
 
 
 class Connection:
-    def __init__(self, target: str) -> None:
+    def __init__(self, target: str, script: str) -> None:
         self.target = target
-        command = ["ssh", *SSH_OPTIONS, "--", target, shlex.join(["sh", "-c", LOGIN_SCRIPT])]
+        command = ["ssh", *SSH_OPTIONS, "--", target, shlex.join(["sh", "-c", script])]
         try:
             self._ssh = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         except FileNotFoundError:
@@ -129,11 +164,38 @@ class Connection:
             self._ssh.terminate()
 
     def log_in(self, passwords: SudoPasswords) -> None:
-        """Become root, and load the host's modules. Raises HostError."""
+        """Become root through `login_script`, and load the host's modules. Raises HostError."""
+        self._become_root(passwords)
+        self._send(json.dumps(f"{LOADER}sys.modules[{system.__name__!r}].{system.serve.__name__}()"))
+        self._send(json.dumps({module.__name__: inspect.getsource(module) for module in HOST_MODULES}))
+
+    def start_step(self, step: str, passwords: SudoPasswords) -> None:
+        """Log in through `SHELL_SCRIPT`, and start a step, which runs to its end even if the client is gone."""
+        self._become_root(passwords)
+        script = shlex.quote(f"{system.STEP_PRELUDE}\n{step}")
+        self._send(
+            f"trap '' HUP; umask 022; cd /; export PATH={system.SYSTEM_PATH}\n"
+            f'output=$(sh -euc {script} 2>&1 </dev/null) || {{ echo "$output"; exit 1; }}'
+        )
+        assert self._ssh.stdin is not None
+        with suppress(BrokenPipeError):
+            self._ssh.stdin.close()
+
+    def wait_for_step(self) -> None:
+        """Raises HostError with the end of its output."""
+        output = ""
+        while chunk := self._receive(CALL_TIMEOUT_SECONDS):
+            output += chunk
+        if self._ssh.wait():
+            raise HostError(self.target, system.summarize(output) or "the connection was lost")
+
+    def _become_root(self, passwords: SudoPasswords) -> None:
         attempts, output = passwords.attempts(self.target), ""
         problem = "sudo needs a password; run this in a terminal, pass it on the standard input, or connect as root"
         while f"{STARTED}\n" not in output:
             chunk = self._receive(LOGIN_TIMEOUT_SECONDS)
+            if not chunk and self._ssh.wait() == NO_PYTHON and BARE_HOST in output:
+                raise PythonMissing(self.target, parse_bare_host(output))
             if not chunk:
                 refusal = f"cannot become root: {_last_line(output)}; allow the user to run sudo, or connect as root"
                 error = SshFailed if self._ssh.wait() == SSH_FAILED else HostError
@@ -144,8 +206,6 @@ class Connection:
                     raise HostError(self.target, problem)
                 self._send(password)
                 output, problem = "", "sudo has rejected the password; try again, or connect as root"
-        self._send(json.dumps(f"{LOADER}sys.modules[{system.__name__!r}].{system.serve.__name__}()"))
-        self._send(json.dumps({module.__name__: inspect.getsource(module) for module in HOST_MODULES}))
 
     def call(self, function: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
         """Run a function from HOST_MODULES on the host. Its arguments must be JSON values. Raises HostError."""

@@ -20,6 +20,7 @@ from rmctl.cli.setup.host.system import env_file
 from rmctl.cli.setup.inputs import BackupSource, UserSettings
 from rmctl.cli.setup.settings import SettingsPlan, plan_settings
 from rmctl.resources import selectors
+from rmctl.resources.distributions import Distribution, find_distribution
 from rmctl.resources.installation import RELEASES, SERVER_DATA, is_private
 from rmctl.resources.kinds.edge import EdgeSpec
 from rmctl.resources.kinds.pool import Disconnect
@@ -35,6 +36,7 @@ OWNERS_UNIT = (Path(__file__).parents[1] / "units/with-owners.conf").read_text(e
 
 Change = Literal["install", "start", "restart", "upgrade", "unchanged"]
 """An agent is installed until its node exists, and a server until it has a database."""
+Engine = Literal["Docker", "Podman"]
 
 
 class Endpoint(NamedTuple):
@@ -92,9 +94,12 @@ class HostPlan:
     server: Change | None
     agent: Change | None
     """None if the host does not have that role."""
-    venv_packages: tuple[str, ...]
-    proxy_packages: tuple[str, ...]
-    installs_docker: bool
+    lacks_venv: bool
+    missing_proxies: tuple[str, ...]
+    engine: Engine
+    """What `--docker` gives this host."""
+    engine_programs: tuple[str, ...]
+    """Those of the engine and the volumes' tools that have to be installed."""
     grants_docker: bool
     lowers_port_limit: bool
     joins_edge: bool
@@ -113,9 +118,39 @@ class HostPlan:
         return self.release not in self.facts.releases
 
     @property
+    def distribution(self) -> Distribution | None:
+        return find_distribution(self.facts.distribution_ids)
+
+    @property
+    def installs_docker(self) -> bool:
+        return bool(self.engine_programs)
+
+    @property
+    def venv_packages(self) -> tuple[str, ...]:
+        return ("ca-certificates", f"python3.{self.facts.python.minor}-venv") if self.lacks_venv else ()
+
+    @property
+    def proxy_packages(self) -> tuple[str, ...]:
+        return self._list_packages(self.missing_proxies)
+
+    @property
+    def missing_programs(self) -> tuple[str, ...]:
+        restic = ("restic",) if self.installs_restic else ()
+        return tuple(dict.fromkeys((*self.missing_proxies, *self.engine_programs, *restic)))
+
+    @property
+    def packages(self) -> tuple[str, ...]:
+        """Everything that the package manager installs, with the engine under its common name."""
+        return (*self.venv_packages, *self._list_packages(self.missing_programs))
+
+    def _list_packages(self, programs: Sequence[str]) -> tuple[str, ...]:
+        distribution = self.distribution
+        return tuple(name for each in programs for name in distribution.list_packages(each)) if distribution else ()
+
+    @property
     def has_changes(self) -> bool:
         restarts = {self.server, self.agent} - {None, "unchanged"}
-        return any((restarts, self.proxy_packages, self.installs_docker, self.lowers_port_limit, self.joins_edge))
+        return any((restarts, self.missing_programs, self.lowers_port_limit, self.joins_edge))
 
     @property
     def agent_timeout_seconds(self) -> float:
@@ -239,10 +274,10 @@ def _plan_host(plan: SetupPlan, target: str, facts: HostFacts, *, is_head: bool)
     release = _release_directory(request.wheel, facts, extras)
     node = fleet.nodes.get(facts.name) if fleet else None
     is_node = facts.agent is not None or facts.server is None  # an existing server never gains an agent
+    engine = _choose_engine(facts)
     # A second engine could replace the one that the node's containers are running on.
-    wants_docker = request.docker and is_node and not (node and "podman" in facts.programs)
+    wants_docker = request.docker and is_node and not (node and engine == "Docker" and "podman" in facts.programs)
     grants_docker = wants_docker and not (facts.agent and (facts.agent.is_adopted or facts.agent.in_docker_group))
-    docker_programs = {"dockerd", "docker", "restic", "rsync"} if "apt-get" in facts.programs else {"dockerd"}
     server = _change(facts.server if facts.server and facts.server.database_bytes else None, facts, release)
     if server == "unchanged" and settings.files:
         server = "restart"
@@ -261,9 +296,11 @@ def _plan_host(plan: SetupPlan, target: str, facts: HostFacts, *, is_head: bool)
         release=release,
         server=server if is_head else None,
         agent=agent if is_node else None,
-        venv_packages=("ca-certificates", f"python3.{facts.python.minor}-venv") if needs_pip else (),
-        proxy_packages=_missing_proxy_packages(facts) if is_edge else (),
-        installs_docker=wants_docker and not docker_programs.issubset(facts.programs),
+        lacks_venv=needs_pip,
+        # An existing nginx may have the stream module built in, and its package could replace or restart it.
+        missing_proxies=tuple(name for name in PROGRAMS if is_edge and name not in facts.programs),
+        engine=engine,
+        engine_programs=_list_engine_programs(facts, engine) if wants_docker else (),
         grants_docker=grants_docker,
         lowers_port_limit=is_edge and facts.first_unprivileged_port > min(edge.http_port, edge.https_port),
         joins_edge=is_edge and not in_edge,
@@ -271,6 +308,24 @@ def _plan_host(plan: SetupPlan, target: str, facts: HostFacts, *, is_head: bool)
         extras=extras,
         installs_restic=is_head and _needs_restic(request, settings) and "restic" not in facts.programs,
     )
+
+
+def _choose_engine(facts: HostFacts) -> Engine:
+    distribution = find_distribution(facts.distribution_ids)
+    if distribution and distribution.engine == "podman" and "dockerd" not in facts.programs:
+        return "Podman"
+    return "Docker"
+
+
+def _list_engine_programs(facts: HostFacts, engine: Engine) -> tuple[str, ...]:
+    """Return what `INSTALL_ENGINE` would install. Without a distribution's packages, only the engine is required."""
+    distribution = find_distribution(facts.distribution_ids)
+    needs: dict[str, set[str]] = {engine: {"podman" if engine == "Podman" else "dockerd"}}
+    if distribution:
+        needs |= {name: {name} for name in ("restic", "rsync") if distribution.list_packages(name)}
+        if distribution.manager == "apt":
+            needs[engine].add("docker")
+    return tuple(name for name, programs in needs.items() if not programs.issubset(facts.programs))
 
 
 def _needs_restic(request: SetupRequest, settings: SettingsPlan) -> bool:
@@ -355,9 +410,3 @@ def list_candidate_addresses(facts: HostFacts, network: IPv4Network | None) -> l
     if network is None:
         return list(filter(is_private, facts.addresses))
     return [address for address in facts.addresses if ip_address(address) in network]
-
-
-def _missing_proxy_packages(facts: HostFacts) -> tuple[str, ...]:
-    """An existing nginx may have the stream module built in, and apt could replace or restart it."""
-    missing = (program for name, program in PROGRAMS.items() if name not in facts.programs)
-    return tuple(package for program in missing for package in program.packages.split())

@@ -23,7 +23,7 @@ from rmctl.cli.output.terminal import out, out_lines, safe
 from rmctl.cli.setup.checks import MAX_NAMED, SetupRefused
 from rmctl.cli.setup.connection import SshFailed, resolve_host_name
 from rmctl.cli.setup.host import facts, uninstall
-from rmctl.cli.setup.survey import connect
+from rmctl.cli.setup.survey import Hosts
 from rmctl.cli.views.previews import refuse_incomplete
 from rmctl.cli.views.wire import Document, metadata, status
 from rmctl.resources.commands import quoted
@@ -53,7 +53,7 @@ def remove_node(context: typer.Context, target: str, confirm: Callable[[], objec
     session: Session = context.obj
     authority = fetch_authority(session).strip()
     with ExitStack() as cleanup:
-        connections, errors = connect([target], cleanup)
+        connections, errors = Hosts([target], cleanup, accepts_prerelease=True).connect()
         if errors:
             (error,) = errors
             node = find_node_of(session, target, resolve_host_name(target)) if isinstance(error, SshFailed) else None
@@ -236,4 +236,4 @@ def _describe_removal(
             yield "; ".join(filter(None, (f"  job/{job['job']} {outcome}", job.get("warning"))))
         if name in _list_edge_nodes(session):
             yield "It is an edge node, and will stop serving routes. Take its address out of DNS first."
-    yield f"These stay: {data}, the user rmctl-agent and its home, containers' images and volumes, and apt's packages."
+    yield f"These stay: {data}, the user rmctl-agent and its home, containers' images and volumes, packages and Python."

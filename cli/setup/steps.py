@@ -43,7 +43,8 @@ from rmctl.cli.setup.summary import describe_configuration
 from rmctl.cli.setup.survey import survey, wait_for_agents
 from rmctl.cli.setup.wheels import is_compatible
 from rmctl.resources.defaults import DEFAULT_POOL_SPEC
-from rmctl.resources.installation import GRANT_DOCKER, INSTALL_DOCKER, PROGRAM
+from rmctl.resources.distributions import GRANT_ENGINE, INSTALL_ENGINE, INSTALL_RESTIC
+from rmctl.resources.installation import PROGRAM
 from rmctl.store.capacity import offline_facts
 
 MAX_CONCURRENT_HOSTS = 8
@@ -87,7 +88,7 @@ class Installer:
             pool.shutdown(wait=False, cancel_futures=True)  # closing the connections ends the running calls
         if self.plan.head.installs_restic:
             with self._step(self.plan.head, "installing restic") as connection:
-                connection.call(system.apt_install, ["restic"])
+                connection.call(system.run_step, INSTALL_RESTIC)
 
     def update_server(self) -> None:
         host = self.plan.head
@@ -123,7 +124,7 @@ class Installer:
         self._report(host, f"installing {host.release}")
         with self._step(host, "installing the release") as connection:
             if host.venv_packages:
-                connection.call(system.apt_install, list(host.venv_packages))
+                connection.call(system.install_packages, list(host.venv_packages))
             encoded = {name: base64.b64encode(content).decode() for name, content in files.items()}
             connection.call(releases.stage, host.release, wheel.file_name, encoded, list(host.extras))
 
@@ -202,10 +203,10 @@ class Installer:
         with self._step(host, "preparing the node") as connection:
             self._configure_agent(host)
             if host.installs_docker:
-                self._report(host, "installing Docker")
-                connection.call(system.run_step, INSTALL_DOCKER)
+                self._report(host, f"installing {', '.join(host.engine_programs)}")
+                connection.call(system.run_step, INSTALL_ENGINE)
             if host.grants_docker:
-                connection.call(system.run_step, GRANT_DOCKER)
+                connection.call(system.run_step, GRANT_ENGINE)
             if host.proxy_packages:
                 self._report(host, "installing the proxies")
                 connection.call(services.install_proxies, list(host.proxy_packages))
@@ -215,7 +216,7 @@ class Installer:
                 self._check_new_programs(host, connection.call(facts.read_program_versions))
 
     def _check_new_programs(self, host: HostPlan, versions: dict[str, str]) -> None:
-        """The plan could not know which versions apt would install."""
+        """The plan could not know which versions would be installed."""
         known = list_warnings(self.plan.request, host)
         prepared = replace(host, facts=replace(host.facts, program_versions=versions))
         for warning in list_warnings(self.plan.request, prepared):

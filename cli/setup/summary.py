@@ -9,8 +9,9 @@ from pathlib import PurePath
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import safe
 from rmctl.cli.setup.checks import DISABLE_SERVER
+from rmctl.cli.setup.fitness import advise_opening
 from rmctl.cli.setup.lost_roles import describe_losses
-from rmctl.cli.setup.plan import API_PORT, HostPlan, SetupPlan
+from rmctl.cli.setup.plan import API_PORT, HostPlan, SetupPlan, parse_endpoints
 from rmctl.cli.setup.settings import describe_difference
 from rmctl.resources.installation import RELEASES, SETTINGS, is_public
 from rmctl.resources.records.messages import abridged
@@ -20,8 +21,8 @@ MAX_NAMED = 10
 
 def describe_plan(plan: SetupPlan) -> list[str]:
     rows = [(host.target, host.address or "-", "; ".join(_changes(plan, host))) for host in plan.hosts]
-    notes = [*describe_configuration(plan), *_exposure_notes(plan), *_node_notes(plan), *_fleet_notes(plan)]
-    notes += describe_losses(plan)
+    notes = [*describe_configuration(plan), *_exposure_notes(plan), *_system_notes(plan)]
+    notes += [*_node_notes(plan), *_fleet_notes(plan), *describe_losses(plan)]
     return [*table_lines([("HOST", "ADDRESS", "PLAN"), *rows]), *(["", *map(safe, notes)] if notes else [])]
 
 
@@ -34,10 +35,8 @@ def _changes(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
         elif change:
             roles.setdefault(change if change == "unchanged" else f"{change} {new}", []).append(role)
     yield from (f"{', '.join(names)}: {text}" for text, names in roles.items())
-    docker = ("Docker", "restic", "rsync") if host.installs_docker else ()
-    restic = ("restic",) if host.installs_restic and not docker else ()
-    if packages := (*host.venv_packages, *host.proxy_packages, *docker, *restic):
-        yield f"apt: {', '.join(packages)}"
+    if host.distribution and host.packages:
+        yield f"{host.distribution.manager}: {', '.join(host.packages)}"
     if host.stages and host.extras:
         yield f"pip: {', '.join(host.extras)}"
     if host.is_redirected:
@@ -76,11 +75,29 @@ def _exposure_notes(plan: SetupPlan) -> Iterator[str]:
         yield f"Jobs on {public} listen on a public address, where their ports bypass the edge."
     if granted := _targets(host for host in nodes if host.grants_docker):
         yield f"--docker gives process jobs root on {granted}, through the docker group."
-    if any(host.grants_docker or host.installs_docker for host in nodes):
-        yield "The ports that Docker publishes bypass the host's firewall."
+    for engine in sorted({host.engine for host in nodes if host.grants_docker or host.installs_docker}):
+        yield f"The ports that {engine} publishes bypass the host's firewall."
     lacking = (host for host in nodes if host.facts.agent and not host.facts.agent.in_docker_group)
     if plan.request.docker and (skipped := _targets(host for host in lacking if not host.grants_docker)):
         yield f"Not added to the docker group, because the agent was installed by hand or has Podman: {skipped}."
+
+
+def _system_notes(plan: SetupPlan) -> Iterator[str]:
+    if podman := _targets(host for host in plan.hosts if host.grants_docker and host.engine == "Podman"):
+        yield f"On {podman}, the engine is Podman, which will run as root and listen at /run/docker.sock."
+    if epel := _targets(host for host in plan.hosts if host.distribution and host.distribution.epel in host.packages):
+        yield f"On {epel}, restic comes from the EPEL repository, which will be added if it is missing."
+    for host in plan.hosts:
+        if host.facts.has_firewalld and (ports := _list_new_ports(plan, host)):
+            yield f"firewalld is running on {host.target}, and setup opens no port. There, {advise_opening(ports)}."
+
+
+def _list_new_ports(plan: SetupPlan, host: HostPlan) -> list[int]:
+    ports = {plan.edge.http_port, plan.edge.https_port} if host.joins_edge else set()
+    if host.server == "install":
+        listeners = parse_endpoints([*plan.settings.after.get("http", ()), *plan.settings.after.get("agents", ())])
+        ports |= {listener.port for listener in listeners if not listener.is_loopback}
+    return sorted(ports)
 
 
 def _node_notes(plan: SetupPlan) -> Iterator[str]:

@@ -8,8 +8,9 @@ from contextlib import ExitStack, closing
 
 from rmctl.cli.output.terminal import print_info, safe
 from rmctl.cli.setup.checks import OLDEST_ADOPTED_VERSION, SetupRefused, advise_on_live_server, list_problems
-from rmctl.cli.setup.connection import Connection, HostError, SudoPasswords
+from rmctl.cli.setup.connection import SHELL_SCRIPT, Connection, HostError, SudoPasswords, login_script
 from rmctl.cli.setup.context import list_answering_contexts
+from rmctl.cli.setup.fitness import advise_opening
 from rmctl.cli.setup.host import configuration, facts, server_api, system
 from rmctl.cli.setup.plan import SetupPlan, SetupRequest, StoredFacts, make_plan, parse_endpoints
 from rmctl.cli.setup.settings import parse_stored
@@ -19,21 +20,43 @@ from rmctl.store.capacity import offline_facts
 LOCK_TIMEOUT_SECONDS = 300
 
 
-def connect(targets: Sequence[str], cleanup: ExitStack) -> tuple[dict[str, Connection], list[HostError]]:
-    """Return the hosts that could be locked, which lasts until `cleanup` exits, and the errors of the others."""
-    connections, errors = {}, []
-    passwords, run_id = SudoPasswords(), secrets.token_hex(8)
-    for target in targets:  # one at a time, because ssh and sudo may ask questions
-        connection = cleanup.enter_context(closing(Connection(target)))
-        try:
-            connection.log_in(passwords)
-            _lock(connection, run_id)
-            connections[target] = connection
-        except HostError as error:
-            errors.append(error)
-    if targets[0] not in connections:
-        return {}, errors
-    return connections, errors
+class Hosts:
+    """The connections of one run. Each host stays locked until `cleanup` exits."""
+
+    def __init__(self, targets: Sequence[str], cleanup: ExitStack, *, accepts_prerelease: bool) -> None:
+        self._targets = targets
+        self._cleanup = cleanup
+        self._script = login_script(accepts_prerelease=accepts_prerelease)
+        self._passwords = SudoPasswords()
+        self._run_id = secrets.token_hex(8)
+        self._locked: dict[str, Connection] = {}
+
+    def connect(self) -> tuple[dict[str, Connection], list[HostError]]:
+        """Return the hosts that are locked, and the errors of the others. Another call tries those again."""
+        errors = []
+        for target in self._targets:  # one at a time, because ssh and sudo may ask questions
+            if target in self._locked:
+                continue
+            connection = self._cleanup.enter_context(closing(Connection(target, self._script)))
+            try:
+                connection.log_in(self._passwords)
+                _lock(connection, self._run_id)
+                self._locked[target] = connection
+            except HostError as error:
+                errors.append(error)
+        if self._targets[0] not in self._locked:
+            return {}, errors
+        return {target: self._locked[target] for target in self._targets if target in self._locked}, errors
+
+    def run_steps(self, steps: Mapping[str, str]) -> None:
+        """Run a shell step on each of these hosts, concurrently. Raises HostError."""
+        with ExitStack() as cleanup:
+            started = []
+            for target, step in steps.items():
+                started.append(cleanup.enter_context(closing(Connection(target, SHELL_SCRIPT))))
+                started[-1].start_step(step, self._passwords)
+            for connection in started:
+                connection.wait_for_step()
 
 
 def survey(
@@ -137,6 +160,8 @@ def _test_paths(plan: SetupPlan, connections: Mapping[str, Connection]) -> Itera
     for host in hosts:
         if why := connections[host.target].call(facts.find_connection_problem, *endpoint):
             remedy = "open that port in the firewall, or choose another network with --network"
+            if plan.head.facts.has_firewalld:
+                remedy = f"on {plan.head.target}, {advise_opening([endpoint.port])}"
             yield f"{host.target}: cannot reach the server at {endpoint}: {why}; {remedy}"
     server.call(facts.stop_listening)
 

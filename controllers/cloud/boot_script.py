@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import base64
 import gzip
+import re
 import shlex
 from collections.abc import Sequence
 
 from rmctl.controllers.cloud.provider_requests import JOIN_TOKEN
-from rmctl.resources import installation
+from rmctl.resources import distributions, installation
 from rmctl.resources.installation import LOCK, PREFIX, PROGRAM, RELEASE_SERVICE, UNITS, escape, join_flags
 from rmctl.resources.kinds.boot_rules import MAX_USER_DATA_BYTES
 from rmctl.resources.kinds.pool import Machine
@@ -51,15 +52,31 @@ echo >>"$env_file"
 
 PREPARE = rf"""
 {installation.DEFINE_RETRY}
-{installation.DEFINE_APT_INSTALL}
+{distributions.DEFINE_PACKAGES}
 pip_install() {{ {PREFIX}/bin/pip {installation.PIP_INSTALL} --no-deps "$@"; }}
+find_python() {{
+    for python in {distributions.PYTHONS}; do
+        $python -c '{installation.CHECK_FINAL_PYTHON}' 2>/dev/null && return
+    done
+    return 1
+}}
 
 begin "checking the image"
-command -v apt-get >/dev/null || fail "machine.install requires Debian or Ubuntu"
-python3 -c '{installation.CHECK_PYTHON}' || fail "rmctl requires Python {installation.PYTHON_VERSIONS}"
+[ -n "$manager" ] || fail "machine.install does not know this distribution's packages"
 
 begin "installing system packages"
-retry apt_install ca-certificates curl python3-venv
+# The others have curl, and installing it would conflict with their curl-minimal.
+[ "$manager" != apt ] || retry install_packages curl $python_packages
+if ! find_python; then
+begin "installing Python"
+if [ "$manager" = apt ]; then
+{distributions.INSTALL_MANAGED_PYTHON}
+else
+{distributions.INSTALL_PYTHON}
+fi
+find_python || fail "rmctl requires Python {installation.PYTHON_VERSIONS}"
+fi
+$python -c 'import ensurepip' 2>/dev/null || retry install_packages $python-venv
 """
 
 FROM_URL = r"""
@@ -72,7 +89,7 @@ digest=$(sha256sum <"$scratch/download" | cut -d ' ' -f 1)
 """
 
 # Makes one gRPC call with an empty request, and prints the response. curl cannot do this everywhere: 8.12.1, which
-# RHEL 10.1 and Ubuntu 25.04 ship, drops the header `te: trailers`. This runs on the image's own Python, however old.
+# RHEL 10.1 and Ubuntu 25.04 ship, drops the header `te: trailers`.
 GRPC_CALL = rf"""
 import re, socket, ssl, struct, sys
 sys.tracebacklimit = 0
@@ -116,7 +133,7 @@ FROM_SERVER = rf"""
 setting() {{ printf %s "$settings" | sed -n "s/^$1=//p"; }}
 call() {{
     for server in $(setting RM_AGENTS | sed 's|tls://||g; s|[,\\]| |g'); do
-        python3 -Ic '{GRPC_CALL}' "$server" "$@" >"$scratch/download" && return
+        $python -Ic '{GRPC_CALL}' "$server" "$@" >"$scratch/download" && return
     done
     return 1
 }}
@@ -133,16 +150,17 @@ retry call Wheel "$scratch/ca" rmctl-node "$node" rmctl-join-token "${{token%.*}
 
 INSTALL = rf"""
 # pip requires a wheel's proper file name, which the URL may not have.
-release=$(python3 -m zipfile -l "$scratch/download" 2>/dev/null |
+release=$($python -m zipfile -l "$scratch/download" 2>/dev/null |
     sed -n 's|^\(rmctl_fleet-[^/]*\)\.data/data/share/rmctl/requirements\.lock .*|\1|p')
 [ -n "$release" ] || fail "it is not an rmctl-fleet wheel with a lock file"
 wheel=$scratch/$release-py3-none-any.whl
 mv "$scratch/download" "$wheel"
 
 begin "installing rmctl"
-python3 -m venv {PREFIX}
+$python -m venv {PREFIX}
 pip_install --no-index --force-reinstall "$wheel"
 retry pip_install {installation.FROM_LOCK} {PREFIX}/{LOCK}
+{distributions.RELABEL} {PREFIX}
 ln -sf {PREFIX}/bin/rmctl {PROGRAM}
 
 begin "adding the agent's user and units"
@@ -154,9 +172,9 @@ systemctl daemon-reload
 """
 
 ENGINE = rf"""
-begin "installing Docker"
-{installation.INSTALL_DOCKER}
-{installation.GRANT_DOCKER}
+begin "installing the container engine"
+{distributions.INSTALL_ENGINE}
+{distributions.GRANT_ENGINE}
 """
 
 SETUP = r"""
@@ -225,7 +243,8 @@ def boot_script(machine: Machine, server: str, flags: Sequence[str]) -> str:
 
 
 def _compressed(steps: str) -> str:
-    data = base64.b64encode(gzip.compress(steps.encode(), mtime=0)).decode()
+    code = re.sub(r"(?m)^ *#.*\n", "", steps)
+    data = base64.b64encode(gzip.compress(code.encode(), mtime=0)).decode()
     return f'steps=$(echo {data} | base64 -d | gzip -d)\neval "$steps"\n'
 
 

@@ -34,11 +34,10 @@ class Program(NamedTuple):
     run: tuple[str, ...]
     check: tuple[str, ...]
     reload_signal: str
-    packages: str
 
 
 _NGINX = ("-p", ".", "-c")
 PROGRAMS = {
-    "haproxy": Program(("-W", "-db", "-S", f"unix@{MASTER_SOCKET},mode,600", "-f"), ("-c", "-f"), "USR2", "haproxy"),
-    "nginx": Program(_NGINX, ("-t", *_NGINX), "HUP", "nginx libnginx-mod-stream"),
+    "haproxy": Program(("-W", "-db", "-S", f"unix@{MASTER_SOCKET},mode,600", "-f"), ("-c", "-f"), "USR2"),
+    "nginx": Program(_NGINX, ("-t", *_NGINX), "HUP"),
 }

@@ -15,7 +15,7 @@ from pathlib import Path
 
 RECORDED = ("apt-get", "install", "ip", "sleep", "systemctl", "useradd", "usermod")
 REAL = "base64 cat chmod cp curl cut find grep ln mkdir mktemp mv rm sed seq sha256sum tail touch tr".split()
-SYSTEM_PATHS = re.compile(r"/(etc/rmctl|etc/systemd|opt/rmctl|run/docker|usr/bin|usr/local/bin)\b")
+SYSTEM_PATHS = re.compile(r"/(etc/os-release|etc/rmctl|etc/systemd|opt/rmctl|run/docker|usr/bin|usr/local/bin)\b")
 
 
 class Instance:
@@ -32,6 +32,7 @@ class Instance:
             self.program(name)
         # The paths in compressed steps must be redirected too.
         self.program("gzip", f"""{shutil.which("gzip")} "$@" | sed -E 's#{SYSTEM_PATHS.pattern}#{root}&#g'""")
+        (root / "etc/os-release").write_text("ID=debian\n")
         self.program("id", "exit 1")
         self.program("hostname", "echo 127.0.0.1 ::1")
         self.program("journalctl", "echo rmctl agent ready")

@@ -41,7 +41,7 @@ BOOT = f"""\
 [ $$ = 1 ]
 mount --make-rprivate /
 hostname $NAME
-mkdir -p root/{{usr,etc,proc,sys,dev,run,tmp,opt,home,root,old,var/{{lib,log,tmp}},srv/{{shared,checkout,libraries,python}}}}
+mkdir -p root/{{usr,etc,proc,sys,dev,run,tmp,opt,home,root,old,var/{{lib,log,tmp}},srv/{{shared,checkout,libraries}}}}
 mount --bind root root
 for path in usr etc; do
     mkdir -p $path/{{upper,work}}
@@ -50,6 +50,7 @@ done
 mount --bind -o ro ../shared root/srv/shared
 mount --bind -o ro "$CHECKOUT" root/srv/checkout
 mount --bind -o ro "$LIBRARIES" root/srv/libraries
+mkdir -p root/srv/python
 mount --bind -o ro "$PYTHON" root/srv/python
 cd root
 for path in bin sbin lib lib64; do ln -sfn usr/$path $path; done
@@ -79,7 +80,10 @@ FIRST_BOOT = """\
 rm -rf /etc/{systemd/system,rmctl,pip.conf,xdg/pip,machine-id,hostname,hosts,resolv.conf,environment,ssh/*}
 rm -rf /usr/local/bin
 mkdir /etc/systemd/system /usr/local/bin
-[ -e /usr/bin/$PYTHON_NAME ] || ln -s /srv/python/bin/$PYTHON_NAME /usr/local/bin/python3
+if ! [ -e /usr/bin/$PYTHON_NAME ]; then  # a link would hide its library from a virtual environment
+    printf '#!/bin/sh\\nexec /srv/python/bin/%s "$@"\\n' $PYTHON_NAME >/usr/local/bin/python3
+    chmod +x /usr/local/bin/python3
+fi
 sed -i -E '/^(rmctl|rmctl-agent|ops):/d' /etc/{passwd,group,shadow,gshadow}
 tr -d - </proc/sys/kernel/random/uuid >/etc/machine-id
 printf '127.0.0.1 localhost\\n127.0.1.1 %s\\n' $NAME >/etc/hosts

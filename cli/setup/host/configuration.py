@@ -21,6 +21,7 @@ from rmctl.cli.setup.host.system import (
     env_file,
     read,
     run,
+    run_in_unit,
     run_step,
     unit_properties,
 )
@@ -72,14 +73,13 @@ def _run_preflight(
             f"BindReadOnlyPaths={candidate}:{CONFIGURATION}",
             f"EnvironmentFile=-{scratch}{env_file('server')}",
         )
-        sandbox = ("systemd-run", "--quiet", "--wait", "--pipe", "--collect", *(f"-p{each}" for each in properties))
         arguments = {
             "env": read(candidate / "server.env"),
             "has_definitions": definitions is not None,
             "opens_repository": opens_repository,
         }
         program = (f"{release}/bin/python", "-I", "-m", "rmctl.cli.setup.preflight")
-        problems: list[str] = json.loads(run(*sandbox, *program, stdin=json.dumps(arguments)).splitlines()[-1])
+        problems: list[str] = json.loads(run_in_unit(properties, program, json.dumps(arguments)).splitlines()[-1])
         return problems
 
 

@@ -19,6 +19,7 @@ from pathlib import Path
 from rmctl.cli.setup.host.env_files import ENV_HEADER, OWNER_GROUP, last_flag, list_flags, parse_env
 from rmctl.cli.setup.host.releases import list_added_packages, list_packages, list_releases
 from rmctl.cli.setup.host.system import UNIT_DIRECTORY, StepFailed, env_file, read, run, unit_properties
+from rmctl.resources.distributions import list_ids
 from rmctl.resources.installation import (
     CONFIGURATION,
     DISTRIBUTION,
@@ -37,12 +38,13 @@ RESTORED_FROM = f"{CONFIGURATION}/restored-from"
 BACKUP_DROP_IN = f"{UNIT_DIRECTORY}/rmctl-server.service.d/setup-backups.conf"
 OWNERS_DROP_IN = f"{UNIT_DIRECTORY}/rmctl-agent.service.d/with-owners.conf"
 CONTAINER_BRIDGE = re.compile(r"docker|br-[0-9a-f]{12}|podman|cni|virbr|lx[cd]br|veth")
-PROGRAMS = ("apt-get", "docker", "dockerd", "haproxy", "nginx", "podman", "restic", "rsync")
+PROGRAMS = ("docker", "dockerd", "haproxy", "nginx", "podman", "restic", "rsync")
 VERSION_ARGUMENTS = {"haproxy": "-v", "nginx": "-V", "restic": "version"}
 STREAM_MODULE_FILES = ("etc/nginx/modules-enabled/*-stream.conf", "usr/share/nginx/modules/mod-stream.conf")
 """The files through which the edge's configuration loads the module."""
 TCP_LISTEN = "0A"
 CONNECT_TIMEOUT_SECONDS = 5
+NO_SYSTEMD = "systemd is not running; use a host that boots with it, or see docs/nodes.md#join-by-hand"
 
 _listeners: list[socket.socket] = []
 
@@ -117,6 +119,8 @@ class HostFacts:
     addresses: tuple[str, ...]
     """The IPv4 addresses outside container bridges."""
     disks: dict[str, Disk]
+    distribution_ids: tuple[str, ...] = ()
+    has_firewalld: bool = False
     programs: tuple[str, ...] = ()
     program_versions: dict[str, str] = field(default_factory=dict)
     lacks_stream_module: bool = False
@@ -136,7 +140,7 @@ class HostFacts:
 
 def read_facts() -> HostFacts:
     if not Path("/run/systemd/system").is_dir():
-        raise StepFailed("systemd is not running; use a host that boots with it, or see docs/nodes.md#join-by-hand")
+        raise StepFailed(NO_SYSTEMD)
     if not shutil.which("ip"):
         raise StepFailed("`ip` is not installed; install the package iproute2, or iproute")
     server, agent = _find_server(), _find_agent()
@@ -153,6 +157,8 @@ def read_facts() -> HostFacts:
         disks={
             path: _disk(Path(path)) for path in (RELEASES, REHEARSAL_PARENT, server.data if server else SERVER_DATA)
         },
+        distribution_ids=list_ids(),
+        has_firewalld=run("systemctl", "is-active", "firewalld", check=False) == "active",
         programs=tuple(filter(shutil.which, PROGRAMS)),
         program_versions=read_program_versions(),
         lacks_stream_module=lacks_stream_module(),

@@ -15,7 +15,7 @@ from urllib.parse import urlencode
 
 from rmctl.cli.setup.host.facts import REHEARSAL_PARENT
 from rmctl.cli.setup.host.server_api import open_response, request
-from rmctl.cli.setup.host.system import COMMAND_TIMEOUT_SECONDS, StepFailed, run, unit_properties
+from rmctl.cli.setup.host.system import COMMAND_TIMEOUT_SECONDS, StepFailed, run_in_unit, unit_properties
 
 SANDBOX = (
     "PrivateNetwork=yes",
@@ -36,11 +36,10 @@ class Rehearsal:
 
 def rehearse(release: str, data: str) -> Rehearsal:
     """Run the release's copy of this module in a sandbox, as the server's user."""
-    properties = (f"--property={each}" for each in (*SANDBOX, f"User={unit_properties('server')['User']}"))
+    properties = (*SANDBOX, f"User={unit_properties('server')['User']}")
     program = (f"{release}/bin/python", "-I", "-m", __name__)
     arguments = json.dumps([data, _network_namespace()])
-    output = run("systemd-run", "--quiet", "--wait", "--pipe", "--collect", *properties, *program, stdin=arguments)
-    return Rehearsal(**json.loads(output))
+    return Rehearsal(**json.loads(run_in_unit(properties, program, arguments)))
 
 
 def _rehearse_in_sandbox(data: str, host_namespace: int) -> Rehearsal:

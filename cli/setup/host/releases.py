@@ -12,7 +12,8 @@ import zipfile
 from importlib.metadata import Distribution, distributions
 from pathlib import Path
 
-from rmctl.cli.setup.host.system import ensure_file, read, run
+from rmctl.cli.setup.host.system import ensure_file, read, run, run_step
+from rmctl.resources.distributions import RELABEL
 from rmctl.resources.installation import DISTRIBUTION, FROM_LOCK, LOCK, PIP_INSTALL, RELEASES, REQUIREMENTS
 
 MARKER = "complete.json"
@@ -33,6 +34,7 @@ def stage(release: str, wheel: str, files: dict[str, str], extras: list[str]) ->
                 Path(scratch, name).write_bytes(base64.b64decode(content))
             _install(prefix, Path(scratch, wheel), extras)
         run(prefix / "bin/python", "-I", "-c", "import rmctl.agent.main")
+        run_step(f'{RELABEL} "$1"', release)
         run("sync", "--file-system", prefix)
         ensure_file(prefix / MARKER, json.dumps({"python": sys.version, "packages": sorted(list_packages(prefix))}))
     except BaseException:

@@ -15,10 +15,10 @@ from rmctl.cli.setup.host.system import (
     UNIT_DIRECTORY,
     Role,
     StepFailed,
-    apt_install,
     ensure_file,
     ensure_link,
     env_file,
+    install_packages,
     read,
     run,
     run_step,
@@ -47,7 +47,7 @@ def install_proxies(packages: list[str]) -> None:
     for unit in units:
         run("systemctl", "mask", "--runtime", unit)
     try:
-        apt_install(packages)
+        install_packages(packages)
     finally:
         for unit in units:
             run("systemctl", "unmask", "--runtime", unit)

@@ -8,12 +8,15 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import time
+from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Literal
 
-from rmctl.resources.installation import DEFINE_APT_INSTALL, DEFINE_RETRY
+from rmctl.resources.distributions import DEFINE_PACKAGES
+from rmctl.resources.installation import DEFINE_RETRY
 
 Role = Literal["server", "agent"]
 SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -22,6 +25,7 @@ LOCK_FILE = "/run/rmctl-setup.lock"
 COMMAND_TIMEOUT_SECONDS = 1800
 POLL_SECONDS = 0.25
 MAX_ERROR_LINES = 4
+STEP_PRELUDE = f"fail() {{ exit 1; }}\n{DEFINE_RETRY}\n{DEFINE_PACKAGES}"
 
 
 class StepFailed(Exception):
@@ -70,22 +74,33 @@ def run(*command: str | Path, stdin: str = "", check: bool = True, variables: di
         check=False,
     )
     if check and result.returncode:
-        lines = (result.stderr or result.stdout).strip().splitlines()[-MAX_ERROR_LINES:]
-        raise StepFailed(
-            " ".join(lines).removeprefix("rmctl: error: ") or f"{command[0]} exited with {result.returncode}"
-        )
+        raise StepFailed(summarize(result.stderr or result.stdout) or f"{command[0]} exited with {result.returncode}")
     return result.stdout.strip()
 
 
+def summarize(errors: str) -> str:
+    return " ".join(errors.strip().splitlines()[-MAX_ERROR_LINES:]).removeprefix("rmctl: error: ")
+
+
+def run_in_unit(properties: Sequence[str], command: Sequence[str], stdin: str) -> str:
+    """Like `run`, in a transient unit. Its streams are files, because SELinux denies `systemd-run --pipe`."""
+    with tempfile.TemporaryDirectory(dir="/run") as scratch:
+        streams = [f"Standard{name}=file:{scratch}/{name}" for name in ("Input", "Output", "Error")]
+        Path(scratch, "Input").write_text(stdin)
+        try:
+            run("systemd-run", "--quiet", "--wait", "--collect", *(f"-p{p}" for p in (*properties, *streams)), *command)
+        except StepFailed as error:
+            raise StepFailed(summarize(read(f"{scratch}/Error")) or str(error)) from None
+        return read(f"{scratch}/Output").strip()
+
+
 def run_step(step: str, *arguments: str) -> None:
-    """Run a shell step. It retries apt, whose locks a new machine's first updates may be holding."""
-    # Ubuntu's needrestart would restart other services after apt, including the jobs' engine.
-    prelude = f"export NEEDRESTART_SUSPEND=1\nfail() {{ exit 1; }}\n{DEFINE_RETRY}\n{DEFINE_APT_INSTALL}"
-    run("sh", "-euc", f"{prelude}\n{step}", "sh", *arguments)
+    run("sh", "-euc", f"{STEP_PRELUDE}\n{step}", "sh", *arguments)
 
 
-def apt_install(packages: list[str]) -> None:
-    run_step('retry apt_install "$@"', *packages)
+def install_packages(packages: list[str]) -> None:
+    """Retry, because a new machine's first updates may be holding the package manager's locks."""
+    run_step('retry install_packages "$@"', *packages)
 
 
 def unit_properties(role: Role) -> dict[str, str]:

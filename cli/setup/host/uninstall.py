@@ -8,6 +8,7 @@ from pathlib import Path
 from rmctl.cli.setup.host.releases import prune
 from rmctl.cli.setup.host.services import EDGE_SYSCTL, FIRST_UNPRIVILEGED_PORT
 from rmctl.cli.setup.host.system import UNIT_DIRECTORY, env_file, run
+from rmctl.resources.distributions import PODMAN_UNITS
 from rmctl.resources.installation import CONFIGURATION, PREFIX, PROGRAM, RELEASES
 
 NODE_UNITS = ("rmctl-agent.service", "rmctl-jobs.service", "rmctl-shims.socket", "rmctl-shims@.service")
@@ -26,12 +27,13 @@ def uninstall(data: str) -> None:
     """Each step can be repeated. None stops a job."""
     run("systemctl", "disable", "--now", "rmctl-agent", check=False)
     run("systemctl", "stop", "rmctl-shims.socket", check=False)
+    run("systemctl", "disable", "--now", *PODMAN_UNITS, check=False)
     run("gpasswd", "--delete", "rmctl-agent", "docker", check=False)
     if EDGE_SYSCTL.exists():
         FIRST_UNPRIVILEGED_PORT.write_text("1024")
         EDGE_SYSCTL.unlink()
     _remove_floating_addresses()
-    for unit in NODE_UNITS:
+    for unit in (*NODE_UNITS, *PODMAN_UNITS):
         drop_ins = UNIT_DIRECTORY / f"{unit}.d"
         _remove(UNIT_DIRECTORY / unit, *(drop_ins / name for name in DROP_INS), drop_ins)
     run("systemctl", "daemon-reload")

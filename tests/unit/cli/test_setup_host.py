@@ -37,5 +37,5 @@ def test_apt_is_tried_again_until_another_process_has_released_its_lock(tmp_path
         (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
         (tmp_path / name).chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-    system.apt_install(["python3.12-venv"])
+    system.install_packages(["python3.12-venv"])
     assert (tmp_path / "command").read_text().endswith(" install python3.12-venv\n")

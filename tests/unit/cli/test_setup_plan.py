@@ -48,7 +48,7 @@ def empty(host: str, **changes: Any) -> HostFacts:
         python=PYTHON,
         addresses=("127.0.0.1", f"203.0.113.{number}", f"10.0.0.{number}"),
         disks=dict.fromkeys(("/opt/rmctl-releases", "/var/tmp", "/var/lib/rmctl"), Disk(1, 5 * GIB)),
-        programs=("apt-get",),
+        distribution_ids=("apt", "debian", "debian12"),
         versions={},
     )
     return replace(facts, **changes)
@@ -114,7 +114,7 @@ def test_the_running_process_decides_and_not_the_link() -> None:
 
 
 def test_a_node_with_podman_gets_no_second_engine() -> None:
-    assert not upgrading(b={"programs": ("apt-get", "podman")}, docker=True).hosts[1].installs_docker
+    assert not upgrading(b={"programs": ("podman",)}, docker=True).hosts[1].installs_docker
 
 
 def test_an_existing_proxy_is_not_installed_again() -> None:
@@ -185,7 +185,9 @@ REFUSALS = {
     "b: it cannot become an owner node while it has jobs": upgrading(members="lab"),
     "a: systemd 239 is too old": installing(empty("a", systemd_version=239)),
     "a: /home/ops/python is in a home": installing(empty("a", python=replace(PYTHON, executable="/home/ops/python"))),
-    "a: there is no apt": installing(empty("a", programs=()), docker=True),
+    "a: setup does not know this distribution's packages; install Docker": installing(
+        empty("a", distribution_ids=("suse",)), docker=True
+    ),
     "a: --wheels lacks pip, acme==5 for": installing(empty("a"), wheel_files=("acme-4-py3-none-any.whl",)),
     "a: port 7443 is in use": installing(empty("a", listening_ports=(7443,))),
     "a: the edge needs port 80": installing(empty("a", listening_ports=(80,)), edges=("a",)),
@@ -294,9 +296,11 @@ WARNINGS = {
         empty("a", programs=EDGE_HOST, program_versions={"haproxy": "2.2.9"}), edges=("a",)
     ),
     "nginx has no stream module": installing(empty("a", programs=EDGE_HOST, lacks_stream_module=True), edges=("a",)),
-    "rsync is not installed": installing(empty("a", programs=("dockerd", "restic")), docker=True),
+    "rsync is not installed": installing(
+        empty("a", distribution_ids=("suse",), programs=("dockerd", "restic")), docker=True
+    ),
     "/usr/bin/python3.11 is a pre-release": installing(empty("a", python=replace(PYTHON, is_prerelease=True))),
-    "systemd 249 does not limit": installing(empty("a", systemd_version=249)),
+    "restic is not installed": installing(empty("a", distribution_ids=("amzn",)), docker=True),
 }
 
 

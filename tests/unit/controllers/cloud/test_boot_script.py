@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import sys
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -19,6 +20,7 @@ from rmctl.resources.kinds.pool import Install, Machine, Tier
 from rmctl.resources.kinds.tier_rules import tier_findings
 from tests.architecture.tree import ROOT
 from tests.support.first_boot import Instance
+from tests.support.server_images import OS_RELEASES
 from tests.support.wheel_files import wheel
 
 TOKEN = "t" * 64 + "." + "0" * 64
@@ -299,12 +301,24 @@ def test_a_download_that_keeps_failing_stops_the_boot(instance: Instance, downlo
 def test_an_unsupported_image_is_reported_before_anything_is_installed(
     instance: Instance, downloads: Downloads
 ) -> None:
-    install, prefix = downloads.offer(b""), "rmctl: boot failed while checking the image: "
-    instance.program("python3", "exit 1")
-    assert boot(instance, install=install)[1][-1] == f"{prefix}rmctl requires Python 3.11 to 3.14"
     (instance.root / "bin/apt-get").unlink()
-    assert boot(instance, install=install)[1][-1] == f"{prefix}machine.install requires Debian or Ubuntu"
-    assert (instance.calls("apt-get"), downloads.paths) == ([], [])
+    (instance.root / "etc/os-release").write_text("ID=opensuse-leap\nID_LIKE=suse\n")
+    reason = "checking the image: machine.install does not know this distribution's packages"
+    assert boot(instance, install=downloads.offer(b""))[1][-1] == f"rmctl: boot failed while {reason}"
+    assert downloads.paths == []
+
+
+@needs_curl
+@pytest.mark.parametrize("image", ["Rocky Linux 9", "Amazon Linux 2023"])
+def test_an_image_with_an_old_python_gets_a_newer_one_from_dnf(
+    instance: Instance, downloads: Downloads, image: str
+) -> None:
+    (instance.root / "etc/os-release").write_text(OS_RELEASES[image])
+    instance.program("python3", "exit 1")
+    instance.program("dnf", f"ln -s {Path(sys.executable).resolve()} {instance.root}/bin/python3.12")
+    _, console = boot(instance, install=downloads.offer(b"<html>"))
+    assert "while verifying the wheel" in console[-1]
+    assert instance.calls("apt-get", "dnf") == ["dnf -qy install python3.12"]
 
 
 def findings(**machine: Any) -> list[tuple[str, str]]:
