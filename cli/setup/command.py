@@ -35,7 +35,9 @@ def setup(
     ] = None,
     nodes: Annotated[list[str] | None, typer.Argument(metavar="[NODE]...", help="SSH targets of the nodes")] = None,
     edge: Annotated[list[str] | None, typer.Option(metavar="HOST", help="node that serves routes; repeatable")] = None,
-    docker: Annotated[bool, typer.Option("--docker", help="install Docker, which gives process jobs root")] = False,
+    docker: Annotated[
+        bool, typer.Option("--docker", help="install Docker or Podman, which gives process jobs root")
+    ] = False,
     network: Annotated[
         str | None, typer.Option(metavar="CIDR", help="network of new nodes' addresses [default: the private one]")
     ] = None,

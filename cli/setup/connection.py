@@ -60,6 +60,7 @@ SSH_FAILED, NO_PYTHON, NO_SUDO = 255, 90, 91
 LOGIN_TIMEOUT_SECONDS = 300
 CALL_TIMEOUT_SECONDS = 2 * system.COMMAND_TIMEOUT_SECONDS
 PASSWORD_PROMPT, STARTED = "RMCTL-SETUP-PASSWORD", "RMCTL-SETUP-STARTED"
+MAX_STEP_ERROR_LENGTH = 600
 BARE_HOST = "RMCTL-SETUP-BARE-HOST"
 # The marker is in lower case here, because sudo quotes a command that it rejects.
 BOOTSTRAP = f'import json; print("{STARTED.lower()}".upper(), flush=True); exec(json.loads(input()))'
@@ -187,7 +188,8 @@ class Connection:
         while chunk := self._receive(CALL_TIMEOUT_SECONDS):
             output += chunk
         if self._ssh.wait():
-            raise HostError(self.target, system.summarize(output) or "the connection was lost")
+            last_attempt = " ".join(re.split("rmctl: retrying.*", output)[-1].split())
+            raise HostError(self.target, last_attempt[-MAX_STEP_ERROR_LENGTH:] or "the connection was lost")
 
     def _become_root(self, passwords: SudoPasswords) -> None:
         attempts, output = passwords.attempts(self.target), ""

@@ -89,6 +89,7 @@ class Installer:
         if self.plan.head.installs_restic:
             with self._step(self.plan.head, "installing restic") as connection:
                 connection.call(system.run_step, INSTALL_RESTIC)
+                self._check_new_programs(self.plan.head, connection.call(facts.read_program_versions))
 
     def update_server(self) -> None:
         host = self.plan.head

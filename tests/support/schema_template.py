@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cache
 
 from sqlalchemy import Connection
@@ -28,6 +30,17 @@ def create(schema: Schema, connection: Connection) -> None:
         driver.execute("BEGIN IMMEDIATE")
     finally:
         template.close()
+
+
+@contextmanager
+def an_empty_database() -> Iterator[Connection]:
+    """Python 3.13 and newer warn about a connection that is never closed."""
+    engine = open_engine(None)
+    try:
+        with engine.connect() as connection:
+            yield connection
+    finally:
+        engine.dispose()
 
 
 @cache

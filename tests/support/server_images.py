@@ -122,8 +122,16 @@ def _build_mirror(directory: Path) -> None:
             ["tar", "-C", scratch, "-I", "gzip -1", "-cf", directory / "python.tar.gz", "python"], check=True
         )
     build = {
-        "name": "cpython", "major": major, "minor": minor, "patch": 0, "prerelease": "", "variant": None,
-        "os": "linux", "libc": "gnu", "arch": {"family": platform.machine(), "variant": None}, "build": "1",
+        "name": "cpython",
+        "major": major,
+        "minor": minor,
+        "patch": 0,
+        "prerelease": "",
+        "variant": None,
+        "os": "linux",
+        "libc": "gnu",
+        "arch": {"family": platform.machine(), "variant": None},
+        "build": "1",
         "url": "file:///srv/shared/mirror/python.tar.gz",
         "sha256": hashlib.sha256((directory / "python.tar.gz").read_bytes()).hexdigest(),
     }

@@ -74,11 +74,11 @@ def run(*command: str | Path, stdin: str = "", check: bool = True, variables: di
         check=False,
     )
     if check and result.returncode:
-        raise StepFailed(summarize(result.stderr or result.stdout) or f"{command[0]} exited with {result.returncode}")
+        raise StepFailed(_summarize(result.stderr or result.stdout) or f"{command[0]} exited with {result.returncode}")
     return result.stdout.strip()
 
 
-def summarize(errors: str) -> str:
+def _summarize(errors: str) -> str:
     return " ".join(errors.strip().splitlines()[-MAX_ERROR_LINES:]).removeprefix("rmctl: error: ")
 
 
@@ -90,7 +90,7 @@ def run_in_unit(properties: Sequence[str], command: Sequence[str], stdin: str) -
         try:
             run("systemd-run", "--quiet", "--wait", "--collect", *(f"-p{p}" for p in (*properties, *streams)), *command)
         except StepFailed as error:
-            raise StepFailed(summarize(read(f"{scratch}/Error")) or str(error)) from None
+            raise StepFailed(_summarize(read(f"{scratch}/Error")) or str(error)) from None
         return read(f"{scratch}/Output").strip()
 
 

@@ -12,6 +12,7 @@ import pytest
 
 from tests.support import posix_only
 from tests.support.fleet import SLEEPER, Fleet, a_fleet
+from tests.support.fork_command import RMCTL
 
 CLIENT = (sys.executable, "-P", posix_only.__file__)
 
@@ -35,6 +36,13 @@ def test_the_commands_need_no_interface_that_only_linux_has(laptop):
     for command in commands:
         result = laptop.rmctl(*command.split(), stdin=SLEEPER.replace("NAME", "web"))
         assert result.code == 0, (command, result)
+
+
+def test_windows_is_sent_to_wsl(laptop):
+    without_termios = f"import sys; sys.modules['termios'] = None\n{RMCTL}"
+    command = [sys.executable, "-c", without_termios, "exec", "web/main", "--", "true"]
+    result = subprocess.run(command, env=laptop.environment, capture_output=True, text=True, check=False)
+    assert result.stderr.splitlines()[-1].endswith("on Windows, install and run rmctl in WSL")
 
 
 def test_a_browser_need_not_trust_the_fleets_ca(laptop):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import sys
 from collections.abc import Iterator
 
@@ -87,6 +88,17 @@ def test_ubuntu_22_gets_uvs_python_and_keeps_it(site: Site) -> None:
     assert "apt will not update it" in with_index
     assert site["a"].ok("root", "ls /opt") == ""
 
+    mirrored = site.shared / "mirror/python.tar.gz"
+    genuine = mirrored.read_bytes()
+    mirrored.write_bytes(gzip.compress(gzip.decompress(genuine), 0))
+    site["a"].ok("root", "ln -s /bin/true /usr/local/bin/sleep")  # between the attempts
+    failed = site["laptop"].run("ops", "rmctl setup a --yes", f"{PASSWORD}\n", timeout=600)
+    assert failed.code == 1
+    assert "a: installing Python failed" in failed.err
+    assert "Hash mismatch" in failed.err
+    site["a"].ok("root", "rm /usr/local/bin/sleep")
+    mirrored.write_bytes(genuine)
+
     site["laptop"].ok("ops", "rmctl setup a --yes", f"{PASSWORD}\n", timeout=600)
     deploy(site, SLEEPER)
     interpreter = site["a"].ok("root", INTERPRETER)
@@ -98,6 +110,12 @@ def test_ubuntu_22_gets_uvs_python_and_keeps_it(site: Site) -> None:
     install_client(site, "# the next release")
     assert "no spec needs a change" in set_up(site, "a --yes").out
     assert site["a"].ok("root", INTERPRETER) == interpreter
+
+
+def test_a_closed_port_is_reported_with_the_command_that_opens_it(site: Site) -> None:
+    site["a"].ok("root", "systemd-run --unit firewalld sleep infinity")
+    site["b"].ok("root", "ip route add prohibit 10.77.0.1")
+    assert "on a, run `firewall-cmd --add-port=7444/tcp`" in set_up(site, "a b --yes", code=3).err
 
 
 @needs_rpm

@@ -26,7 +26,6 @@ from rmctl.resources.names import Ref
 from rmctl.store import changes, diagnosis, effects, events, history, queue, resources
 from rmctl.store.auth import secrets
 from rmctl.store.capacity import capacity_audit, device_bookings, ledger, placement_log
-from rmctl.store.db.engine import open_engine
 from rmctl.store.db.schema import Schema
 from rmctl.store.errors import Refused
 from rmctl.store.maintenance import backups, integrity, restore, upgrade_backup
@@ -35,6 +34,7 @@ from rmctl.store.store import Store
 from tests.support.builders import a_bundle, a_job_spec
 from tests.support.fake_environment import FakeClock
 from tests.support.forks import run_python
+from tests.support.schema_template import an_empty_database
 
 ROOT = Path(__file__).resolve().parents[3]
 SECOND = """
@@ -501,7 +501,7 @@ def test_a_new_database_has_the_same_schema_as_a_migrated_one() -> None:
     """Compares the clauses of each definition as a set, because a migration can only add a column at the end."""
 
     def definitions(build) -> dict[str, set[str]]:
-        with open_engine(None).begin() as connection:
+        with an_empty_database() as connection:
             build(connection)
             rows = connection.exec_driver_sql("SELECT name, coalesce(sql, '') FROM sqlite_master").all()
         separator = re.compile(r" ?, | \( ?| \)|\)$")  # an added column may directly precede the last parenthesis
@@ -514,7 +514,7 @@ def test_a_new_database_has_its_indexes_in_the_same_order_as_a_migrated_one() ->
     """The order decides which index the query planner picks."""
 
     def indexes(build) -> list[object]:
-        with open_engine(None).begin() as connection:
+        with an_empty_database() as connection:
             build(connection)
             query = "SELECT tbl_name, name FROM sqlite_master WHERE type = 'index' ORDER BY tbl_name, rowid"
             return connection.exec_driver_sql(query).all()

@@ -19,6 +19,7 @@ from rmctl.store.errors import Corrupt, Refused
 from rmctl.store.store import Store
 from tests.support.builders import POOL, a_pool
 from tests.support.fake_environment import FakeClock
+from tests.support.schema_template import an_empty_database
 
 
 @pytest.mark.req("CV1", "B111")
@@ -132,7 +133,7 @@ def test_the_checksum_detects_a_flipped_bit_in_a_spec(tmp_path: Path, clock: Fak
 
 
 def test_the_migrations_create_exactly_the_declared_tables() -> None:
-    with open_engine(None).connect() as connection:
+    with an_empty_database() as connection:
         Schema().migrate(connection)
         assert compare_metadata(MigrationContext.configure(connection), metadata) == []
 

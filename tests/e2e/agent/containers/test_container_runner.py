@@ -174,7 +174,7 @@ def test_a_missing_gpu_toolkit_comes_with_a_remedy(tmp_path, monkeypatch, capsys
     with served(docker, tmp_path / "s"):
         assert main([]) != 0
     message = capsys.readouterr().err
-    assert (error in message, "install the NVIDIA Container Toolkit" in message) == (True, has_remedy)
+    assert (error in message, "Container Toolkit, and then restart Docker" in message) == (True, has_remedy)
 
 
 def test_a_repeated_start_finds_the_first_container(tmp_path: Path) -> None:
