@@ -114,7 +114,7 @@ def login_script(*, accepts_prerelease: bool) -> str:
     return (
         f"{FIND_SUDO}program=$(readlink -e {installation.PROGRAM}) && "
         'python=$(readlink -e "${program%/*}/python") && '
-        "case $python in /home/*|/root/*) false;; esac && "  # the units cannot read those
+        "case $python in /home/*|~root/*) false;; esac && "  # the units cannot read those
         f""""$python" -IS -c '{installation.CHECK_PYTHON}' {start}; """
         f"""for python in {distributions.PYTHONS}; do "$python" -IS -c '{check}' {start}; done; """
         "[ -d /run/systemd/system ] && systemd=$(systemctl --version | head -n 1); "

@@ -37,7 +37,7 @@ def an_empty_database() -> Iterator[Connection]:
     """Python 3.13 and newer warn about a connection that is never closed."""
     engine = open_engine(None)
     try:
-        with engine.connect() as connection:
+        with engine.begin() as connection:
             yield connection
     finally:
         engine.dispose()

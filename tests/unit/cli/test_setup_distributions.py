@@ -26,7 +26,7 @@ from rmctl.resources.distributions import (
 )
 from tests.architecture.tree import ROOT
 from tests.support.server_images import OS_RELEASES
-from tests.unit.cli.test_setup_plan import empty, installing, upgrading
+from tests.support.setup_plans import empty, installing, upgrading
 
 ROCKY = ("rocky", "rocky9", "rhel", "centos", "fedora")
 UBUNTU = ("apt", "ubuntu", "ubuntu22", "debian")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sqlite3
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -59,8 +58,10 @@ def test_a_data_directory_may_have_any_name(tmp_path: Path, clock: FakeClock, na
         store = Store.open(directory, clock, WATCHES)
         assert (directory / "state.db").stat().st_mode & 0o777 == 0o600
         store.close()
-    with closing(open_workflow_file(directory / "workflows.db").connect()):
+    engine = open_workflow_file(directory / "workflows.db")
+    with engine.connect():
         assert (directory / "workflows.db").exists()
+    engine.dispose()
     assert list(tmp_path.iterdir()) == [directory]
 
 
