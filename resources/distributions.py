@@ -141,7 +141,7 @@ has rsync || retry install_packages rsync
 {INSTALL_RESTIC}"""
 
 # Podman gets its own units, because podman.socket is in a directory that only root can enter, and others may use it.
-GRANT_ENGINE = """\
+START_ENGINE = """\
 unit=docker
 if [ "${engine-}" = podman ] && ! has dockerd; then
     unit=rmctl-podman.socket
@@ -152,8 +152,9 @@ if [ "${engine-}" = podman ] && ! has dockerd; then
         >/etc/systemd/system/rmctl-podman.service
     systemctl daemon-reload
 fi
-usermod -aG docker rmctl-agent
 systemctl enable --now $unit"""
+
+GRANT_ENGINE = "usermod -aG docker rmctl-agent"
 
 RELABEL = "! has restorecon || restorecon -R"
 """SELinux lets systemd start a program only with the label that its final path implies. A directory follows."""

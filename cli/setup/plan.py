@@ -126,6 +126,11 @@ class HostPlan:
         return bool(self.engine_programs)
 
     @property
+    def starts_engine(self) -> bool:
+        """Unlike apt, dnf starts nothing that it installs."""
+        return self.grants_docker or self.engine in self.engine_programs
+
+    @property
     def venv_packages(self) -> tuple[str, ...]:
         return ("ca-certificates", f"python3.{self.facts.python.minor}-venv") if self.lacks_venv else ()
 

@@ -43,7 +43,7 @@ from rmctl.cli.setup.summary import describe_configuration
 from rmctl.cli.setup.survey import survey, wait_for_agents
 from rmctl.cli.setup.wheels import is_compatible
 from rmctl.resources.defaults import DEFAULT_POOL_SPEC
-from rmctl.resources.distributions import GRANT_ENGINE, INSTALL_ENGINE, INSTALL_RESTIC
+from rmctl.resources.distributions import GRANT_ENGINE, INSTALL_ENGINE, INSTALL_RESTIC, START_ENGINE
 from rmctl.resources.installation import PROGRAM
 from rmctl.store.capacity import offline_facts
 
@@ -206,6 +206,8 @@ class Installer:
             if host.installs_docker:
                 self._report(host, f"installing {', '.join(host.engine_programs)}")
                 connection.call(system.run_step, INSTALL_ENGINE)
+            if host.starts_engine:
+                connection.call(system.run_step, START_ENGINE)
             if host.grants_docker:
                 connection.call(system.run_step, GRANT_ENGINE)
             if host.proxy_packages:

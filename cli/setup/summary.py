@@ -83,7 +83,7 @@ def _exposure_notes(plan: SetupPlan) -> Iterator[str]:
 
 
 def _system_notes(plan: SetupPlan) -> Iterator[str]:
-    if podman := _targets(host for host in plan.hosts if host.grants_docker and host.engine == "Podman"):
+    if podman := _targets(host for host in plan.hosts if host.starts_engine and host.engine == "Podman"):
         yield f"On {podman}, the engine is Podman, which will run as root and listen at /run/docker.sock."
     if epel := _targets(host for host in plan.hosts if host.distribution and host.distribution.epel in host.packages):
         yield f"On {epel}, restic comes from the EPEL repository, which will be added if it is missing."

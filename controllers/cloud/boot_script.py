@@ -174,6 +174,7 @@ systemctl daemon-reload
 ENGINE = rf"""
 begin "installing the container engine"
 {distributions.INSTALL_ENGINE}
+{distributions.START_ENGINE}
 {distributions.GRANT_ENGINE}
 """
 

@@ -6,6 +6,7 @@ import platform
 import re
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -26,7 +27,7 @@ from rmctl.resources.distributions import (
 )
 from tests.architecture.tree import ROOT
 from tests.support.server_images import OS_RELEASES
-from tests.support.setup_plans import empty, installing, upgrading
+from tests.support.setup_plans import AGENT, empty, installing, upgrading
 
 ROCKY = ("rocky", "rocky9", "rhel", "centos", "fedora")
 UBUNTU = ("apt", "ubuntu", "ubuntu22", "debian")
@@ -73,8 +74,14 @@ def test_a_dnf_host_keeps_its_docker() -> None:
 
 
 def test_a_node_whose_distribution_has_podman_gets_its_socket() -> None:
-    plan = upgrading(b={"distribution_ids": ROCKY, "programs": ("podman", "restic")}, docker=True)
-    assert plan.hosts[1].packages == ("rsync",)
+    agent = replace(AGENT, is_adopted=False)
+    host = upgrading(b={"distribution_ids": ROCKY, "programs": ("podman",), "agent": agent}, docker=True).hosts[1]
+    assert (host.packages, host.starts_engine) == (("epel-release", "restic", "rsync"), True)
+
+
+def test_a_new_engine_is_started_even_for_an_adopted_agent() -> None:
+    host = upgrading(b={"distribution_ids": ROCKY}, docker=True).hosts[1]
+    assert (host.starts_engine, host.grants_docker) == (True, False)
 
 
 def test_backups_are_refused_where_restic_has_no_package() -> None:

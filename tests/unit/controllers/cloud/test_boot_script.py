@@ -265,8 +265,8 @@ def test_install_uses_the_locked_dependencies_despite_transient_failures(
     assert {"docker.io", "restic", "rsync"} <= {word for call in instance.calls("apt-get") for word in call.split()}
     assert instance.calls("usermod", "systemctl") == [
         "systemctl daemon-reload",
-        "usermod -aG docker rmctl-agent",
         "systemctl enable --now docker",
+        "usermod -aG docker rmctl-agent",
         "systemctl restart docker",
         "systemctl enable --now rmctl-agent",
     ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import resource
 import select
 import signal
@@ -313,7 +314,8 @@ def test_child_inherits_no_server_file_descriptors(make_harness):
         rejections = make_harness(
             a_filter("return ' '.join(sorted(map(kind, os.listdir('/proc/self/fd'))))") + KIND
         ).rejections()
-    assert rejections["a"] == "is rejected by f:  /dev/null /memfd pipe pipe pipe socket"
+    shared = "/memfd" if hasattr(os, "memfd_create") else r"/\S+ \(deleted\)"
+    assert re.fullmatch(f"is rejected by f:  /dev/null {shared} pipe pipe pipe socket", rejections["a"])
 
 
 def test_closing_the_host_interrupts_a_running_rule(make_harness, tmp_path):
