@@ -9,10 +9,11 @@ from typing import Any
 from rmctl.cli.client import paths
 from rmctl.cli.client.outages import retry
 from rmctl.cli.client.session import Session
-from rmctl.cli.errors import CliError, Stalled
+from rmctl.cli.client.targets import Target
+from rmctl.cli.errors import ApiStatusError, CliError, Stalled
 from rmctl.cli.output.terminal import print_info, safe, warn
 from rmctl.cli.views.changes import interrupted_lines
-from rmctl.cli.views.wire import Document
+from rmctl.cli.views.wire import Document, metadata, name, namespace
 from rmctl.resources.names import display_ref
 
 POLL_SECONDS = 0.2
@@ -51,6 +52,28 @@ def await_guards(session: Session, guards: Sequence[str], failure: CliError | No
             failure = Stalled(str(guard["failure"]), hint=history)
     if failure is not None:
         raise failure
+
+
+def check_not_undone(session: Session, applied: Sequence[Item], reached: Sequence[Document]) -> None:
+    """Raise Stalled if a resource is ready only because a person, or an earlier apply's guard, has undone the spec."""
+    generations = {
+        (each.get("kind"), namespace(each), name(each)): metadata(each).get("generation") for each in reached
+    }
+    for item in applied:
+        own = metadata(item.get("object") or {}).get("generation")
+        if own is None or generations.get((item["kind"], item.get("project") or "", item["name"]), own) <= own:
+            continue
+        kind = session.kind(str(item["kind"]))
+        target = Target(kind, str(item["name"]), str(item.get("project") or ""))
+        try:
+            history = session.client.get(f"{paths.item(target, target.project)}/history").get("items", ())
+        except ApiStatusError:  # the kind has no history
+            continue
+        repeats = {entry["generation"]: entry.get("repeats") for entry in history}
+        restored = repeats.get(max((number for number in repeats if number > own and repeats[number]), default=0))
+        if restored and restored < own and restored != repeats.get(own):
+            message = f"{item_name(item)} was undone to generation {restored}, so the applied spec is not running"
+            raise Stalled(message, hint=session.command("history", item_name(item), project=target.project))
 
 
 def _await_settled(session: Session, guard_id: str, unsettled: Sequence[str]) -> Document:
