@@ -9,6 +9,9 @@ from typing import NamedTuple
 
 from rmctl.resources.names import Ref, to_display_name
 
+SELECT_PROJECT = "select a project with -p"
+"""Starts a hint that the client drops if the user has named a project, which the server cannot always tell."""
+
 
 class Name(NamedTuple):
     """A reference that a command takes without its kind, as in `rmctl logs shop/primary/web`."""

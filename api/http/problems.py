@@ -106,6 +106,16 @@ class Denied(Problem):
         return status
 
 
+class PersonRefused(Problem):
+    """The identity provider has verified an account that may not log in. `why` is the same for each attempt."""
+
+    def __init__(self, issuer: str, subject: str, why: str, details: str = "", *, hint: str = "") -> None:
+        super().__init__(403, "Forbidden", f"{why} {details}".rstrip(), hint=hint)
+        self.issuer = issuer
+        self.subject = subject
+        self.why = why
+
+
 class RequestTimedOut(Problem):
     """The request exceeded its overall deadline."""
 

@@ -31,17 +31,21 @@ def authorize(url: str, *, starts_browser: bool) -> dict[str, str]:
     verifier, state = secrets.token_urlsafe(32), secrets.token_urlsafe(32)
     redirect = _query_of(url)["redirect_uri"]
     url += "&" + urlencode({"state": state, "nonce": challenge_of(verifier), "code_challenge": challenge_of(verifier)})
-    with _listening(urlsplit(redirect).port or 0, state) as callbacks:
+    port = urlsplit(redirect).port or 0
+    with _listening(port, state) as callbacks:
+        if callbacks is None:
+            print_info(f"Port {port} is in use, so the browser cannot return to this login by itself.")
         print_info("Sign in at:")
         print_info(f"  {safe(url)}")
-        print_info(f"If the browser ends at a page that does not load, paste its address ({safe(redirect)}?…) here.")
+        when = "Whatever page the browser ends at"
+        if callbacks is not None:
+            when = "If the browser ends at a page that does not load"
+        print_info(f"{when}, paste its address ({safe(redirect)}?…) here.")
         if starts_browser:
             import webbrowser
 
             threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()
-        query = _await_response(callbacks)
-    if query.get("state") != state:
-        raise UsageError("that is not the address at which this login ended", hint="log in again, and paste all of it")
+        query = _await_response(callbacks, state)
     if "code" not in query:
         raise ApiStatusError(403, "Forbidden", f"the identity provider refused: {query.get('error', 'no code')[:80]}")
     return {"code": query["code"], "verifier": verifier}
@@ -82,16 +86,22 @@ def _listening(port: int, state: str) -> Iterator[SimpleQueue[Query] | None]:
             listener.shutdown()
 
 
-def _await_response(callbacks: SimpleQueue[Query] | None) -> Query:
+def _await_response(callbacks: SimpleQueue[Query] | None, state: str) -> Query:
     deadline, inputs = time.monotonic() + TIMEOUT_SECONDS, [sys.stdin.fileno()] if sys.stdin else []
-    pasted = b""
+    pending, has_pasted = b"", False
     while time.monotonic() < deadline:
         if select.select(inputs, [], [], POLL_SECONDS)[0]:
             part = os.read(inputs[0], 65536)
-            pasted += part
-            if pasted.strip() and (not part or pasted.endswith(b"\n")):
-                return _query_of(pasted.decode(errors="replace").strip())
+            *lines, pending = (pending + (part or b"\n")).split(b"\n")
+            for line in filter(bytes.strip, lines):
+                query = _query_of(line.decode(errors="replace").strip())
+                if query.get("state") == state:
+                    return query
+                has_pasted = True
+                print_info("That is not the address at which this login ended. Paste all of it, or press Ctrl-C.")
             if not part:
+                if has_pasted:
+                    raise UsageError("the input is not the address at which this login ended", hint="log in again")
                 inputs = []
         if callbacks is not None:
             with suppress(Empty):

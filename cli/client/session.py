@@ -50,6 +50,11 @@ class Session:
             error.message, error.hint = self.scope_message(error.message), self.scope_commands(error.hint)
         if isinstance(error, ApiStatusError) and error.code == UNAUTHORIZED and self.renewal_hint:
             error.hint = self.renewal_hint
+        if isinstance(error, ApiStatusError) and self.flags.project:
+            from rmctl.resources.commands import SELECT_PROJECT
+
+            if error.hint.startswith(SELECT_PROJECT):
+                error.hint = ""
         if isinstance(error, CliError) and self._is_member:
             from rmctl.resources.permitted_commands import for_member, permitted_step
 

@@ -6,6 +6,7 @@ import json
 import os
 import time
 from contextlib import closing
+from http import HTTPStatus
 from http.client import HTTPException
 from pathlib import Path
 from urllib.parse import urlencode
@@ -19,6 +20,7 @@ from rmctl.cli.errors import ApiStatusError, BadEnvironment
 
 RETRY_SECONDS = 1.0
 MAX_ATTEMPTS = 60
+MAX_GITHUB_ATTEMPTS = 4
 REUSE_SECONDS = 60.0
 """The Python client has a session per call, and a loop must not log in for each."""
 _recent: dict[object, tuple[float, str]] = {}
@@ -62,15 +64,18 @@ def _fetch_from_github(audience: str) -> str:
     if not bearer or not is_secure(url, allow_loopback=True):
         raise BadEnvironment("GitHub offers this job no ID token", hint="add `id-token: write` to its permissions")
     url += ("&" if "?" in url else "?") + urlencode({"audience": audience})
-    try:
-        with closing(
-            open_directly(url, None, {"Authorization": f"Bearer {bearer}"}, RESPONSE_TIMEOUT_SECONDS)
-        ) as reply:
-            if reply.status == 200:
-                return str(json.load(reply)["value"])
+    headers = {"Authorization": f"Bearer {bearer}"}
+    for attempt in range(MAX_GITHUB_ATTEMPTS):
+        time.sleep(attempt * RETRY_SECONDS)
+        try:
+            with closing(open_directly(url, None, headers, RESPONSE_TIMEOUT_SECONDS)) as reply:
+                if reply.status == HTTPStatus.OK:
+                    return str(json.load(reply)["value"])
             why = f"HTTP {reply.status}"
-    except OSError as error:
-        why = str(getattr(error, "reason", error))
-    except (HTTPException, ValueError, KeyError, TypeError):
-        why = "the response is malformed"
+            if reply.status < HTTPStatus.INTERNAL_SERVER_ERROR and reply.status != HTTPStatus.TOO_MANY_REQUESTS:
+                break
+        except OSError as error:
+            why = str(getattr(error, "reason", error))
+        except (HTTPException, ValueError, KeyError, TypeError):
+            why = "the response is malformed"
     raise BadEnvironment(f"cannot get an ID token from GitHub: {why}")

@@ -107,6 +107,8 @@ def revoke(context: typer.Context, name: Name) -> int:
     out(f"{safe(name)} revoked")
     if details.get("signsIn"):
         print_info(f"{safe(name)} can log in again until the identity provider refuses, or no rule matches.")
+    if namesake := details.get("namesake"):
+        print_info(safe(f"{namesake} is a separate user. To revoke it: {session.command('config revoke', namesake)}"))
     if details.get("remaining"):
         print_info(f"Issued by {safe(name)}, directly or through another token, and still valid:")
     for user in details.get("remaining", ()):

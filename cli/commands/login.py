@@ -25,6 +25,7 @@ from rmctl.cli.commands.config import preferred_listener, reachable_address, rea
 from rmctl.cli.commands.open import has_browser
 from rmctl.cli.errors import ApiStatusError, Unreachable, UsageError
 from rmctl.cli.output.terminal import out, print_info, safe
+from rmctl.resources.commands import quoted
 from rmctl.resources.owners import LOGIN_SOCKET
 
 CONTEXT = "login"
@@ -60,7 +61,8 @@ def login(
     if not target:
         if pin or token_file:
             raise UsageError("--pin and --token-file require an address or a context")
-        return _log_in_as_member(socket)
+        has_token = selected != CONTEXT and "token" in contexts.get(selected, {})
+        return _log_in_as_member(socket, selected if has_token else "")
     if pin:
         name, entry = pin_context(document, target, pin, session.flags.context)
     else:
@@ -136,13 +138,15 @@ def _read_token(path: Path | None) -> str:
     return token.strip()
 
 
-def _log_in_as_member(socket: Path) -> int:
+def _log_in_as_member(socket: Path, token_context: str) -> int:
     document, address = read_contexts(), parse_address(f"unix:{socket.absolute()}")
     try:
         with closing(ApiClient(address)) as client:
             granted = client.send("POST", "/login")
     except Unreachable as error:
         error.hint = "run this on the machine where `rmctl server --members GROUP` is running"
+        if token_context:
+            error.hint = f"for context {token_context}, run {quoted('login', token_context)}; as a member, {error.hint}"
         raise
     server = reachable_address(str(preferred_listener(granted["listeners"])), address)
     entry = {"server": server, "project": granted["project"], "token": granted["token"]}

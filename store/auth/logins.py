@@ -66,9 +66,22 @@ def ensure(tx: Tx, raw: str, name: str, login: Login) -> bool:
     """Store the token, or restart its lifetime. Return True if it is new."""
     is_new = credentials.find_valid(tx, hashed(raw)) is None
     tx.write(delete(table).where(table.c.hash == hashed(raw)))
-    labels = {"rule": login.rule, "run": login.run}
+    labels = {"rule": login.rule, "run": login.run, "account": _account_digest(login.issuer, login.subject)}
     api_tokens.issue(tx, raw, "sso", name, login.role, ttl=login.ttl_seconds, projects=login.projects, labels=labels)
     return is_new
+
+
+def end_outdated(tx: Tx, issuer: str, subject: str, rule: str | None) -> None:
+    """End an account's logins, and so their browser sessions, except those under the rule that now applies to it."""
+    of_account = table.c.labels.contains(_account_digest(issuer, subject))
+    for row in tx.execute(select(table.c.hash, table.c.labels).where(_is_login, of_account)).all():
+        if json.loads(row.labels)["rule"] != rule:
+            tx.write(delete(table).where(table.c.hash == row.hash))
+
+
+def _account_digest(issuer: str, subject: str) -> str:
+    """A name does not identify an account: rules can give it several names, and give one name to several accounts."""
+    return hashed(json.dumps([issuer, subject]))
 
 
 def rules_in_force(tx: Tx, own: RuleDigests) -> RuleDigests:

@@ -9,7 +9,7 @@ from typing import Any
 import structlog
 
 from rmctl.api.http.envelope import printable
-from rmctl.api.http.problems import bad_request
+from rmctl.api.http.problems import PersonRefused, bad_request
 from rmctl.api.http.services import Caller
 from rmctl.api.http.threads import Threads
 from rmctl.api.http.undo_guarding import extend_guard, guard_rollout
@@ -50,6 +50,15 @@ def _event(verb: str, by: str, reason: str, extra: Mapping[str, Any]) -> Event:
 def record_server_action(tx: Tx, verb: str, *, by: str, reason: str = "", **extra: Any) -> None:
     """Like `record`, for an action that does not apply to a single resource."""
     record(tx, SERVER, SERVER_UID, verb, by=by, reason=reason, **extra)
+
+
+def record_refused_person(tx: Tx, refusal: PersonRefused) -> None:
+    """The message omits the claims, which a user can vary, so that an account's attempts are merged into one event."""
+    subject = printable(refusal.subject, 255)
+    log.warning("refused", sub=subject, issuer=refusal.issuer, reason=refusal.message)
+    payload = {"issuer": refusal.issuer, "sub": subject, "reason": refusal.message}
+    message = f"refused the login of sub {subject} at {refusal.issuer}: {refusal.why}"
+    events.add(tx, SERVER, SERVER_UID, Event(AUDIT, message, "Warning", payload))
 
 
 def record_write(

@@ -6,11 +6,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any, TypeGuard
 
-from rmctl.api.http.envelope import printable
+from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.problems import Denied
 from rmctl.api.http.queries import ListQuery
 from rmctl.api.http.services import Caller
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import SELECT_PROJECT
 from rmctl.resources.kind import Kind
 from rmctl.resources.kinds.alert import AlertSpec
 from rmctl.resources.kinds.job import Job
@@ -94,7 +95,8 @@ def check_may_read_output(caller: Caller, job: object) -> None:
 def check_project(caller: Caller, project: str) -> None:
     """Raise a 403 problem if the caller cannot access the project, without revealing whether it has resources."""
     if not caller.can_access(project):
-        hint = f"select a project with -p {min(caller.projects or ())}"
+        # Whoever has named a project must not be led to send its manifest to another.
+        hint = f"{SELECT_PROJECT} {min(caller.projects or ())}" if project == DEFAULT_PROJECT else ""
         raise denied(caller, f'access project "{printable(project)}"', hint=hint)
 
 

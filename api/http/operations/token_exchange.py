@@ -18,7 +18,7 @@ from starlette.routing import Route
 from rmctl.api.http import messages
 from rmctl.api.http.access import audit
 from rmctl.api.http.access.roles import EXCHANGE
-from rmctl.api.http.problems import Problem, bad_request
+from rmctl.api.http.problems import PersonRefused, Problem, bad_request
 from rmctl.api.http.resources.endpoints import RouteGroup
 from rmctl.api.http.services import MEMBER, Services
 from rmctl.api.http.threads import Threads
@@ -93,6 +93,9 @@ class ExchangeRoutes(RouteGroup):
         providers = await self._threads.read(partial(self._get_providers, table=table))
         try:
             token, login = await self._admit(request, providers, body)
+        except PersonRefused as refusal:
+            await self._threads.write(partial(self._refuse, refusal=refusal))
+            raise
         except Problem as problem:
             # Anyone can get a genuine ID token from a public CI service, so these are only counted in the audit log.
             if problem.code in (401, 403):
@@ -124,11 +127,18 @@ class ExchangeRoutes(RouteGroup):
         self._codes.admit(request)
         login = await providers.admit_person(body["code"], body["verifier"])
         if login.role == MEMBER and members is not None and not await asyncio.to_thread(members.includes, login.name):
-            raise Problem(403, "Forbidden", f'account "{login.name}" is not in group {members.group}')
+            raise PersonRefused(login.issuer, login.subject, f'account "{login.name}" is not in group {members.group}')
         return self._services.token(), login
+
+    def _refuse(self, tx: Tx, refusal: PersonRefused) -> None:
+        self._get_providers(tx, "sso")  # outdated rules must not end a login
+        logins.end_outdated(tx, refusal.issuer, refusal.subject, None)
+        audit.record_refused_person(tx, refusal)
 
     def _grant(self, tx: Tx, table: str, token: str, login: Login) -> Document:
         self._get_providers(tx, table)  # another server may have started during the calls to the provider
+        if table == "sso":  # a pipeline's jobs share a sub, and can match different rules
+            logins.end_outdated(tx, login.issuer, login.subject, login.rule)
         name = login.name
         if not login.is_name_fixed:
             name = logins.ensure_name(tx, login.issuer, login.subject, SSO_PREFIX + name)

@@ -20,6 +20,7 @@ from rmctl.api.http.middleware import certificate_key
 from rmctl.api.http.problems import Problem, bad_request, invalid
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.services import MEMBER, Members
+from rmctl.api.sign_in_protocol import SSO_PREFIX
 from rmctl.resources import commands
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
@@ -70,7 +71,7 @@ class UserRoutes(RouteGroup):
     async def revoke(self, request: Request) -> Response:
         name, caller = request.path_params["name"], messages.caller(request)
 
-        def write(tx: Tx) -> tuple[int, bool, list[Grant]]:
+        def write(tx: Tx) -> tuple[int, set[str], list[Grant]]:
             before = api_tokens.list_with_expired(tx)
             revoked = api_tokens.revoke(tx, name)
             if revoked:
@@ -78,16 +79,20 @@ class UserRoutes(RouteGroup):
                     tx, f"revoked the tokens and certificates of {printable(name)}", by=caller.name
                 )
             others = [grant for grant in api_tokens.list_all(tx) if grant.purpose in ("user", "certificate")]
-            return revoked, any(grant.name == name and grant.purpose == "sso" for grant in before), others
+            return revoked, {grant.name for grant in before if grant.purpose == "sso"}, others
 
-        revoked, has_signed_in, others = await self._threads.write(write)
+        revoked, signed_in, others = await self._threads.write(write)
+        namesake = SSO_PREFIX + name if SSO_PREFIX + name in signed_in else ""
         remaining = [grant for grant in others if name in (grant.issued_by or ())]
         if not revoked:  # a login may have expired long before what was issued with it
             steps = ", ".join(dict.fromkeys(commands.quoted("config revoke", grant.name) for grant in remaining))
-            hint = f"tokens that this user issued are still valid; revoke them with {steps}" if steps else ""
-            raise Problem(404, "NotFound", f'token "{printable(name)}" not found', hint=hint)
+            hints = [f"did you mean {commands.quoted('config revoke', namesake)}?"] if namesake else []
+            if steps:
+                hints.append(f"tokens that this user issued are still valid; revoke them with {steps}")
+            raise Problem(404, "NotFound", f'token "{printable(name)}" not found', hint=" ".join(hints))
         details = {
-            "signsIn": has_signed_in,
+            "signsIn": name in signed_in,
+            "namesake": namesake,
             "remaining": list(map(_grant_document, remaining)),
             "unknownIssuer": sorted({grant.name for grant in others if grant.issued_by is None}),
         }

@@ -143,9 +143,12 @@ class Issuer:
         if header.get("alg") not in ALGORITHMS:
             raise Rejected(f"the ID token must be signed with {' or '.join(ALGORITHMS)}")
         key_id = header.get("kid")
-        key = (await self.discover()).keys.get(key_id) or (await self.discover(REFRESH_SECONDS)).keys.get(key_id)
-        if key is None:
-            raise Rejected(f"the ID token's key is not one that {self.url} publishes")
+        discovery = await self.discover()
+        if key_id not in discovery.keys:
+            discovery = await self.discover(REFRESH_SECONDS)
+        if (key := discovery.keys.get(key_id)) is None:
+            why = f"the ID token's key is not one that {self.url} published at {rfc3339(int(discovery.fetched_at))}"
+            raise Rejected(why, hint=f"if the provider has just changed its keys, try again in {REFRESH_SECONDS:g} s")
         options: Any = {"require": ["sub", "exp", "iat"], "verify_exp": False, "verify_iat": False, "verify_nbf": False}
         try:
             claims = jwt.decode(token, key, ALGORITHMS, options, audience=audience, issuer=self.url)

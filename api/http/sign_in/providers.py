@@ -8,9 +8,9 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from urllib.parse import urlencode
 
-from rmctl.api.http.problems import Problem
+from rmctl.api.http.problems import PersonRefused, Problem
 from rmctl.api.http.sign_in.issuer import Issuer, IssuerDown, Rejected, read_unverified
-from rmctl.api.http.sign_in.rules import PERSON_CLAIMS, CiRule, Claims, Sso, matches
+from rmctl.api.http.sign_in.rules import PERSON_CLAIMS, CiRule, Claims, PersonRule, Sso, matches
 from rmctl.api.sign_in_protocol import REDIRECT_URI, audience_of, challenge_of
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.quoting import printable
@@ -63,7 +63,7 @@ class Providers:
             raise Rejected("the ID token belongs to another login")
         rule = next((rule for rule in sso.rules if matches(rule.match, claims)), None)
         if rule is None:
-            raise _no_rule("sso.rules", claims, (*PERSON_CLAIMS, "email"))
+            raise _refuse_person(sso, claims)
         return Login(
             name=rule.user or _suggest_name(claims),
             is_name_fixed=rule.user is not None,
@@ -83,7 +83,7 @@ class Providers:
         claims = await self._issuers[rules[0].issuer].verify(token, self._audience)
         rule = next((rule for rule in rules if matches(rule.conditions, claims)), None)
         if rule is None:
-            raise _no_rule("ci", claims, ("sub", *(name for rule in rules for name in rule.conditions)))
+            raise _refuse_job(rules, claims)
         service = rule.service
         return Login(
             name=rule.user,
@@ -129,7 +129,29 @@ def _suggest_name(claims: Claims) -> str:
     return re.sub("[^a-z0-9]", "-", claims["sub"].lower())[:64]
 
 
-def _no_rule(setting: str, claims: Claims, names: Iterable[str]) -> Problem:
-    shown = json.dumps({name: claims[name] for name in names if name in claims})
-    hint = f"ask an admin to check {setting} in the server's settings"
-    return Problem(403, "Forbidden", f"no rule matches the claims {shown}", hint=hint)
+def _refuse_person(sso: Sso, claims: Claims) -> PersonRefused:
+    details = _describe_claims(claims, (*PERSON_CLAIMS, "email"))
+    hint = "ask an admin to check sso.rules in the server's settings"
+    if absent := _describe_absent(claims, sso.rules):
+        hint += "; the provider must put the claims that they use into the ID token, because userinfo is not read"
+    return PersonRefused(sso.issuer, claims["sub"], "no rule matches", details + absent, hint=hint)
+
+
+def _refuse_job(rules: Sequence[CiRule], claims: Claims) -> Problem:
+    shown = _describe_claims(claims, ("sub", *(name for rule in rules for name in rule.conditions)))
+    own = [rule for rule in rules if matches({name: rule.match[name] for name in rule.service.ids}, claims)]
+    why, hint = _describe_absent(claims, own), "ask an admin to check ci in the server's settings"
+    if service := next((rule.service for rule in own if matches(rule.match, claims)), None):
+        *others, last = service.trusted_triggers
+        why = f"; by default, a rule matches only if {service.trigger} is {', '.join(others)} or {last}"
+        hint = f"an admin can list {service.trigger} in the rule's match, if that trigger runs only trusted code"
+    return Problem(403, "Forbidden", f"no rule matches {shown}{why}", hint=hint)
+
+
+def _describe_claims(claims: Claims, names: Iterable[str]) -> str:
+    return f"the claims {json.dumps({name: claims[name] for name in names if name in claims})}"
+
+
+def _describe_absent(claims: Claims, rules: Iterable[PersonRule | CiRule]) -> str:
+    absent = sorted({name for rule in rules for name in rule.match} - claims.keys())
+    return f"; the ID token has no {' or '.join(absent)} claim" if absent else ""

@@ -1,9 +1,10 @@
-"""The `[sso]` and `[[ci]]` settings: which claims grant which role, and which rules are too wide to accept."""
+"""The `[sso]` and `[[ci]]` settings: which claims grant which role, and which rules are too wide or cannot match."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from itertools import product
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple, Self
 
@@ -33,6 +34,8 @@ class CiService(NamedTuple):
     """Others, such as `pull_request_target`, can run a stranger's code in the name of the main branch."""
     repository: str
     run: str
+    tag_claim: str
+    """What a rule for all release tags matches on."""
 
 
 GITHUB = CiService(
@@ -42,6 +45,7 @@ GITHUB = CiService(
     trusted_triggers=("push", "release", "schedule", "workflow_dispatch"),
     repository="repository",
     run="run_id",
+    tag_claim="environment",
 )
 GITLAB = CiService(
     ids=("project_id", "namespace_id"),
@@ -50,6 +54,7 @@ GITLAB = CiService(
     trusted_triggers=("push", "schedule", "web"),
     repository="project_path",
     run="pipeline_id",
+    tag_claim="ref_protected",
 )
 
 
@@ -92,6 +97,7 @@ class PersonRule(Frozen):
         allowed = {*PERSON_CLAIMS, "email"} if "hd" in self.match else set(PERSON_CLAIMS)
         if not self.match or self.match.keys() - allowed:
             raise ValueError(f"match must name some of {', '.join(PERSON_CLAIMS)}, and may add email only beside hd")
+        _check_no_patterns(self.match, "list each value")
         _check_role(self.role, (*ROLES, MEMBER))
         if self.user is not None and not self.match.keys() & {"sub", "oid"}:
             raise ValueError("user requires a match on sub or oid, which identify one person")
@@ -140,6 +146,8 @@ class CiRule(Frozen):
     def _check(self) -> Self:
         if not self.match.keys() >= set(self.service.ids):
             raise ValueError(f"match must name {' and '.join(GITHUB.ids)}, or {' and '.join(GITLAB.ids)}")
+        _check_no_patterns(self.match, f"list each value, or for tags, match on {self.service.tag_claim}")
+        _check_refs(self.match, self.service)
         _check_role(self.role, tuple(role for role in ROLES if role != "admin"))
         if self.match.get("ref_protected", ("true",)) != ("true",):
             raise ValueError('match.ref_protected can only be "true"')
@@ -152,12 +160,28 @@ class CiRule(Frozen):
         return GITHUB if self.match.keys() & GITHUB.ids else GITLAB
 
     @property
-    def conditions(self) -> Mapping[str, tuple[str, ...]]:
+    def conditions(self) -> Match:
         return {self.service.trigger: self.service.trusted_triggers, **self.match}
 
     @property
     def digest(self) -> str:
         return fingerprint(self.model_dump())
+
+
+def _check_no_patterns(match: Match, remedy: str) -> None:
+    for name, values in match.items():
+        if pattern := next((value for value in values if "*" in value), None):
+            raise ValueError(f'match.{name}: "{pattern}" is compared literally, not as a pattern; {remedy}')
+
+
+def _check_refs(match: Match, service: CiService) -> None:
+    """GitHub's `ref` and GitLab's `ref_path` are full names, but GitLab's `ref` is a short one."""
+    name = service.refs[0]
+    for ref in match.get(name, ()):
+        if not ref.startswith("refs/"):
+            raise ValueError(f'match.{name}: "{ref}" can never match; write "refs/heads/{ref}" or "refs/tags/{ref}"')
+    if service is GITLAB and any(ref.startswith("refs/") for ref in match.get("ref", ())):
+        raise ValueError("match.ref: GitLab's ref has no refs/ prefix; use ref_path")
 
 
 def _check_role(role: str, allowed: tuple[str, ...]) -> None:
@@ -172,3 +196,15 @@ def matches(conditions: Mapping[str, tuple[str, ...]], claims: Claims) -> bool:
         return any(value in accepted for value in (claim if isinstance(claim, list) else [claim]))
 
     return all(has_any(claims.get(name), accepted) for name, accepted in conditions.items())
+
+
+def find_shadowing(conditions: Match, earlier: Sequence[tuple[int, Match]]) -> list[int]:
+    """Return the indexes of the earlier rules that together take every token that matches the conditions, if any do."""
+    shadowing = set()
+    for values in product(*conditions.values()):
+        claims = dict(zip(conditions, values, strict=True))
+        first = next((index for index, other in earlier if matches(other, claims)), None)
+        if first is None:
+            return []
+        shadowing.add(first)
+    return sorted(shadowing)

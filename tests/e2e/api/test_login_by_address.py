@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import sqlite3
+import ssl
 from collections.abc import Iterator
 from contextlib import closing
 
+import httpx
 import pytest
 
 from tests.support.fleet import Fleet, a_fleet
@@ -119,3 +121,24 @@ def test_revoking_an_admin_lists_the_tokens_that_outlive_her(laptop: Fleet) -> N
         again = fleet.rmctl("config", "revoke", "ana")
         assert again.code == 3
         assert "`rmctl config revoke kubectl`" in again.err
+
+
+def test_another_project_is_suggested_only_if_none_was_named(fleet: Fleet, laptop: Fleet) -> None:
+    token = fleet.rmctl("config", "token", "shop", "--role", "viewer", "-p", "production").out
+    laptop.rmctl(*login_line(fleet), stdin=token)
+    assert "select a project with -p production" in laptop.rmctl("get", "bundle/web").err
+    for project in ("staging", "default"):
+        refused = laptop.rmctl("-p", project, "get", "bundle/web").err
+        assert "limited to project production" in refused
+        assert "-p production" not in refused
+    headers = {"Authorization": f"Bearer {token.strip()}"}
+    url = f"{login_line(fleet)[1]}/apis/rmctl/v1/namespaces/staging/bundles/web"
+    trust = ssl.create_default_context(cafile=fleet.directory / "tls/ca.pem")
+    assert httpx.get(url, headers=headers, verify=trust, trust_env=False).json()["details"] == {}
+
+
+def test_plain_login_in_a_token_context_names_the_command_to_run(fleet: Fleet, laptop: Fleet) -> None:
+    laptop.rmctl(*login_line(fleet), stdin=issue(fleet, "cy"))
+    result = laptop.rmctl("login", "--socket", str(laptop.directory / "none"))
+    assert result.code == 4
+    assert f"`rmctl login {HOST}`" in result.err

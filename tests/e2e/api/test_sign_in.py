@@ -290,6 +290,17 @@ def test_an_account_that_takes_a_name_gains_nothing(fresh: Site) -> None:
 
 
 @pytest.mark.night
+def test_a_demotion_ends_the_other_laptop_and_its_web_ui(fresh: Site) -> None:
+    fresh.start(sso=fresh.stub_sso(rules=[OPS, DEV]))
+    first = fresh.signed_in({"sub": "1", "groups": "acme:ops"})
+    browser = open_browser(fresh, first)
+    second = fresh.signed_in({"sub": "1", "groups": "acme:dev"})
+    assert (can_read(first), browser.get("/ui").status_code, can_read(second)) == (False, 401, True)
+    fresh.admin.rmctl("config", "token", "1", "--role", "viewer")
+    assert "rmctl config revoke sso:1" in fresh.admin.rmctl("config", "revoke", "1").err
+
+
+@pytest.mark.night
 def test_groups_may_be_a_string_or_absent(fresh: Site) -> None:
     fresh.start(sso=fresh.stub_sso(rules=[{"match": {"groups": "ops"}, "role": "viewer"}]))
     results = [fresh.log_in(fresh.laptop(), {"sub": "1", "groups": groups}) for groups in ("ops", "devops", None)]

@@ -22,10 +22,13 @@ from rmctl.api.http.sign_in import issuer
 from rmctl.api.http.sign_in.providers import Providers
 from rmctl.api.http.sign_in.rules import CiRule, Sso
 from rmctl.api.sign_in_protocol import challenge_of
+from rmctl.cli.client import token_exchange as exchange_client
+from rmctl.cli.errors import BadEnvironment
+from rmctl.store import events
 from rmctl.store.auth import logins
 from rmctl.store.auth.secrets import SecretFiles
 from tests.support.http_serving import API, serving
-from tests.support.stub_issuer import CLIENT_ID, CLIENT_SECRET, DISCOVERY, GITHUB_JOB, a_stub_issuer
+from tests.support.stub_issuer import CLIENT_ID, CLIENT_SECRET, DISCOVERY, GITHUB_JOB, RUNNER_TOKEN, a_stub_issuer
 from tests.support.waiting import until
 
 EXCHANGE = f"{API}/tokens/exchange"
@@ -35,6 +38,8 @@ ANA = {"sub": "1", "preferred_username": "ana", "groups": ["ops"]}
 RULES = [
     {"match": {"sub": "member"}, "role": "member", "user": "mia"},
     {"match": {"groups": "ops"}, "role": "operator"},
+    {"match": {"sub": ["boss", "twin"], "groups": "leads"}, "role": "admin", "user": "boss"},
+    {"match": {"groups": "guests"}, "role": "viewer"},
 ]
 
 
@@ -77,6 +82,10 @@ class Site:
 
     def status_with(self, granted: httpx.Response) -> int:
         return self.client.get("/version", headers={"Authorization": f"Bearer {granted.json()['token']}"}).status_code
+
+    def warnings(self) -> dict[str, int]:
+        with self.served.store.read() as tx:
+            return {event.message: event.count for event in events.list_for(tx) if event.severity == "Warning"}
 
     def count(self, table: str) -> int:
         with self.served.store.read() as tx:
@@ -298,3 +307,86 @@ def test_a_member_needs_the_rule_and_the_unix_group(site):
     assert site.status_with(granted) == 200
     site.group.clear()
     assert (site.status_with(granted), site.person(sub="member").status_code) == (401, 403)
+
+
+def test_signing_in_ends_the_accounts_logins_under_other_rules(site):
+    laptop, desktop, twin = (site.person(sub=sub, groups="leads") for sub in ("boss", "boss", "twin"))
+    job = site.job(sub="boss")
+    assert [site.status_with(each) for each in (laptop, desktop)] == [200, 200]
+    demoted = site.person(sub="boss", groups="guests")
+    assert [site.status_with(each) for each in (laptop, desktop, demoted, twin, job)] == [401, 401, 200, 200, 200]
+    assert site.person(sub="boss", groups=[], nonce="other").status_code == 401
+    assert site.status_with(demoted) == 200
+    assert site.person(sub="boss", groups=[]).status_code == 403
+    assert [site.status_with(each) for each in (demoted, twin, job)] == [401, 200, 200]
+
+
+def test_a_refused_person_is_recorded_in_one_event_whatever_the_claims(site):
+    site.group.clear()
+    for number in range(3):
+        site.person(groups=[], email=f"{number}@example.com")
+    site.person(sub="member")
+    assert site.warnings() == {
+        f"refused the login of sub 1 at {site.people.url}: no rule matches": 3,
+        f'refused the login of sub member at {site.people.url}: account "mia" is not in group lab': 1,
+    }
+    assert site.count("credentials") == 0
+
+
+def test_a_refusal_names_the_claims_that_the_id_token_lacks(site):
+    refusal = site.person(groups=None).json()
+    assert refusal["message"].endswith("the ID token has no groups claim")
+    assert "userinfo" in refusal["details"]["hint"]
+    assert "has no" not in site.person(groups=[]).text
+    assert "has no ref claim" in site.job(ref=None).text
+    assert "has no" not in site.job(ref=None, repository_id="43").text
+
+
+def test_a_refusal_says_if_only_the_default_triggers_are_in_the_way(site):
+    default = "event_name is push, release, schedule or workflow_dispatch"
+    assert default in site.job(event_name="workflow_run").json()["message"]
+    assert default not in site.job(event_name="workflow_run", ref="refs/heads/other").text
+
+
+def test_a_key_that_is_newer_than_the_last_fetch_is_not_called_unpublished(site):
+    site.job()
+    site.ci.add_key("second")
+    refusal = site.job(site.ci.mint(JOB, "second")).json()
+    assert f"that {site.ci.url} published at 2" in refusal["message"]
+    assert "try again in 30 s" in refusal["details"]["hint"]
+
+
+def test_revoking_a_name_without_its_prefix_suggests_the_login(site):
+    site.person()
+    users = f"{API}/tokens/users"
+    assert "`rmctl config revoke sso:ana`" in site.served.client.delete(f"{users}/ana").json()["details"]["hint"]
+    assert "sso:" not in site.served.client.delete(f"{users}/ben").text
+    site.served.client.post(users, json={"name": "ana", "role": "viewer"})
+    assert site.served.client.delete(f"{users}/ana").json()["details"]["namesake"] == "sso:ana"
+
+
+@pytest.mark.parametrize(
+    ("failures", "calls", "error"),
+    [([503, "reset", 429], 4, None), ([500] * 9, 4, "HTTP 500"), ([401], 1, "HTTP 401")],
+)
+def test_githubs_transient_failures_are_retried(monkeypatch, failures, calls, error):
+    monkeypatch.setattr(exchange_client, "RETRY_SECONDS", 0)
+    remaining, attempts, really_open = iter(failures), [], exchange_client.open_directly
+
+    def open_flakily(*arguments):
+        attempts.append(failure := next(remaining, None))
+        if failure == "reset":
+            raise ConnectionResetError
+        github.failure = (failure, {}) if failure else None
+        return really_open(*arguments)
+
+    monkeypatch.setattr(exchange_client, "open_directly", open_flakily)
+    with a_stub_issuer() as github:
+        monkeypatch.setenv("ACTIONS_ID_TOKEN_REQUEST_URL", f"{github.url}/actions?api-version=2.0")
+        monkeypatch.setenv("ACTIONS_ID_TOKEN_REQUEST_TOKEN", RUNNER_TOKEN)
+        if error:
+            with pytest.raises(BadEnvironment, match=error):
+                exchange_client._fetch_from_github("rmctl:abc")
+        else:
+            assert exchange_client._fetch_from_github("rmctl:abc") == github.secrets[-1]
+    assert len(attempts) == calls

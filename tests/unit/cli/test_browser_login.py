@@ -58,11 +58,12 @@ def test_the_listener_waits_for_its_own_login(keyboard, taken, monkeypatch, caps
         ("\n http://localhost/callback?code=the-code&state={state}#_ \n", None),
         ("http://localhost/callback?code=the-code&state=other\n", "not the address"),
         ("the-code\n", "not the address"),
+        ("the-code\nhttp://localhost/callback?code=the-code&state={state}\n", None),
         ("http://localhost/callback?error=access_denied&state={state}", "refused: access_denied"),
         ("", "no address was pasted"),
     ],
 )
-def test_the_address_is_pasted_if_the_port_is_taken(keyboard, taken, monkeypatch, pasted, error):
+def test_the_address_is_pasted_if_the_port_is_taken(keyboard, taken, monkeypatch, capsys, pasted, error):
     def browse(url: str) -> None:
         with keyboard:
             keyboard.write(pasted.format(state=httpx.URL(url).params["state"]))
@@ -75,6 +76,10 @@ def test_the_address_is_pasted_if_the_port_is_taken(keyboard, taken, monkeypatch
         with pytest.raises(CliError, match=error) as raised:
             authorize(url, starts_browser=True)
         assert "the-code" not in raised.value.message
+    printed = capsys.readouterr().err
+    assert f"Port {taken.getsockname()[1]} is in use" in printed
+    assert ("Paste all of it" in printed) == pasted.startswith(("the-code", "http://localhost/callback?code="))
+    assert "the-code" not in printed
 
 
 def test_a_server_cannot_make_the_browser_open_a_file(tmp_path):

@@ -49,6 +49,9 @@ def refusal(directory: Path, **values: object) -> str:
         ({"match": {"sub": "1"}, "user": "sso:ana"}, ".user"),
         ({"role": "member"}, "member requires user"),
         ({"match": {"sub": "1"}, "user": "ana", "role": "member"}, "requires --members"),
+        ({"match": {"groups": ["dev", "acme:*"]}}, '"acme:*" is compared literally'),
+        ({"role": "viewer"}, "can never match, because sso.rules[0]"),
+        ({"match": {"groups": "ops", "sub": "1"}}, "can never match, because sso.rules[0]"),
         ({"role": "root"}, '"root" is not one of'),
         ({"projects": []}, ".projects"),
     ],
@@ -69,6 +72,13 @@ def test_a_rule_for_people_is_refused(tmp_path, change, text):
         ({"match": GITHUB}, "requires a match on ref or environment"),
         ({"match": {**GITLAB, "ref": "main"}}, "requires a match on ref_path or ref_protected"),
         ({"match": {**GITLAB, "ref_protected": ["true", "false"]}}, 'can only be "true"'),
+        ({"match": {**GITHUB, "ref": "refs/tags/v*"}}, "for tags, match on environment"),
+        ({"match": {**GITLAB, "ref_path": "refs/tags/*"}}, "for tags, match on ref_protected"),
+        ({"match": {**GITHUB, "ref": "main"}}, '"refs/heads/main"'),
+        ({"match": {**GITLAB, "ref_path": "main"}}, '"refs/heads/main"'),
+        ({"match": {**GITLAB, "ref_protected": "true", "ref": "refs/heads/main"}}, "use ref_path"),
+        ({"projects": ["staging"]}, "one rule that lists both"),
+        ({"match": {**CI["match"], "event_name": "push", "environment": "live"}}, "because ci[0]"),
         ({"role": "admin"}, '"admin" is not one of'),
         ({"role": "member"}, '"member" is not one of'),
         ({"projects": []}, ".projects"),
@@ -103,3 +113,16 @@ def test_servers_may_differ_in_where_the_secret_is_but_not_in_their_rules(tmp_pa
     first, same, other = (fleet_settings.digests_of(read(tmp_path, sso=sso, ci=[CI]), str) for sso in tables)
     assert first.keys() == {"sso", "ci"}
     assert first == same != other
+
+
+def test_earlier_rules_can_shadow_a_rule_together(tmp_path):
+    rules = [{**GOOD, "match": {"groups": groups}} for groups in ("ops", "other", "dev", ["ops", "dev"])]
+    assert "because sso.rules[0] and sso.rules[2]" in refusal(tmp_path, sso={**SSO, "rules": rules})
+
+
+def test_rules_that_only_overlap_are_accepted(tmp_path):
+    people = [{**GOOD, "match": {"groups": "ops", "sub": "1"}}, GOOD, {**GOOD, "match": {"groups": ["ops", "dev"]}}]
+    jobs = [CI, {**CI, "issuer": "https://other.example.com"}, {**CI, "match": GITHUB, "role": "viewer"}]
+    jobs += [{**CI, "match": {**CI["match"], "event_name": "workflow_run"}}]
+    jobs += [{**CI, "match": {**GITLAB, "ref_protected": "true", "ref": "main"}}]
+    assert len(read(tmp_path, sso={**SSO, "rules": people}, ci=jobs).ci) == 5
