@@ -36,7 +36,7 @@ class ProviderFault(AssertionError):
 
 
 def check_provider(settings: str | Path, name: str, *, instance_type: str, image: str, **launch: Any) -> None:
-    """Check `[providers.NAME]` of a settings file. This launches one real instance, and terminates it again.
+    """Check `[providers.NAME]` of a settings file. This launches two real instances in turn, and terminates them.
 
     `launch` holds further fields of `Launch`, such as `zone` or `subnet`. Raises AssertionError at the first fault.
     """
@@ -83,14 +83,16 @@ class ProviderCheck:
 
     def run(self) -> None:
         request = self.request
-        self.say(f"This launches one real {request.instance_type} instance, {request.name}, in {request.region}.")
-        self.say("Your provider may charge for it. It is terminated at the end, even if the check fails.")
+        self.say(f"This launches a real {request.instance_type} instance in {request.region}, and then a second one.")
+        self.say(f"Your provider may charge for them. Their names begin with {request.name}.")
+        self.say("Both are terminated, even if the check fails.")
         try:
             self._check_credentials()
             self._check_unknown_type()
             instance_id = self._check_launch()
             self._check_user_data(instance_id)
             self._check_termination(instance_id)
+            self._check_new_id(instance_id)
         except CallFailed as error:
             raise ProviderFault(str(error)) from None
         finally:
@@ -144,6 +146,18 @@ class ProviderCheck:
         self._terminate(instance_id)
         self.say("ok  it was terminated, and terminating it again succeeds")
 
+    def _check_new_id(self, former_id: str) -> None:
+        labels = {**self.request.labels, UID_LABEL: self.request.labels[UID_LABEL][::-1]}
+        instance_id = self._launch(replace(self.request, name=f"{self.request.name}-2", labels=labels))
+        self._wait(self._list_own, SETTLE_SECONDS)
+        self._terminate(instance_id)
+        if instance_id == former_id:
+            raise ProviderFault(
+                f"the second instance got the first one's ID, {former_id}, so terminate could delete the wrong "
+                f"machine: add the label {UID_LABEL} to the ID, and delete only a machine that still has that label"
+            )
+        self.say("ok  a second instance got a new ID, and was terminated while it was booting")
+
     def _clean_up(self) -> None:
         """A failure here replaces that of the check, because an instance that is left behind matters more."""
         if not self.launched and not self.is_launch_unknown:
@@ -155,7 +169,7 @@ class ProviderCheck:
             for instance_id in sorted(self.launched):
                 stack.callback(self._terminate, instance_id)
         if self.is_launch_unknown and not is_found:
-            self.say(f"None was listed. Check in the provider's console that {self.request.name} does not exist.")
+            self.say(f"None was listed. Check in the provider's console that no {self.request.name}* exists.")
 
     def _launch(self, request: Launch) -> str:
         self.is_launch_unknown = True  # it stays set if the user interrupts the call
@@ -187,7 +201,7 @@ class ProviderCheck:
         has_ended = self._wait(partial(is_gone, force=True), FORCE_AFTER_SECONDS)
         self.launched.discard(instance_id)
         if not has_ended:
-            remedy = f"If {self.request.name} still exists, delete it in the provider's console"
+            remedy = "If it still exists, delete it in the provider's console"
             raise ProviderFault(f"cannot confirm the termination of {instance_id}: {problem}. {remedy}")
 
     def _list_own(self) -> list[Instance]:

@@ -13,6 +13,8 @@ END_CODE_ANNOTATION, END_MESSAGE_ANNOTATION = "rmctl/machine-end-code", "rmctl/m
 """The provider's reason for terminating the node's instance, if it reported one."""
 ZONE_ANNOTATION = "rmctl/machine-zone"
 """The zone that the provider chose, if the zone was unknown at launch time."""
+BOOT_NOTE_ANNOTATION = "rmctl/machine-boot-note"
+"""What the provider's listing says against the assumption that the instance is booting."""
 CONSOLE_EVENT = "MachineConsole"
 """Recorded on the pool, since it must outlive the node. The payload has `node`, `tier` and `lines`."""
 

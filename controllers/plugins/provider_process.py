@@ -38,7 +38,7 @@ TOKEN_LIKE = re.compile(r"[0-9A-Za-z+/]{64,}={0,2}")
 class ProviderProcess:
     """Both files are read at every call, so a change takes effect without a restart.
 
-    The timeouts add up to less than the claim on an effect, even for a termination, which makes three calls.
+    The timeouts add up to less than the claim on an effect, even for a termination, which makes five calls.
     """
 
     file: Path

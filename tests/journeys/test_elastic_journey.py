@@ -266,7 +266,7 @@ def check_the_provider(rental: Rental) -> None:
     arguments = f'"/etc/rmctl/server.toml", "lab", instance_type="{rental.instance_type}", image="{rental.image}"'
     check = f"from rmctl.testing import check_provider; check_provider({arguments})"
     output = rental.journey.run("/opt/rmctl/bin/python -", check, user="root", machine="a").out
-    assert output.startswith("This launches one real")
+    assert output.startswith("This launches a real")
     assert (len(rental.hosts.launched), rental.hosts.live) == (count + 1, [])
 
 

@@ -35,6 +35,7 @@ class Correct:
 
     def __init__(self, clock):
         self.clock = clock
+        self.launches = 0
         self.instances = {"production": (-1000, BYSTANDER)}
 
     def launch(self, request):
@@ -42,8 +43,12 @@ class Correct:
             raise CallFailed("INVALID", "no such type")
         return self.create(request)
 
+    def next_id(self):
+        self.launches += 1
+        return f"vm{self.launches}"
+
     def create(self, request):
-        instance = Instance(f"vm{len(self.instances)}", request.labels)
+        instance = Instance(self.next_id(), request.labels)
         self.instances[instance.id] = self.clock.time, instance
         return instance
 
@@ -101,6 +106,11 @@ class RaisesForAMissingInstance(Correct):
             raise CallFailed("UNKNOWN", "terminate raised HTTPError: 404")
 
 
+class ReusesIds(Correct):
+    def next_id(self):
+        return "100"
+
+
 class IsInterrupted(Correct):
     def launch(self, request):
         super().launch(request)
@@ -116,7 +126,7 @@ def check(kind, impostor=Denied):
 def test_a_correct_provider_passes_after_a_warning_and_keeps_other_instances():
     provider, lines, run = check(Correct)
     run()
-    assert lines[0] == "This launches one real small instance, rmctl-check-1, in r."
+    assert lines[0] == "This launches a real small instance in r, and then a second one."
     assert lines[-1] == "The provider has passed, and no instance is left."
     assert list(provider.instances) == ["production"]
 
@@ -128,6 +138,7 @@ def test_a_correct_provider_passes_after_a_warning_and_keeps_other_instances():
         (LosesTheResponse, "did not return within"),
         (ReturnsTheName, "launch returned the ID rmctl-check-1, but list_instances returns vm1"),
         (DropsALabel, "without its labels rmctl-uid"),
+        (ReusesIds, "the second instance got the first one's ID"),
         (IgnoresUserData, "was not listed as stopped"),
         (ListsOnlyRunning, "was not listed as stopped"),
         (RaisesForAMissingInstance, "terminate must succeed for an instance that is gone"),

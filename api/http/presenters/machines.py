@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rmctl.api.http.presenters.report import Link, Row, Section, truncated
-from rmctl.controllers.cloud.effect_keys import CONSOLE_EVENT
+from rmctl.controllers.cloud.effect_keys import BOOT_NOTE_ANNOTATION, CONSOLE_EVENT
 from rmctl.controllers.cloud.instance_description import description_of
 from rmctl.controllers.fleet.tier_rollouts.view import rollouts_of
 from rmctl.resources.durations import format_duration
@@ -62,7 +62,9 @@ def _launch_steps(tx: Tx, node: Node) -> tuple[Row, ...]:
     if record.booting_since is None:
         return (*rows, ("", "launched", "not yet", (launch and launch.error) or ""))
     launched = ("", "launched", _ago(tx, record.booting_since), node.status.provider_id or "")
-    return (*rows, launched, ("", "connected", "not yet", "the agent will connect once the instance has booted"))
+    note = node.annotations.get(BOOT_NOTE_ANNOTATION)
+    outlook = f"the instance {note}" if note else "the agent will connect once the instance has booted"
+    return (*rows, launched, ("", "connected", "not yet", outlook))
 
 
 def _deadlines(tx: Tx, node: Node) -> tuple[str, ...]:

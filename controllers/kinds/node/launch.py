@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from rmctl.controllers.cloud.effect_keys import END_CODE_ANNOTATION, END_MESSAGE_ANNOTATION
+from rmctl.controllers.cloud.effect_keys import BOOT_NOTE_ANNOTATION, END_CODE_ANNOTATION, END_MESSAGE_ANNOTATION
 from rmctl.controllers.cloud.instance_description import description_of, launch_request
 from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION, REJECTION_CODES, launch_effect
 from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
@@ -157,7 +157,8 @@ def _progress(node: Node, effect: EffectRecord, tier: Tier, status: MachineStatu
         return _waiting("prospective", status, tier, f"its instance is starting{error}", now)
     if effect.cancelled or ENDED_ANNOTATION in node.annotations:
         return Launch("booting", status, failed, terminate=Terminate(issued_at=now, reason=status.problem))
-    return _waiting("booting", status, tier, f"{effect.external_ref} is booting", now)
+    state = node.annotations.get(BOOT_NOTE_ANNOTATION, "is booting")
+    return _waiting("booting", status, tier, f"{effect.external_ref} {state}", now)
 
 
 def _waiting(phase: NodePhase, status: MachineStatus, tier: Tier, progress: str, now: float) -> Launch:

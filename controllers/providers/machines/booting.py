@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from rmctl.controllers.cloud.effect_keys import (
+    BOOT_NOTE_ANNOTATION,
     CONSOLE_EVENT,
     END_CODE_ANNOTATION,
     END_MESSAGE_ANNOTATION,
@@ -38,6 +39,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
 
 POLL_SECONDS = 10.0
+LISTED_WITHIN_SECONDS = 60.0
 CONSOLE_LINES = 15
 MAX_LINE_CHARS = 300
 MAX_REASON_CHARS = 1000
@@ -48,6 +50,8 @@ class Booting:
     node: Node
     launch: EffectRecord
     provider_id: str
+    is_overdue: bool
+    """Whether its agent is still awaited, and the instance should by now be listed as running."""
     console_reads_due: int
     """How many times the console should have been read by now.
 
@@ -89,6 +93,9 @@ class BootWatch:
                 self._writer.write(partial(_record_early_end, uid=instance.node.uid, ended=machine))
             elif machine is not None and lacks_zone(instance.node):
                 self._writer.write(partial(record_zone, machine=machine))
+            note = _describe_doubt(machine) if driver.traits.has_incomplete_listings and instance.is_overdue else ""
+            if note != instance.node.annotations.get(BOOT_NOTE_ANNOTATION, ""):
+                self._writer.write(partial(_record_note, uid=instance.node.uid, note=note))
 
     def _read_console(self, instance: Booting) -> None:
         node = instance.node
@@ -132,7 +139,8 @@ def _list_booting(tx: Tx) -> Iterator[Booting]:
             continue
         launch = effects.find(tx, node.uid, LAUNCH_KEY)
         if launch is not None and launch.state == "applied" and launch.external_ref:
-            yield Booting(node, launch, launch.external_ref, _console_reads_due(tx, node, launch))
+            is_overdue = _is_awaited(tx, node) and tx.now >= launch.created_at + LISTED_WITHIN_SECONDS
+            yield Booting(node, launch, launch.external_ref, is_overdue, _console_reads_due(tx, node, launch))
 
 
 def _is_awaited(tx: Tx, node: Node) -> bool:
@@ -146,6 +154,18 @@ def _console_reads_due(tx: Tx, node: Node, launch: EffectRecord) -> int:
     if tier is None or not _is_awaited(tx, node):
         return 0
     return sum(tx.now >= launch.created_at + fraction * tier.provision_timeout_seconds for fraction in (0.5, 1.0))
+
+
+def _describe_doubt(machine: CloudInstance | None) -> str:
+    if machine is None:
+        return "is not listed by its provider"
+    return "is stopped, so its launch may have been cut short" if machine.state == "stopped" else ""
+
+
+def _record_note(tx: Tx, uid: str, note: str) -> None:
+    if node := resources.by_uid(tx, uid):
+        others = {key: value for key, value in node.annotations.items() if key != BOOT_NOTE_ANNOTATION}
+        resources.replace(tx, node, annotations={**others, BOOT_NOTE_ANNOTATION: note} if note else others)
 
 
 def _record_early_end(tx: Tx, uid: str, ended: CloudInstance) -> None:

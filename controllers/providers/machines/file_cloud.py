@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple, Protocol
 from urllib.parse import quote, unquote
 
@@ -21,6 +22,7 @@ from rmctl.controllers.providers.machines.provider_api import Instance, Launch
 from rmctl.resources.kinds.cloud_traits import LABEL_PREFIX
 
 LISTING_CACHE_SECONDS = 2.0
+UID_SUFFIX_LENGTH = 8
 UID_LABEL = f"{LABEL_PREFIX}uid"
 LABEL_OF_TAG = {
     FLEET_TAG: f"{LABEL_PREFIX}fleet",
@@ -45,7 +47,11 @@ class CachedListing(NamedTuple):
 
 
 class FileCloud(Cloud):
-    """A cloud without idempotency tokens or lookups by ID. Every lookup is served from a recent listing."""
+    """A cloud without idempotency tokens or lookups by ID. Every lookup is served from a recent listing.
+
+    Some APIs give a deleted instance's ID to the next one. So an instance is known as `ID~SUFFIX`, where the suffix
+    comes from the UID in its labels.
+    """
 
     def __init__(self, name: str, region: str, functions: Provider, monotonic: Callable[[], float]) -> None:
         self.provider = name
@@ -70,11 +76,15 @@ class FileCloud(Cloud):
             disk_gib=None if request.root_volume is None else request.root_volume.size_gib,
             spot=request.launch_mode == "spot",
         )
-        return _cloud_instance(request.region, self._functions.launch(launch))
+        return _cloud_instance(request.region, replace(self._functions.launch(launch), labels=labels))
 
     def terminate(self, region: str, machine: str, *, force: bool = False) -> None:
-        self._functions.terminate(region, unquote(machine), force=force)
+        """Do nothing if the ID has passed to another instance, which shows that this one is gone."""
         self._listings.pop(region, None)
+        holders = {listed.provider_id for listed in self._list(region) if _id_of(listed.provider_id) == _id_of(machine)}
+        if f"{region}/{machine}" in holders or not holders:
+            self._functions.terminate(region, _id_of(machine), force=force)
+            self._listings.pop(region, None)
 
     def find(self, region: str, machine: str) -> CloudInstance | None:
         return next((listed for listed in self._list(region) if listed.provider_id == f"{region}/{machine}"), None)
@@ -83,7 +93,7 @@ class FileCloud(Cloud):
         return tuple(listed for listed in self._list(region) if has_tags(listed.tags, tags))
 
     def console_output(self, region: str, machine: str) -> str:
-        return self._functions.console(region, unquote(machine))
+        return self._functions.console(region, _id_of(machine))
 
     def _list(self, region: str) -> tuple[CloudInstance, ...]:
         cached = self._listings.get(region)
@@ -93,14 +103,20 @@ class FileCloud(Cloud):
         return cached.instances
 
 
+def _id_of(machine: str) -> str:
+    """Return the provider's own ID, given ours with or without its region."""
+    return unquote(machine.rpartition("/")[2].rpartition("~")[0])
+
+
 def _cloud_instance(region: str, instance: Instance) -> CloudInstance:
     """Rebuild the tags from the labels. The ID is escaped, because a slash separates it from the region."""
     labels = instance.labels
     tags = {tag: labels[label] for tag, label in LABEL_OF_TAG.items() if label in labels}
     if UID_LABEL in labels:
         tags[EFFECT_TAG] = f"{labels[UID_LABEL]}:{LAUNCH_KEY}"
+    suffix = quote(labels.get(UID_LABEL, "")[-UID_SUFFIX_LENGTH:], safe="")
     return CloudInstance(
-        provider_id=f"{region}/{quote(str(instance.id), safe=':@')}",
+        provider_id=f"{region}/{quote(str(instance.id), safe=':@')}~{suffix}",
         node=tags.get(NODE_TAG, ""),
         effect=tags.get(EFFECT_TAG, ""),
         state=instance.state,

@@ -44,7 +44,8 @@ class Instance:
     """An instance that exists at the provider."""
 
     id: str | int
-    """What `terminate` and `console` receive, as a string. It must be the same in `launch` and in `list_instances`."""
+    """What `terminate` and `console` receive, as a string. It must be the same in `launch` and in
+    `list_instances`, and must never be given to another machine."""
     labels: Mapping[str, str]
     state: InstanceState = "running"
     """`running` includes booting and shutting down. `stopped` can be started again, and `ended` cannot."""

@@ -130,7 +130,7 @@ def test_an_instance_that_has_joined_is_kept_while_no_listing_shows_it(fleet):
     assert launch_of(fleet).error == f"the agent has connected, but {PROVIDER} does not list its instance"
     fleet.functions.hidden.clear()
     fleet.advance(10)
-    assert fleet.get(f"node/{node}").status.provider_id == f"eu-central-1/{FIRST}"
+    assert fleet.get(f"node/{node}").status.provider_id.startswith(f"eu-central-1/{FIRST}~")
 
 
 def test_a_job_keeps_running_although_its_launch_expired_during_a_partition(fleet):
@@ -234,13 +234,39 @@ def test_a_second_instance_with_a_nodes_labels_is_reported_and_outlasts_the_node
         fleet.advance(SETTLE_SECONDS, step=10)
         ((kind, message),) = findings(fleet)
     assert kind == "orphan"
-    assert message.startswith("eu-central-1/twin has the labels of node/")
+    assert message.startswith("eu-central-1/twin~")
+    assert " has the labels of node/" in message
     assert len(fleet.cloud.live_instances) == 2
     fleet.delete("bundle/shop")
     for _ in range(6):
         fleet.advance(SETTLE_SECONDS, step=10)
         findings(fleet)
     assert fleet.cloud.live_instances == []
+
+
+def test_the_instance_that_has_inherited_an_id_is_not_terminated_with_the_former_node(fleet):
+    old = running_node(fleet)
+    fleet.cloud.end(FIRST)
+    fleet.wait(lambda: fleet.is_running() and fleet.get(JOB).status.node != old, 200)
+    (heir,) = fleet.cloud.live_instances
+    fleet.cloud.instances = {FIRST: heir}
+    heir.id = FIRST
+    fleet.delete(f"node/{old}")
+    fleet.wait(lambda: fleet.get(f"node/{old}") is None, 60)
+    assert fleet.cloud.live_instances == [heir]
+
+
+@pytest.mark.parametrize(("stopped", "note"), [(True, "is stopped"), (False, "is not listed by its provider")])
+def test_a_launch_that_is_not_booting_says_so(fleet, stopped, note):
+    deploy(fleet)
+    fleet.cloud.instances[FIRST].boots = False
+    fleet.cloud.instances[FIRST].stopped = stopped
+    if not stopped:
+        fleet.functions.hidden.add(FIRST)
+    fleet.advance(70)
+    fleet.boot_watch.poll()
+    fleet.advance(1)
+    assert note in fleet.condition(f"node/{fleet.list('node')[0].name}")[1]
 
 
 def test_a_quota_affects_only_the_refused_type(fleet):

@@ -66,7 +66,7 @@ def test_a_job_runs_on_the_one_instance_of_a_lost_launch_while_another_provider_
         user_data = json.loads(record.read_text())["userData"]
         node = boot(fleet, user_data)
         assert fleet.rmctl("wait", "bundle/mine").code == 0
-        until(lambda: f"default/zone%2F{node}" in fleet.rmctl("get", f"node/{node}", "-o", "json").out)
+        until(lambda: f"default/zone%2F{node}~" in fleet.rmctl("get", f"node/{node}", "-o", "json").out)
         assert list(tmp_path.glob("*.json")) == [record]
         shown = fleet.rmctl("describe", f"node/{node}").out + fleet.rmctl("events").out
         assert "ConnectionError: no response to ***" in shown

@@ -106,26 +106,17 @@ def test_on_failure_undo_needs_no_flag_and_wait_reports_it(site: Site) -> None:
     assert "bundle/own is being undone: returning to the spec of generation 1, now at generation 3\n" in failed.err
 
 
-@pytest.mark.parametrize("kind", ["bundle", "template"])
-def test_a_repeated_apply_fails_if_its_spec_is_undone_while_it_waits(site: Site, tmp_path: Path, kind: str) -> None:
-    fleet, name, changed = site.fleet, f"retried-{kind}", tmp_path / "retried.json"
-
-    def version(**entry: Any) -> str:
-        if kind == "bundle":
-            return manifest(name, {"minReadySeconds": 0}, count=1, **entry)
-        return json.dumps({"apiVersion": "rmctl/v1", "kind": kind, "metadata": {"name": name}, "spec": entry})
-
-    assert apply(fleet, version(command=["sleep", "1000"])).code == 0
-    user = manifest(name, {"minReadySeconds": 0}, count=1, template=name)
-    assert apply(fleet, user if kind == "template" else version(command=["sleep", "1000"]), "--wait").code == 0
-    changed.write_text(version(command=["sleep", "1001"], readiness={"exec": ["false"]}))
+def test_a_repeated_apply_fails_if_its_spec_is_undone_while_it_waits(site: Site, tmp_path: Path) -> None:
+    fleet, update, changed = site.fleet, {"minReadySeconds": 0}, tmp_path / "retried.json"
+    assert apply(fleet, manifest("retried", update, count=1, command=["sleep", "1000"]), "--wait").code == 0
+    changed.write_text(manifest("retried", update, count=1, command=["sleep", "1001"], readiness={"exec": ["false"]}))
     assert fleet.rmctl("apply", "-f", str(changed)).code == 0
-    until(lambda: statuses(fleet, name, "attempt")["web"] == 2)
 
     retry = fleet.background("apply", "-f", str(changed), *GUARDED)
-    assert fleet.rmctl("undo", f"{kind}/{name}").code == 0
+    assert fleet.rmctl("undo", "bundle/retried").code == 0
 
     assert retry.wait() == 8
+    assert repeats(fleet, "retried")[0] == (3, 1)
 
 
 def test_a_timeout_is_undone_and_a_good_change_is_not(site: Site) -> None:

@@ -114,7 +114,7 @@ class MachineLaws:
         if cloud is None:
             return
         launched = (node for node in resources.list_all(tx, "node") if node.spec.provider != "agent")
-        known = {node.status.provider_id: node.name for node in launched}
+        known = {(node.status.provider_id or "").partition("~")[0]: node.name for node in launched}
         live = {f"{instance.region}/{instance.id}": instance.request.node for instance in cloud.live_instances}
         if known != live:
             yield f"the live instances are {live}, but the nodes have {known}"

@@ -44,7 +44,7 @@ def test_the_example_passes_the_conformance_check(api, provider, tmp_path, capsy
     """)
     bystander = api.add("database")
     check_provider(tmp_path / "server.toml", "hetzner", instance_type="cx23", image="debian-12", subnet="4711")
-    assert capsys.readouterr().out.startswith("This launches one real cx23 instance")
+    assert capsys.readouterr().out.startswith("This launches a real cx23 instance")
     assert list(api.servers.values()) == [bystander]
 
 
@@ -60,7 +60,7 @@ def test_a_servers_launch_passes_hetzners_validation(api, provider):
     )
     tags = tags_of("0198c0de-0000-7000-8000-000000000001", "0198c0de-0000-7000-8000-000000000002:run/1", request)
     launched = FileCloud("hetzner", "fsn1", provider, float).launch("", request, tags)
-    assert (launched.provider_id, launched.effect) == ("fsn1/100000001", tags["rmctl:effect"])
+    assert (launched.provider_id, launched.effect) == ("fsn1/100000001~00000002", tags["rmctl:effect"])
 
 
 def test_a_listing_has_every_page_and_only_the_region(api, provider):
