@@ -128,7 +128,11 @@ def test_the_docs_create_each_units_environment_file(name: str) -> None:
 
 def test_the_wheel_installs_the_units_at_the_documented_path() -> None:
     shared = project()["tool"]["hatch"]["build"]["targets"]["wheel"]["shared-data"]
-    assert shared == {"cli/units": "share/rmctl/systemd", "requirements.lock": "share/rmctl/requirements.lock"}
+    assert shared == {
+        "cli/units": "share/rmctl/systemd",
+        "docs/coding-agents.md": "share/rmctl/coding-agents.md",
+        "requirements.lock": "share/rmctl/requirements.lock",
+    }
     assert "share/rmctl/systemd" in PAGE
 
 

@@ -94,6 +94,13 @@ def test_the_wheel_contains_the_lock_file_where_the_boot_script_expects_it(wheel
     assert (wheel.name, lock) == (f"rmctl_fleet-{VERSION}-py3-none-any.whl", (ROOT / "requirements.lock").read_bytes())
 
 
+def test_the_wheel_contains_the_page_for_coding_agents_where_the_page_says(wheel: Path) -> None:
+    installed = "share/rmctl/coding-agents.md"
+    page = zipfile.ZipFile(wheel).read(f"rmctl_fleet-{VERSION}.data/data/{installed}").decode()
+    assert page == (ROOT / "docs" / "coding-agents.md").read_text(encoding="utf-8")
+    assert f"`{installed}`" in page
+
+
 def test_the_wheel_runs_the_examples(wheel: Path, project: Path, golden: Callable[[str, str], None]) -> None:
     golden("cli/demo-once.txt", run_examples(install(str(wheel), project / "environment")))
 
