@@ -1,4 +1,4 @@
-"""The names that docs/reference/design-names.md gives as rmctl's exist."""
+"""The names that docs/internals/design-names.md gives as rmctl's exist."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rmctl.cli.typer_app import build
 from rmctl.resources.registry import BY_NAME
 from tests.architecture.tree import PACKAGES, ROOT, modules
 
-PAGE = (ROOT / "docs" / "reference" / "design-names.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "internals" / "design-names.md").read_text(encoding="utf-8")
 ROWS = re.findall(r"^\| (.+) \| .+ \| (.+) \|$", PAGE, re.MULTILINE)
 """Each row's subject and rmctl column."""
 
