@@ -1,17 +1,18 @@
-"""Generates the field tables and the lists of reasons in docs/reference. Run `python docs/tools/kinds_reference.py`.
+"""Generates the manual's field tables and declared lists. Run `python docs/tools/kinds_reference.py`.
 
 Each generated part stands between one of these comments and `<!-- end -->`:
 
     <!-- fields: pool.spec -->                  the fields under this path, except those that another table covers
     <!-- fields: template.spec like PATH -->    the same, but those that PATH also has are only named
     <!-- reasons: job -->                       the kind's Ready reasons, by nature
+    <!-- table: exit-causes -->                 one of TABLES
 """
 
 from __future__ import annotations
 
 import re
 import runpy
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import get_args
@@ -19,20 +20,28 @@ from typing import get_args
 from rmctl.api.http.openapi.schemas import schemas
 from rmctl.cli.client.schemas import SchemaSet, built_in_schemas
 from rmctl.cli.commands.explain import FieldRow, field_rows
+from rmctl.controllers.kinds.job.core.restart_policy import RULES
+from rmctl.resources.durations import format_duration
 from rmctl.resources.field_uses import Declared
 from rmctl.resources.kind import KindSchema
+from rmctl.resources.kinds.alert import DEFAULT_DELAYS
 from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.kinds.drain import ObstacleReason
 from rmctl.resources.kinds.job_entry import JobEntry, PartialRequirements
 from rmctl.resources.kinds.node_service import NodeServiceSpec, ServiceJob
 from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.reasons import DECLARATIONS, Nature, rows_of
+from rmctl.resources.records.exits import REQUEUE_CAUSES
 from rmctl.resources.registry import BUILT_IN
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = [ROOT / "docs" / "reference" / name for name in ("job-fields.md", "kinds.md", "reasons.md")]
+PAGES = [
+    *(ROOT / "docs" / "reference" / name for name in ("job-fields.md", "kinds.md", "reasons.md", "service-rules.md")),
+    *(ROOT / "docs" / name for name in ("maintenance.md", "monitoring.md")),
+]
 SHIPPED = ROOT / "controllers" / "definitions" / "shipped" / "resource-managers"
 PART = re.compile(
-    r"(?P<comment><!-- (?P<part>fields|reasons): (?P<subject>\S+)(?: like (?P<like>\S+))? -->\n).*?<!-- end -->\n",
+    r"(?P<comment><!-- (?P<part>fields|reasons|table): (?P<subject>\S+)(?: like (?P<like>\S+))? -->\n).*?<!-- end -->\n",
     re.DOTALL,
 )
 NOT_EXPANDED = (
@@ -104,7 +113,12 @@ def page(text: str) -> str:
 
     def render(part: re.Match[str]) -> str:
         subject = part["subject"]
-        body = ready_reasons(subject) if part["part"] == "reasons" else fields(subject, part["like"], tables)
+        if part["part"] == "fields":
+            body = fields(subject, part["like"], tables)
+        elif part["part"] == "reasons":
+            body = ready_reasons(subject)
+        else:
+            body = TABLES[subject]()
         return f"{part['comment']}\n{body}\n<!-- end -->\n"
 
     return PART.sub(render, text)
@@ -118,6 +132,41 @@ def ready_reasons(kind: str) -> str:
             label = "Needs an operator" if nature == "needsOperator" else nature.capitalize()
             groups.append(f"- {label}: {_listed(names)}\n")
     return "".join(groups)
+
+
+def exit_causes() -> str:
+    """Causes that are treated alike share a row."""
+    causes: dict[tuple[bool, ...], list[str]] = {}
+    for cause, rule in RULES.items():
+        treatment = (rule.limited, rule.backoff, rule.always_restarts_services, cause in REQUEUE_CAUSES)
+        causes.setdefault(treatment, []).append(cause)
+    header = ("cause", "counts against the restart limit", "backoff", "overrides `drop`", "`requeue` applies")
+    rows = [[_listed(names), *("yes" if flag else "no" for flag in flags)] for flags, names in causes.items()]
+    return _markdown(header, rows)
+
+
+def drain_obstacles() -> str:
+    """The field's docstring explains each value, as "`NAME`: TEXT". Raises KeyError if it lacks one."""
+    (field,) = (row for row in rows_under("drain.status") if row.name == "jobs[].obstacle")
+    _, *parts = re.split(r"`(\w+)`: ", field.description)
+    texts = dict(zip(parts[::2], parts[1::2], strict=True))
+    rows = [[f"`{name}`", texts[name].strip()] for name in get_args(ObstacleReason)]
+    return _markdown(("obstacle", "cause and solution"), rows)
+
+
+def alert_delays() -> str:
+    rows = []
+    for seconds in sorted(set(DEFAULT_DELAYS.values())):
+        names = [name for name, delay in DEFAULT_DELAYS.items() if delay == seconds]
+        rows.append([format_duration(seconds) if seconds else "immediately", _listed(names)])
+    return _markdown(("after", "condition or reason"), rows)
+
+
+TABLES: Mapping[str, Callable[[], str]] = {
+    "exit-causes": exit_causes,
+    "drain-obstacles": drain_obstacles,
+    "alert-delays": alert_delays,
+}
 
 
 def fields(path: str, like: str | None, tables: Collection[str]) -> str:
@@ -161,7 +210,11 @@ def _table(path: str, rows: list[FieldRow]) -> str:
         header.append("[a change](#changes)")
         for row, cells in zip(rows, cell_rows, strict=True):
             cells.append(_describe_use(f"{path}.{row.name}"))
-    lines = [f"| {' | '.join(cells)} |\n" for cells in (header, *cell_rows)]
+    return _markdown(header, cell_rows)
+
+
+def _markdown(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    lines = [f"| {' | '.join(cells)} |\n" for cells in (header, *rows)]
     lines.insert(1, f"|{'---|' * len(header)}\n")
     return "".join(lines)
 

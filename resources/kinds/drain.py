@@ -135,11 +135,21 @@ class DrainedJob(Frozen):
     would_fit: str | None = None
     """For `NoFit`, a suggested change that would let the job move. Also included in `reason`."""
     obstacle: ObstacleReason | None = None
-    """What is blocking a stuck job. `NoFit`: no other node has capacity. `LastReady`: no other job of its entry is
-    ready. `RunningToCompletion`: its run has not finished. `Pinned`: its volumes or its `node` field tie it to this
-    node. `CoLocated`: another job must share its node. `NoSecret`: a secret key is missing. `UpdateBlocked`: its own
-    update is blocked. `OutsideWindow`: the pool's maintenance window is closed. `NodeSilent`: the node is not
-    responding. `Protected`: `rmctl protect` holds it. `Paused`: `rmctl pause` holds it. Unset after a failed move."""
+    """What is blocking a stuck job. Unset after a failed move.
+    `NoFit`: No other node has capacity. Free or add some, or lower the job's requirements, and the drain resumes.
+    `LastReady`: No peer of the job is ready. Fix or start one, or use `--strategy overlap`.
+    `RunningToCompletion`: Wait, raise `--timeout`, or end the run with `rmctl stop JOB --now`, which overrides a
+    protection. A dry run does not treat this as blocking.
+    `Protected`: Wait, or end the protection with `rmctl protect` and `--clear`.
+    `Paused`: Run the `rmctl resume` command in the message.
+    `Pinned`: The job sets `node`, or has data there. `--move-volumes` moves its volumes.
+    `CoLocated`: Unblock the job with which it must share a node.
+    `NoSecret`: Restore the missing key with `rmctl secret set`. `--force` would leave the job down.
+    `UpdateBlocked`: Fix or undo the job's pending update, which will move the job when it restarts it. With `--force`,
+    it restarts with its previous spec.
+    `OutsideWindow`: Wait for the pool's maintenance window.
+    `NodeSilent`: The node is not responding. Repair it, or run `rmctl node lost` if its machine is gone.
+    `HoldsAddress`: Let another edge node take over the edge's floating address."""
     start_problem: str = ""
     """Why a stuck or evicted job could not start on another node: a missing secret, or an update that cannot start."""
 
