@@ -7,7 +7,7 @@ extensions = ["myst_parser"]
 html_theme = "furo"
 html_title = "rmctl"
 exclude_patterns = ["_build", "internals"]
-myst_heading_anchors = 3
+myst_heading_anchors = 4
 
 SECTION = re.compile(r"^## (.+)\n\n((?:- .+\n)+)", re.MULTILINE)
 PAGE = re.compile(r"^- \[.+?\]\((.+?)\.md\)", re.MULTILINE)
