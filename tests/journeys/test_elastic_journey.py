@@ -267,7 +267,7 @@ def check_the_provider(rental: Rental) -> None:
     check = f"from rmctl.testing import check_provider; check_provider({arguments})"
     output = rental.journey.run("/opt/rmctl/bin/python -", check, user="root", machine="a").out
     assert output.startswith("This launches a real")
-    assert (len(rental.hosts.launched), rental.hosts.live) == (count + 1, [])
+    assert (len(rental.hosts.launched), rental.hosts.live) == (count + 2, [])
 
 
 def assert_no_secrets(rental: Rental, *texts: str) -> None:
