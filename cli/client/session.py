@@ -38,6 +38,7 @@ class Session:
         """See `ApiClient.restart_wait_seconds`. It must be set before the client is first used."""
         self.renewal_hint = ""
         """How to get a new token, if the one in use comes from a login that expires."""
+        self.token_hint = ""
 
     def __enter__(self) -> Self:
         return self
@@ -48,8 +49,8 @@ class Session:
             self.client.close()
         if isinstance(error, ApiStatusError | Stalled | WaitTimedOut):
             error.message, error.hint = self.scope_message(error.message), self.scope_commands(error.hint)
-        if isinstance(error, ApiStatusError) and error.code == UNAUTHORIZED and self.renewal_hint:
-            error.hint = self.renewal_hint
+        if isinstance(error, ApiStatusError) and error.code == UNAUTHORIZED:
+            error.hint = self.renewal_hint or error.hint or self.token_hint
         if isinstance(error, ApiStatusError) and self.flags.project:
             from rmctl.resources.commands import SELECT_PROJECT
 
@@ -163,7 +164,10 @@ class Session:
         context = self.context if self._may_use_context_credentials() else Context()
         values = {key: os.environ.get(name) or getattr(context, key) for key, name in CREDENTIAL_ENV_VARS.items()}
         credentials = ClientCredentials(**values, context=self.context.name if self._is_context_in_use() else None)
-        if os.environ.get(CREDENTIAL_ENV_VARS["token"]) or self.address.scheme == "unix":
+        if os.environ.get(variable := CREDENTIAL_ENV_VARS["token"]):
+            self.token_hint = f"the token came from {variable}, which overrides any login; replace or unset it"
+            return credentials
+        if self.address.scheme == "unix":
             return credentials
         if id_token := os.environ.get(ID_TOKEN_ENV_VAR, "").strip():
             from rmctl.cli.client.token_exchange import exchange_id_token

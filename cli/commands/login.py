@@ -24,7 +24,7 @@ from rmctl.cli.client.transport.http import ApiClient, ClientCredentials
 from rmctl.cli.commands.config import preferred_listener, reachable_address, read_contexts, write_contexts
 from rmctl.cli.commands.open import has_browser
 from rmctl.cli.errors import ApiStatusError, Unreachable, UsageError
-from rmctl.cli.output.terminal import out, print_info, safe
+from rmctl.cli.output.terminal import out, print_info, safe, warn
 from rmctl.resources.commands import quoted
 from rmctl.resources.owners import LOGIN_SOCKET
 
@@ -84,6 +84,8 @@ def login(
     document.setdefault("contexts", {})[name] = entry
     write_contexts({**document, "current-context": name})
     out(safe(f"logged in to {entry['server']} as {user}, context {name}"))
+    if os.environ.get(variable := CREDENTIAL_ENV_VARS["token"]):
+        warn(f"{variable} is set, and overrides this login; unset it")
     return 0
 
 

@@ -19,15 +19,17 @@ from rmctl.api.http.write_rules.volumes import MAX_NAMED, list_jobs
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.fleet.protected_jobs import find_protection
 from rmctl.controllers.fleet.volumes import image_volumes
+from rmctl.controllers.runtime.reader import Reader
+from rmctl.controllers.workloads.address_users import read_budget
 from rmctl.controllers.workloads.expansion.bundle_jobs import template_names
 from rmctl.resources import merge
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import quoted
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job_fields.protection import protection_of
+from rmctl.resources.kinds.job_fields.protection import Protection, protection_of
 from rmctl.resources.labels import SYSTEM
-from rmctl.resources.names import ROLES, Ref, to_display_name
+from rmctl.resources.names import ONE_OFF_JOB, ROLES, Ref, to_display_name
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.records.workload import TITLE_ANNOTATION
 from rmctl.resources.resource import USER_ANNOTATION
@@ -68,6 +70,8 @@ def check_before_write(
     is_new_empty_volume = ref.kind == "volume" and live is None and not desired.get("spec")
     if not is_new_empty_volume:  # a compose file's volume with a `name` needs one
         check_target(tx, caller, ref)
+    if live is None and _is_one_off(desired.get("spec")):
+        raise denied(caller, ref, "it is a one-off command, and the role could not stop it again", ref.project)
     old = {} if live is None else live.annotations
     new = desired.get("annotations") or {}
     for key in sorted({*old, *new}):
@@ -119,11 +123,26 @@ def check_target(tx: Tx, caller: Caller, ref: Ref) -> None:
         protections = [each for each in annotated if each is not None and each.until > tx.now]
         protections += filter(None, (find_protection(tx, job) for job in jobs))
         if protections:
-            protection = max(protections, key=lambda each: each.until)
-            reason = f"{protection.by} is protected until {rfc3339(protection.until)}"
-            clear = quoted("protect", protection.by, "--clear", project=ref.project)
-            message = f'deployer "{caller.name}" may not change {ref}: {reason}'
-            raise Denied(message, hint=f"wait, or ask an operator to run {clear}")
+            raise _protected(caller, ref, max(protections, key=lambda each: each.until))
+        for user in read_budget(bundle, Reader(tx, 0.0)).protected_users.values():
+            if user.status.protection is not None:
+                raise _protected(caller, ref, user.status.protection, f"a new address would restart {user.ref}, and ")
+
+
+def _protected(caller: Caller, ref: Ref, protection: Protection, prefix: str = "") -> Denied:
+    reason = f"{prefix}{protection.by} is protected until {rfc3339(protection.until)}"
+    clear = quoted("protect", protection.by, "--clear", project=ref.project)
+    message = f'deployer "{caller.name}" may not change {ref}: {reason}'
+    return Denied(message, hint=f"wait, or ask an operator to run {clear}")
+
+
+def _is_one_off(spec: Any) -> bool:
+    """`rmctl run` deletes its bundle to stop the command, after a timeout or Ctrl-C."""
+    match spec:
+        case {"deleteAfterSeconds": _, "jobs": [{"jobName": name}]}:
+            return bool(name == ONE_OFF_JOB)
+        case _:
+            return False
 
 
 def _is_unchanged(live: AnyResource | None, desired: Mapping[str, Any]) -> bool:

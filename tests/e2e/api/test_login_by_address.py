@@ -41,6 +41,12 @@ def issue(fleet: Fleet, name: str, role: str = "viewer") -> str:
     return fleet.rmctl("config", "token", name, "--role", role).out
 
 
+def test_a_token_in_the_environment_is_named_when_it_overrides_a_login(fleet: Fleet, laptop: Fleet) -> None:
+    laptop.environment["RMCTL_TOKEN"] = "stale"
+    assert "RMCTL_TOKEN is set, and overrides" in laptop.rmctl(*login_line(fleet), stdin=issue(fleet, "eve")).err
+    assert "hint: the token came from RMCTL_TOKEN" in laptop.rmctl("get", "pools").err
+
+
 def test_a_colleague_logs_in_with_the_line_that_the_admin_is_shown(fleet: Fleet, laptop: Fleet) -> None:
     issued, line = fleet.rmctl("config", "token", "ana", "--role", "viewer"), login_line(fleet)
     assert issued.err.endswith(f"rmctl {' '.join(line)}\n")

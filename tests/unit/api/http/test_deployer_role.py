@@ -15,6 +15,7 @@ from rmctl.api.http.write_rules.references import EXPERIMENTS, References
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import JobStatus
+from rmctl.resources.labels import USES_OTHERS, uses_label
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.auth.secrets import SecretFiles
@@ -256,6 +257,35 @@ def test_a_protected_bundle_and_its_templates_do_not_change(project, what, by):
     assert project.refusal(*changes) == f"change template/base: {reason}"
     assert reason in project.refusal(("POST", f"{project.root}/templates", template("web")))  # used by its name
     assert project.apply("deployer", *documents, template("other")) == ["unchanged", "unchanged", "created"]
+
+
+def test_a_bundle_whose_address_a_protected_job_uses_does_not_change(project):
+    cache = a_job_entry("kv", requirements={"requiredHostPorts": ["6379/tcp"]})
+    project.apply("deployer", a_document(name="cache", spec=a_bundle(cache)))
+    project.apply("deployer", shop(a_job_entry(env={"KV": "${job.cache/kv.address}"})))
+
+    def start(tx):
+        bundle = resources.get(tx, Ref("bundle", "shop", project.name))
+        (job,) = expected_jobs(bundle.ref, bundle.spec, References(tx))
+        document = {**job.document, "peers": {"cache/kv": [{"job": "cache/primary/kv", "address": "10.0.0.1"}]}}
+        labels = {**job.labels, USES_OTHERS: "true", uses_label("cache"): "true"}
+        status = JobStatus(phase="running", node="n1", ready_at=1.0, peers={"cache/kv": "10.0.0.1"})
+        resources.create(
+            tx, Ref("job", job.key.wire, project.name), document, labels=labels, owner=bundle.uid, status=status
+        )
+
+    project.served.store.write(start)
+    until = project.protect()
+    moved = a_document(name="cache", spec=a_bundle({**cache, "node": "n2"}))
+    assert project.refusal(*project.ways_to_write(moved)).startswith(
+        f"change bundle/cache: a new address would restart job/shop/primary/web, "
+        f"and bundle/shop is protected until {until}"
+    )
+
+
+def test_a_deployer_starts_no_one_off_command_because_it_could_not_stop_it(project):
+    document = a_document(name="mig", spec=a_bundle(a_job_entry("run", runToCompletion=True), deleteAfterSeconds=60))
+    assert "could not stop it" in project.refusal(("POST", f"{project.root}/bundles", document))
 
 
 def test_a_protection_that_has_ended_refuses_nothing(project):
