@@ -19,6 +19,7 @@ from rmctl.controllers.providers.slot_commands import instances_of, is_stop
 from rmctl.controllers.workloads.start_needs import find_missing_secret
 from rmctl.placement.request import DRIVER_PREFIX
 from rmctl.resources.durations import HOUR
+from rmctl.resources.kinds.cloud_traits import traits_of
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
@@ -56,6 +57,7 @@ from rmctl.resources.records.effect_kinds import (
     START_PREPARED_JOB,
     START_SLOTS,
     STOP_JOB,
+    TERMINATE_MACHINE,
 )
 from rmctl.resources.values import changed
 from rmctl.store import edge_reports, effects, listing, nodes, queue, resources
@@ -145,6 +147,8 @@ class Assumptions:
             return Rejected(effects.UNWANTED, CANCELLED)
         if effect.kind == RUN_MACHINE:
             return self._launch(tx, self._fleet.nodes.by_name[effect.owner.name])
+        if effect.kind == TERMINATE_MACHINE and traits_of(effect.provider).cuts_power:
+            _disconnect(tx, effect.target)
         if effect.provider != effects.AGENTS:
             return UNANSWERED if effect.kind == CHECK_MACHINE else Applied(effect.key)
         node = self._fleet.nodes.by_name.get(effect.target)
@@ -264,6 +268,11 @@ def _report(tx: Tx, instance: Instance) -> None:
     ownership = check_ownership(tx, instance.node, instance.uid, instance.id)
     if ownership.ours:
         put_newer(tx, instance, ownership.known)
+
+
+def _disconnect(tx: Tx, node: str) -> None:
+    if (facts := nodes.facts(tx, node)) is not None:
+        nodes.put_facts(tx, replace(facts, connected=False))
 
 
 def _change_copy(tx: Tx, effect: EffectRecord) -> ApplyResult:

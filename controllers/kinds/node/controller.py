@@ -272,15 +272,20 @@ def terminate_instance(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     node, view, status = builder.node, builder.view, builder.status
     if machine.is_managed(node) and status.lost_at and status.lost_at + view.keep_lost_seconds > builder.now:
         builder = builder.requeue_at(status.lost_at + view.keep_lost_seconds)
-    gone = machine.is_managed(node) and not view.allocations and machine.is_gone(view.effects)
+    repeat_at = termination.repeat_at(view.effects) if termination.outlives_termination(node, view.facts) else None
+    gone = machine.is_managed(node) and not view.allocations and machine.is_gone(view.effects) and repeat_at is None
     ended = gone and (status.terminate is not None or status.phase == "terminated")
     is_starting_termination = status.terminate != node.status.terminate and not _drain_ends_jobs(builder)
     stopping = filter(None, (view.specs.get(allocation.owner) for allocation in view.job_allocations))
     cut_at = termination.power_cut_at(node, status.terminate, stopping, view.server_started_at)
     if cut_at is not None and builder.now < cut_at and status.phase != "lost":
         builder = builder.requeue_at(cut_at)
+    elif repeat_at is not None and builder.now < repeat_at:
+        builder = builder.requeue_at(repeat_at)
     else:
-        builder = builder.adding(effects=termination.effects(node, status.terminate, status.provider_id, view.effects))
+        repeat = repeat_at is not None
+        sent = termination.effects(node, status.terminate, status.provider_id, view.effects, repeat=repeat)
+        builder = builder.adding(effects=sent)
     return changed(
         builder,
         guards=(RequireVacant(node.name),) if is_starting_termination or ended else (),

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal
 
-from rmctl.controllers.cloud.effect_keys import LAUNCH_KEY, last_termination
+from rmctl.controllers.cloud.effect_keys import LAUNCH_KEY, last_termination, termination_number
 from rmctl.controllers.cloud.instance_description import description_of
-from rmctl.resources.kinds.cloud_traits import settings_table
+from rmctl.resources.kinds.cloud_traits import settings_table, traits_of
 from rmctl.resources.kinds.node import MachineStatus, Node, Trouble
 from rmctl.resources.kinds.pool import InstanceShape, PoolSpec, Tier
 from rmctl.resources.model import updated
@@ -66,7 +66,12 @@ def with_trouble(
     node: Node, status: MachineStatus | None, effects: Effects, *, has_access: bool
 ) -> MachineStatus | None:
     """Record why the launch or termination has not completed."""
-    trouble = trouble_of(effects.get(LAUNCH_KEY)) or _termination_trouble(last_termination(effects.values()))
+    termination = last_termination(effects.values())
+    trouble = trouble_of(effects.get(LAUNCH_KEY)) or _termination_trouble(termination)
+    is_repeated = termination is not None and termination_number(termination) > 1
+    if trouble is None and is_repeated and traits_of(node.spec.provider).has_incomplete_listings:
+        message = "its agent is still connected, although terminate has succeeded; check the provider's account"
+        trouble = Trouble(reason="TerminateFailed", message=message)
     if not has_access and node.status.terminate is not None and not is_gone(effects):
         message = f"the server settings have no [{settings_table(node.spec.provider)}] section"
         trouble = Trouble(reason="TerminateFailed", message=message)

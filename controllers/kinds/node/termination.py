@@ -8,17 +8,20 @@ from rmctl.controllers.cloud.effect_keys import last_termination, termination_nu
 from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION, terminate_effect
 from rmctl.controllers.fleet.changes import RequestDrain
 from rmctl.controllers.kinds.node.machine import Effects, is_managed, tier_of
+from rmctl.controllers.runtime.retry import exponential_delay
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.cloud_traits import traits_of
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.node import Node, NoSchedule, Terminate
 from rmctl.resources.kinds.pool import PoolSpec
+from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import Effect
 
 JOB_CHECK_SECONDS = 30.0
 """Fallback polling interval in case of a crash. Normally the last job to leave enqueues its node."""
+MIN_REPEAT_SECONDS, MAX_REPEAT_SECONDS = 90.0, 1800.0
 STOP_MARGIN_SECONDS = 30.0
 """The time for a stop command to reach its agent, and for the exit to be reported."""
 LOST_DRAIN_TIMEOUT_MS = 1000
@@ -113,12 +116,31 @@ def power_cut_at(
     return max(terminate.issued_at, server_started_at) + longest_grace + STOP_MARGIN_SECONDS
 
 
-def effects(node: Node, terminate: Terminate | None, provider_id: str | None, records: Effects) -> tuple[Effect, ...]:
+def outlives_termination(node: Node, facts: NodeFacts | None) -> bool:
+    """Return True if the node's agent is still there, so that a termination that has succeeded proves nothing.
+
+    A provider file finds nothing to delete if its credentials have been replaced with those of another account.
+    """
+    is_heard = facts is not None and facts.connected and not node.status.is_unresponsive
+    return is_heard and traits_of(node.spec.provider).has_incomplete_listings
+
+
+def repeat_at(records: Effects) -> float | None:
+    """Return when a termination that has succeeded is sent again, if its instance outlives it."""
+    last = last_termination(records.values())
+    if last is None or last.state != "applied" or last.completed_at is None:
+        return None
+    return last.completed_at + exponential_delay(termination_number(last), MIN_REPEAT_SECONDS, MAX_REPEAT_SECONDS)
+
+
+def effects(
+    node: Node, terminate: Terminate | None, provider_id: str | None, records: Effects, *, repeat: bool = False
+) -> tuple[Effect, ...]:
     """Return the termination effect once the instance's ID is known. A rejected termination is retried."""
     last = last_termination(records.values())
     if not is_managed(node) or terminate is None or provider_id is None:
         return ()
-    if last is not None and last.state != "rejected":
+    if last is not None and last.state != "rejected" and not repeat:
         return ()
     number = 1 if last is None else termination_number(last) + 1
     return (terminate_effect(node.spec.provider, number, node.name, provider_id),)

@@ -11,9 +11,11 @@ from rmctl.resources.records.effect import Applied
 from rmctl.store import effects
 from tests.simulation.model.cloud import Fault
 from tests.simulation.model.provider import PROVIDER
+from tests.support import improving
 from tests.support.builders import a_job_entry
 from tests.support.cloud_stage import FLEET, join_token
-from tests.support.elastic_fleet import SMALL, Agent, ElasticFleet, a_tier
+from tests.support.elastic_fleet import FIXED, SMALL, Agent, ElasticFleet, a_tier, ref_of
+from tests.support.previews import preview_replacement
 
 JOB = "job/shop/primary/web"
 FIRST = "i-00000000000000001"
@@ -244,6 +246,19 @@ def test_a_second_instance_with_a_nodes_labels_is_reported_and_outlasts_the_node
     assert fleet.cloud.live_instances == []
 
 
+def test_a_node_stays_while_its_agent_outlives_a_termination_in_the_wrong_account(fleet, monkeypatch):
+    node = running_node(fleet)
+    fleet.functions.hidden.add(FIRST)
+    with monkeypatch.context() as wrong_account:
+        wrong_account.setattr(fleet.functions, "terminate", lambda *_, force: None)
+        fleet.delete("bundle/shop")
+        fleet.advance(200, step=5)
+        assert fleet.get(f"node/{node}") is not None
+        assert "its agent is still connected" in fleet.condition("pool/local", "ProviderDegraded")[1]
+    fleet.wait(lambda: not fleet.list("node"), 200)
+    assert fleet.cloud.live_instances == []
+
+
 def test_the_instance_that_has_inherited_an_id_is_not_terminated_with_the_former_node(fleet):
     old = running_node(fleet)
     fleet.cloud.end(FIRST)
@@ -267,6 +282,21 @@ def test_a_launch_that_is_not_booting_says_so(fleet, stopped, note):
     fleet.boot_watch.poll()
     fleet.advance(1)
     assert note in fleet.condition(f"node/{fleet.list('node')[0].name}")[1]
+
+
+def test_the_planner_predicts_and_replaces_outdated_instances_within_the_node_limit(fleet):
+    fleet.apply("pool/local", {"disconnect": improving.PATIENT})
+    improving.set_tier(fleet, SMALL, kind=PROVIDER, maxNodes=3)
+    improving.rent(fleet, one=2, two=2)
+    improving.improve(fleet, "outdated")
+    tiers = [FIXED, a_tier("cloud", kind=PROVIDER, maxNodes=3, machine=improving.NEW_IMAGE)]
+    document = fleet.get("pool/local").document | {"tiers": tiers}
+    preview = preview_replacement(fleet.store, fleet.manager.fleet, ref_of("pool/local"), document)
+    assert (preview["replaced"], preview["perHour"]["after"]) == (2, 0.2)
+    fleet.apply("pool/local", {"tiers": tiers})
+    improving.play(fleet, rounds=6, pause=300)
+    assert [instance.request.image for instance in fleet.cloud.live_instances] == [improving.NEW_IMAGE["image"]] * 2
+    assert fleet.is_running()
 
 
 def test_a_quota_affects_only_the_refused_type(fleet):
