@@ -131,6 +131,7 @@ class MachineDriver:
         self.traits = traits_of(cloud.provider)
         self._cloud = cloud
         self._environment = environment
+        self._started_at = environment.now()
         self.fleet = fleet
         self._join_token = join_token
         self.settle_seconds = settle_seconds
@@ -248,9 +249,20 @@ class MachineDriver:
             if self.traits.lacks_launch_tokens:
                 return _rejected("EXPIRED", f"the outcome is unknown ({calls.error}), and no instance was listed")
             return _rejected("EXPIRED", "the launch has an unknown outcome and is too old to retry")
-        deferred = self._throttled(request.region)
-        if deferred is not None:
-            return deferred
+        held = self._throttled(request.region) or self._find_sent_since_backup(effect, calls)
+        return held or self._send_launch(effect, request, calls)
+
+    def _find_sent_since_backup(self, effect: EffectRecord, calls: CallHistory) -> ApplyResult | None:
+        """A restored record may show no attempt although one was made, and without tokens a second would succeed."""
+        if not self.traits.lacks_launch_tokens or effect.created_at >= self._started_at:
+            return None
+        try:
+            provider_id = self._find_launched(effect, calls)
+        except CallFailed as error:
+            return self._defer(effect.request["region"], error, str(error))
+        return calls.rejection if provider_id is None else Applied(provider_id)
+
+    def _send_launch(self, effect: EffectRecord, request: MachineRequest, calls: CallHistory) -> ApplyResult:
         join = self._join_token(effect.id)
         sent = request.model_copy(update={"user_data": request.user_data.replace(JOIN_TOKEN, join)})
         token = client_token(effect.id, effect.request)

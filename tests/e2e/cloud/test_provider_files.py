@@ -90,6 +90,18 @@ def test_a_restarted_server_does_not_resend_a_launch(fleet):
     assert fleet.cloud.calls["launch"] == 1
 
 
+def test_a_server_whose_backup_predates_the_call_does_not_resend_a_launch(fleet):
+    fleet.applies_effects = False
+    deploy(fleet)
+    sender = MachineDriver(fleet._client, fleet.clock, fleet=FLEET, join_token=join_token)
+    sender.apply(replace(launch_of(fleet), attempts=1))
+    fleet.clock.time += 5
+    fleet.restart_server()
+    fleet.applies_effects = True
+    fleet.wait(fleet.is_running, 60)
+    assert fleet.cloud.calls["launch"] == 1
+
+
 def test_servers_that_take_turns_give_up_on_an_unknown_launch(fleet):
     fleet.cloud.faults["launch"].append(Fault())
     deploy(fleet)
