@@ -20,6 +20,7 @@ from rmctl.resources.devices import WHOLE
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.intervals import held_at
+from rmctl.resources.kinds.cloud_traits import traits_of
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
@@ -226,8 +227,13 @@ def _remedies(node: Node, termination: EffectRecord, now: float) -> tuple[str, .
         remedy = "allow the server's credentials to terminate it"
     else:
         remedy = "resolve the cause (for example, disable termination protection)"
+    remedy = f"{remedy}, or terminate {node.status.provider_id} in the provider's console"
+    if traits_of(node.spec.provider).has_incomplete_listings and node.status.is_unresponsive:
+        remedy += (
+            f"; once you have seen that it is gone, run {quoted('delete', node.ref, '--force', '--reason', 'TEXT')}"
+        )
     return (
-        f"{remedy}, or terminate {node.status.provider_id} in the provider's console",
+        remedy,
         f"the termination cannot be cancelled and will be retried in {format_duration(termination.available_at - now)}",
     )
 

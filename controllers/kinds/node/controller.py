@@ -278,7 +278,7 @@ def terminate_instance(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     is_starting_termination = status.terminate != node.status.terminate and not _drain_ends_jobs(builder)
     stopping = filter(None, (view.specs.get(allocation.owner) for allocation in view.job_allocations))
     cut_at = termination.power_cut_at(node, status.terminate, stopping, view.server_started_at)
-    if cut_at is not None and builder.now < cut_at and status.phase != "lost":
+    if cut_at is not None and builder.now < cut_at:
         builder = builder.requeue_at(cut_at)
     elif repeat_at is not None and builder.now < repeat_at:
         builder = builder.requeue_at(repeat_at)

@@ -66,18 +66,28 @@ def with_trouble(
     node: Node, status: MachineStatus | None, effects: Effects, *, has_access: bool
 ) -> MachineStatus | None:
     """Record why the launch or termination has not completed."""
-    termination = last_termination(effects.values())
-    trouble = trouble_of(effects.get(LAUNCH_KEY)) or _termination_trouble(termination)
-    is_repeated = termination is not None and termination_number(termination) > 1
-    if trouble is None and is_repeated and traits_of(node.spec.provider).has_incomplete_listings:
-        message = "its agent is still connected, although terminate has succeeded; check the provider's account"
-        trouble = Trouble(reason="TerminateFailed", message=message)
-    if not has_access and node.status.terminate is not None and not is_gone(effects):
-        message = f"the server settings have no [{settings_table(node.spec.provider)}] section"
-        trouble = Trouble(reason="TerminateFailed", message=message)
+    trouble = trouble_of(effects.get(LAUNCH_KEY)) or _termination_trouble(last_termination(effects.values()))
+    if trouble is None and (obstacle := _find_termination_obstacle(node, effects, has_access=has_access)):
+        trouble = Trouble(reason="TerminateFailed", message=obstacle)
     if status is None and trouble is None:
         return None
     return updated(status or MachineStatus(ordered_at=node.created_at), trouble=trouble)
+
+
+def _find_termination_obstacle(node: Node, effects: Effects, *, has_access: bool) -> str | None:
+    """Return why a termination cannot complete although no call has failed."""
+    if node.status.terminate is None:
+        return None
+    if not has_access and not is_gone(effects):
+        return f"the server settings have no [{settings_table(node.spec.provider)}] section"
+    if not traits_of(node.spec.provider).has_incomplete_listings:
+        return None
+    if is_launch_rejected(effects) and node.status.boot_id is not None:
+        return "its instance was never listed, so its ID is unknown"
+    termination = last_termination(effects.values())
+    if termination is not None and termination_number(termination) > 1:
+        return "its agent is still connected, although terminate has succeeded; check the provider's account"
+    return None
 
 
 def trouble_of(effect: EffectRecord | None) -> Trouble | None:

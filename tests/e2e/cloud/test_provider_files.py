@@ -161,6 +161,16 @@ def test_a_job_keeps_running_although_its_launch_expired_during_a_partition(flee
     assert (fleet.is_running(), fleet.get(JOB).status.node, len(agent.starts)) == (True, node, 1)
 
 
+def test_a_held_job_names_node_lost_if_its_instance_cannot_be_terminated_for_lack_of_an_id(fleet):
+    fleet.cloud.faults["launch"].append(Fault(happens="now"))
+    fleet.functions.hidden.add(FIRST)
+    node = running_node(fleet, onDisconnect="hold")
+    fleet.disconnect(node)
+    fleet.write(lambda tx: drains.request(tx, node, {"force": True, "timeoutMs": 0}))
+    fleet.advance(2 * SETTLE_SECONDS, step=10)
+    assert f"rmctl node lost {node}" in fleet.condition(JOB)[1]
+
+
 @pytest.mark.parametrize("listing", ["omits it", "fails"])
 def test_a_job_with_hold_is_not_started_again_until_the_missing_instance_is_terminated(fleet, listing):
     node = running_node(fleet, onDisconnect="hold")

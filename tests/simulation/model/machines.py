@@ -12,11 +12,13 @@ from rmctl.agent.notices import POLL_SECONDS
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.cloud.provider_requests import MachineRequest
 from rmctl.controllers.fleet import drains
+from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION
 from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.catalog_refresh import CatalogRefresh
 from rmctl.controllers.providers.machines.driver import MachineDriver
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -199,7 +201,17 @@ class Machines:
     def _give_up(self, node: str) -> None:
         """A listing cannot show that the instance is gone, so an operator deletes its node once it is lost."""
         self._world.scheduler.sleep(90.0)
-        stories.write(self._world, partial(_delete, node))
+        stories.write(self._world, partial(self._delete, node))
+
+    def _delete(self, node: str, tx: Tx) -> None:
+        """An instance whose ID is unknown cannot be terminated, so the operator declares it lost, as advised."""
+        stored = resources.find(tx, Ref("node", node))
+        if stored is None:
+            return
+        if stored.status.provider_id is None:
+            self._world.client.abandoned.add(node)
+            stored = resources.replace(tx, stored, annotations={**stored.annotations, LOST_ANNOTATION: rfc3339(tx.now)})
+        resources.request_deletion(tx, stored)
 
     def _reclaim_some(self) -> None:
         """Occasionally reclaim an instance without notice."""
@@ -234,11 +246,6 @@ class Machines:
 def _drain(node: str, document: Document, tx: Tx) -> None:
     if resources.contains(tx, Ref("node", node)):
         drains.request(tx, node, document)
-
-
-def _delete(node: str, tx: Tx) -> None:
-    if (stored := resources.find(tx, Ref("node", node))) is not None:
-        resources.request_deletion(tx, stored)
 
 
 def draw_shutdown(seed: int) -> tuple[float, bool]:
