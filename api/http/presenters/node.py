@@ -229,9 +229,8 @@ def _remedies(node: Node, termination: EffectRecord, now: float) -> tuple[str, .
         remedy = "resolve the cause (for example, disable termination protection)"
     remedy = f"{remedy}, or terminate {node.status.provider_id} in the provider's console"
     if traits_of(node.spec.provider).has_incomplete_listings and node.status.is_unresponsive:
-        remedy += (
-            f"; once you have seen that it is gone, run {quoted('delete', node.ref, '--force', '--reason', 'TEXT')}"
-        )
+        remove = quoted("delete", node.ref, "--force", "--reason", "TEXT")
+        remedy += f"; once you have seen that it is gone, run {remove}"
     return (
         remedy,
         f"the termination cannot be cancelled and will be retried in {format_duration(termination.available_at - now)}",
