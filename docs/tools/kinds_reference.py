@@ -41,7 +41,8 @@ PAGES = [
 ]
 SHIPPED = ROOT / "controllers" / "definitions" / "shipped" / "resource-managers"
 PART = re.compile(
-    r"(?P<comment><!-- (?P<part>fields|reasons|table): (?P<subject>\S+)(?: like (?P<like>\S+))? -->\n).*?<!-- end -->\n",
+    r"(?P<comment><!-- (?P<part>fields|reasons|table): (?P<subject>\S+)(?: like (?P<like>\S+))? -->\n)"
+    r".*?<!-- end -->\n",
     re.DOTALL,
 )
 NOT_EXPANDED = (

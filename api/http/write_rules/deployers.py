@@ -124,9 +124,9 @@ def check_target(tx: Tx, caller: Caller, ref: Ref) -> None:
         protections += filter(None, (find_protection(tx, job) for job in jobs))
         if protections:
             raise _protected(caller, ref, max(protections, key=lambda each: each.until))
-        for user in read_budget(bundle, Reader(tx, 0.0)).protected_users.values():
-            if user.status.protection is not None:
-                raise _protected(caller, ref, user.status.protection, f"a new address would restart {user.ref}, and ")
+        for job in read_budget(bundle, Reader(tx, 0.0)).protected_users.values():
+            if job.status.protection is not None:
+                raise _protected(caller, ref, job.status.protection, f"a new address would restart {job.ref}, and ")
 
 
 def _protected(caller: Caller, ref: Ref, protection: Protection, prefix: str = "") -> Denied:
