@@ -38,6 +38,7 @@ from rmctl.resources.records.effect import Rejected
 from rmctl.resources.validation import parse
 from rmctl.store import nodes, resources
 from rmctl.store.db.transaction import Tx
+from rmctl.store.maintenance import epochs
 
 SnapshotId = Annotated[Text, Field(pattern=r"^(latest|[0-9a-f]{8,64})$")]
 
@@ -219,17 +220,21 @@ def locate(tx: Tx, ref: Ref, wanted: DataRequest, secrets: Secrets | None) -> tu
 
 
 def _reading_node(tx: Tx, volume: Volume) -> str:
-    """Choose a node to read the repository. It receives the password, so prefer the volume's own node and pool."""
+    """Choose a node to read the repository. It receives the password, so prefer the volume's own node and pool.
+
+    If no node is connected, choose one that is reconnecting, as all are after a resume. The stream waits for it.
+    """
     pools = {job.spec.pool for job in list_users(volume.ref, Reader(tx, 0.0))}
+    epoch = epochs.get_number(tx)
     able = (
-        facts.node
+        facts
         for facts in nodes.all_facts(tx)
-        if facts.connected and RESTIC in (d.id for d in facts.inventory.drivers)
+        if (facts.connected or facts.epoch == epoch) and RESTIC in (d.id for d in facts.inventory.drivers)
     )
     ranked = [
-        (node.name != volume.node, node.spec.pool not in pools, node.name)
-        for name in able
-        if (node := resources.by_name(tx, Node, name)) and node.status.phase == "running"
+        (not facts.connected, node.name != volume.node, node.spec.pool not in pools, node.name)
+        for facts in able
+        if (node := resources.by_name(tx, Node, facts.node)) and node.status.phase == "running"
     ]
     if not ranked:
         raise conflict(volume.ref, "no connected node has restic, which is needed to read its backups")
