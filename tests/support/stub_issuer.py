@@ -131,7 +131,7 @@ def a_stub_issuer(now: Callable[[], float] = time.time, tls: ssl.SSLContext | No
             path, _, query = self.path.partition("?")
             form = query or self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
             status, document = issuer.respond(path, dict(parse_qsl(form)), self.headers.get("Authorization", ""))
-            with suppress(OSError):  # the caller has given up
+            with suppress(OSError):  # the caller has disconnected
                 self.send_response(status)
                 self.send_header("Location", f"{issuer.url}/elsewhere")
                 self.end_headers()

@@ -65,7 +65,7 @@ class MachineLaws:
             job = world.watcher.jobs.get(process.facts.uid)
             claims = world.watcher.allocations.values()
             if not job or not any(claim.node == agent.name and claim.owner == job.ref for claim in claims):
-                continue  # it was given up while its node was lost
+                continue  # it was abandoned while its node was lost
             if world.scheduler.now < node.status.terminate.issued_at + job.spec.stop_grace_seconds:
                 world.fail(WrongStop(f"the power of {agent.name} was cut within the grace period of {job.ref}"))
 

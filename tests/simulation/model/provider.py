@@ -15,7 +15,7 @@ PROVIDER = "rentals"
 
 
 class SimulatedProvider:
-    """Survives server restarts. A deleted instance loses its power at once, and is no longer listed."""
+    """Survives server restarts. A deleted instance loses its power immediately, and is no longer listed."""
 
     def __init__(self, world: CloudWorld) -> None:
         self._world = world
