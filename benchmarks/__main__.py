@@ -1,11 +1,14 @@
-"""Runs benchmarks and prints each result with its goal."""
+"""Runs benchmarks, prints each result with its goal, and records those that the manual publishes."""
 
 from __future__ import annotations
 
 import importlib
 import sys
+from collections.abc import Iterator
 
+from benchmarks import figures
 from benchmarks.interpreter import configure_like_server
+from benchmarks.results import BenchmarkResult
 
 SUITES = (
     "store",
@@ -42,6 +45,7 @@ PARTS = (
     "cost_split",
     "schedulers.against_nomad",
     "schedulers.against_release",
+    "schedulers.tasks",
     "schedulers.sbatch",
     "controllers.against_kopf",
     "controllers.growth",
@@ -55,21 +59,29 @@ def main(args: list[str]) -> int:
 
     Returns 1 if a goal is missed, and 2 for an unknown suite.
     """
-    suites = [word.partition("=") for word in args or SUITES]
-    unknown = sorted({name for name, _, _ in suites} - {*SUITES, *PARTS})
+    words = args or SUITES
+    unknown = sorted({word.partition("=")[0] for word in words} - {*SUITES, *PARTS})
     if unknown:
         print(f"bench: unknown suite {', '.join(unknown)}; choose from {', '.join(SUITES + PARTS)}", file=sys.stderr)
         return 2
     configure_like_server()
-    print(f"{'benchmark':<30}{'measured':<69} {'goal':<40}met")
-    missed = False
-    for name, _, amount in suites:
-        measure = importlib.import_module(f"benchmarks.{name}").measure
-        for result in measure(int(amount)) if amount else measure():
-            verdict = {True: "yes", False: "no", None: "-"}[result.ok]
-            print(f"{result.name:<30}{result.measured:<69} {result.goal:<40}{verdict}", flush=True)
-            missed |= result.ok is False
+    print(f"{'benchmark':<60}{'measured':<69} {'goal':<30}met")
+    commit, missed = figures.find_commit(), False
+    for word in words:
+        results = list(_run(word))
+        missed |= any(result.ok is False for result in results)
+        if commit:
+            figures.record(word, results, commit)
     return int(missed)
+
+
+def _run(word: str) -> Iterator[BenchmarkResult]:
+    name, _, amount = word.partition("=")
+    measure = importlib.import_module(f"benchmarks.{name}").measure
+    for result in measure(int(amount)) if amount else measure():
+        verdict = {True: "yes", False: "no", None: "-"}[result.ok]
+        print(f"{result.name:<60}{result.measured:<69} {result.goal:<30}{verdict}", flush=True)
+        yield result
 
 
 if __name__ == "__main__":

@@ -12,8 +12,10 @@ class BenchmarkResult(NamedTuple):
 
     name: str
     measured: str
-    goal: str
-    ok: bool | None
+    goal: str = ""
+    ok: bool | None = None
+    columns: dict[str, str] | None = None
+    """The parts of `measured`, for a table in the manual that has more than one column of results."""
 
 
 def rate(work: Callable[[], int]) -> float:

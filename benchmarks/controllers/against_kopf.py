@@ -14,20 +14,20 @@ MAX_IDLE_PERCENT = 3
 Row = partial(ComparisonRow, peer="kopf")
 ROWS = {
     "single": (
-        Row("create.seconds", "{count:,} owners of one child", "s", 1.5),
-        Row("create.cpu", "  CPU time per owner", "ms", 2),
-        Row("reaction", "child → owner's status", "ms", 1),
-        Row("idle", "{count:,} idle owners", "%"),
+        Row("create.seconds", "{count:,} new owners of one inert child", "s", 1.5),
+        Row("create.cpu", "CPU time per owner of one child", "ms", 2),
+        Row("reaction", "from a child's change to its owner's status", "ms", 1),
+        Row("idle", "{count:,} idle owners, share of a core", "%"),
     ),
     "wide": (
-        Row("create.seconds", f"{{count:,}} owners of {WIDE_CHILDREN} children", "s", 3),
-        Row("create.cpu", "  CPU time per owner", "ms", 3),
-        Row("change.seconds", "changing all their children", "s", 3),
-        Row("change.cpu", "  CPU time per owner", "ms", 3),
+        Row("create.seconds", f"{{count:,}} new owners of {WIDE_CHILDREN} inert children", "s", 3),
+        Row("create.cpu", f"CPU time per owner of {WIDE_CHILDREN} children", "ms", 3),
+        Row("change.seconds", "changing all of those children", "s", 3),
+        Row("change.cpu", "CPU time per changed owner", "ms", 3),
     ),
     "nested": (
-        Row("create.seconds", "{count:,} owners of a custom child", "s", 1.5),
-        Row("create.cpu", "  CPU time per owner", "ms", 1.5),
+        Row("create.seconds", "{count:,} new owners that wait for a custom child", "s", 1.5),
+        Row("create.cpu", "CPU time per waiting owner", "ms", 1.5),
     ),
 }
 
@@ -40,8 +40,9 @@ def measure(owners: int = OWNERS) -> Iterator[BenchmarkResult]:
         count = scaled_size(scenario, owners)
         samples = run_alternately(partial(run, scenario, count=count), systems, rounds_for(owners))
         for row in rows:
-            yield _judge(row._replace(name=row.name.format(count=count)), samples, "rmctl")
-            yield _judge(row._replace(name=f"    with {DERIVED}"), samples, DERIVED)
+            name = row.name.format(count=count)
+            yield _judge(row._replace(name=name), samples, "rmctl")
+            yield _judge(row._replace(name=f"{name}, with `{DERIVED}`"), samples, DERIVED)
 
 
 def _judge(row: ComparisonRow, samples: Samples, system: str) -> BenchmarkResult:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from benchmarks.results import BenchmarkResult
-from benchmarks.schedulers import TASK_ROWS, against_nomad
+from benchmarks.schedulers import against_nomad, tasks
 from benchmarks.schedulers.comparison import ROUNDS, ComparisonRow, compare, run_alternately
 from benchmarks.schedulers.sandbox import ROOT, compiled_tree, run_isolated
 from tests.compatibility.releases import PREVIOUS
@@ -22,7 +22,7 @@ ROWS = {
         ComparisonRow("delete.server", "server CPU per member deleted", "ms"),
     ),
     **against_nomad.ROWS,
-    "tasks": tuple(row for row in TASK_ROWS if row.peer == "xargs"),
+    "tasks": tuple(row for row in tasks.ROWS if row.peer == "xargs"),
 }
 
 

@@ -13,6 +13,7 @@ from benchmarks.results import BenchmarkResult
 from benchmarks.schedulers.sandbox import run_isolated
 
 ROUNDS = 3
+PEER_NAMES = {"nomad": "Nomad", "hyperqueue": "HyperQueue", "slurm": "Slurm"}
 
 
 class ComparisonRow(NamedTuple):
@@ -33,10 +34,13 @@ class Spread(NamedTuple):
     highest: float
 
     def describe(self, unit: str) -> str:
-        text = f"{number(self.median)} {unit}"
+        text = quantity(self.median, unit)
         if self.lowest == self.highest:
             return text
-        return f"{text} ({number(self.lowest)}-{number(self.highest)})"
+        return f"{text} ({self.describe_range()})"
+
+    def describe_range(self) -> str:
+        return f"{number(self.lowest)}–{number(self.highest)}"
 
 
 Samples = dict[tuple[str, str], Spread]
@@ -69,10 +73,20 @@ def compare(row: ComparisonRow, samples: Samples, system: str = "rmctl") -> Benc
         return BenchmarkResult(row.name, f"{text}; {row.peer} was not measured", "", None)
     ratio = theirs.median / ours.median
     text += f"; {row.peer} {theirs.describe(row.unit)}, {ratio:.2f} ×"
+    columns = {
+        "rmctl": quantity(ours.median, row.unit),
+        "peer": f"{PEER_NAMES.get(row.peer, row.peer)} {quantity(theirs.median, row.unit)}",
+        "peer ÷ rmctl": f"{ratio:.0f}" if ratio >= 10 else f"{ratio:#.2g}",
+        "ranges": f"{ours.describe_range()}, {theirs.describe_range()}",
+    }
     if row.goal is None:
-        return BenchmarkResult(row.name, text, "", None)
-    return BenchmarkResult(row.name, text, f"{row.peer} ÷ rmctl ≥ {row.goal:g}", ratio >= row.goal)
+        return BenchmarkResult(row.name, text, columns=columns)
+    return BenchmarkResult(row.name, text, f"{row.peer} ÷ rmctl ≥ {row.goal:g}", ratio >= row.goal, columns)
+
+
+def quantity(value: float, unit: str) -> str:
+    return f"{number(value)}%" if unit == "%" else f"{number(value)} {unit}"
 
 
 def number(value: float) -> str:
-    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+    return f"{value:,.0f}" if value >= 9.95 else f"{value:#.2g}"

@@ -14,8 +14,8 @@ from benchmarks.schedulers.comparison import ROUNDS, ComparisonRow, compare, run
 TASKS = 200
 MAX_CLIENT_RATIO = 1.2
 ROWS = (
-    ComparisonRow("first", "sbatch → first instruction", "ms", 2, "slurm"),
-    ComparisonRow("array", f"array of {TASKS} → completed", "s", 3, "slurm"),
+    ComparisonRow("first", "from `sbatch` to the script's first instruction", "ms", 2, "slurm"),
+    ComparisonRow("array", f"an array of {TASKS} empty tasks until completed", "s", 3, "slurm"),
 )
 
 
@@ -23,10 +23,13 @@ def measure(rounds: int = ROUNDS) -> Iterator[BenchmarkResult]:
     samples = run_alternately(_run, ["rmctl", "slurm"], rounds)
     yield from (compare(row, samples) for row in ROWS)
     for command in ("sbatch", "squeue"):
-        ours, theirs = samples["rmctl", command], samples["slurm", command]
-        ratio = ours.median / samples["rmctl", "get"].median
-        text = f"{ours.describe('ms')}, {ratio:.2f} × get jobs; slurm {theirs.describe('ms')}"
-        yield BenchmarkResult(command, text, f"≤ {MAX_CLIENT_RATIO} × rmctl get jobs", ratio <= MAX_CLIENT_RATIO)
+        result = compare(ComparisonRow(command, f"`{command}`", "ms", peer="slurm"), samples)
+        ratio = samples["rmctl", command].median / samples["rmctl", "get"].median
+        yield result._replace(
+            measured=f"{result.measured}; {ratio:.2f} × get jobs",
+            goal=f"≤ {MAX_CLIENT_RATIO} × rmctl get jobs",
+            ok=ratio <= MAX_CLIENT_RATIO,
+        )
 
 
 def _run(system: str) -> dict[str, float]:
