@@ -29,24 +29,24 @@ def measure(seeds: int = SEEDS) -> Iterator[BenchmarkResult]:
     for workload, goal, improved_goal in GOALS:
         samples = {seed: workload(Random(seed)) for seed in range(1, seeds + 1)}
         bounds = [lower_bound(jobs, TYPES) for jobs in samples.values()]
-        yield BenchmarkResult(f"cost: {workload.__name__}", f"lower bound ${mean(bounds):.2f}", "", None)
+        name = workload.__name__
+        yield BenchmarkResult(f"{name}: the lower bound", f"${mean(bounds):.2f}")
         ratio, text, _ = _compare(samples, bounds, TYPES)
-        yield BenchmarkResult("  cheapest", text, f"≤ {goal:.2f} × the bound", met(ratio, goal))
+        yield BenchmarkResult(f"{name}: `choose: cheapest`", text, f"≤ {goal:.2f} × the bound", met(ratio, goal))
         ratio, text, moves = _compare(samples, bounds, TYPES, ["consolidate"])
-        yield BenchmarkResult(
-            "  cheapest, consolidate", text, f"≤ {improved_goal:.2f} × the bound", met(ratio, improved_goal)
-        )
+        limit = f"≤ {improved_goal:.2f} × the bound"
+        yield BenchmarkResult(f"{name}: with `consolidate`", text, limit, met(ratio, improved_goal))
         if movable := sum(job.movable for jobs in samples.values() for job in jobs):
-            text = f"{moves / movable:.2f} per movable job and day"
-            yield BenchmarkResult("  moves", text, f"≤ {MAX_MOVES_PER_JOB}", met(moves / movable, MAX_MOVES_PER_JOB))
-        yield BenchmarkResult(f"  {BASELINE.name} only", _compare(samples, bounds, [BASELINE])[1], "", None)
+            per_job = moves / movable
+            text = f"{per_job:.2f} per movable job"
+            yield BenchmarkResult(f"{name}: its moves", text, f"≤ {MAX_MOVES_PER_JOB}", met(per_job, MAX_MOVES_PER_JOB))
+        yield BenchmarkResult(f"{name}: `{BASELINE.name}` only", _compare(samples, bounds, [BASELINE])[1])
     for workload in GPU_WORKLOADS:
         samples = {seed: workload(Random(seed)) for seed in range(1, seeds + 1)}
         (before, text), (after, improved_text) = _wait(samples), _wait(samples, ["makeRoom"])
-        yield BenchmarkResult(f"cost: {workload.__name__}", text, "", None)
-        yield BenchmarkResult(
-            "  makeRoom", improved_text, f"≤ {MAX_WAIT_RATIO} × the wait", met(after, MAX_WAIT_RATIO * before)
-        )
+        yield BenchmarkResult("the wait of 8-GPU jobs", text)
+        limit = f"≤ {MAX_WAIT_RATIO} × the wait"
+        yield BenchmarkResult("their wait with `makeRoom`", improved_text, limit, met(after, MAX_WAIT_RATIO * before))
 
 
 def _compare(
@@ -61,7 +61,7 @@ def _compare(
     launches = mean(len(outcome.rentals) for outcome in outcomes)
     wait = max(max(outcome.waits) for outcome in outcomes)
     spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
-    text = f"{mean(ratios):.3f} × ({spread}), {launches:.0f} launches, max wait {wait:.0f} s"
+    text = f"{mean(ratios):.2f} × ({spread}), {launches:.0f} launches, longest wait {wait:.0f} s"
     return mean(ratios), text, sum(outcome.moves for outcome in outcomes)
 
 
@@ -71,4 +71,4 @@ def _wait(samples: dict[int, list[WorkloadJob]], improve: Sequence[str] = ()) ->
     pairs = (pair for jobs, outcome in runs for pair in zip(jobs, outcome.waits, strict=True))
     wait = mean(seconds for job, seconds in pairs if job.gpus == GPUS_PER_NODE)
     moves = mean(outcome.moves for _, outcome in runs)
-    return wait, f"8-GPU jobs wait {wait / MINUTE:.1f} min on average, {moves:.0f} moves"
+    return wait, f"{wait / MINUTE:.1f} minutes on average, with {moves:.0f} moves"

@@ -2,29 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import pairwise
 from random import Random
 
 from benchmarks import cost_fleet
 from benchmarks.cost_prices import TYPES, Rental, lower_bound
-from benchmarks.cost_workloads import HOUR, burst, day, shrink
+from benchmarks.cost_workloads import HOUR, WorkloadJob, burst, day, shrink
 from benchmarks.results import BenchmarkResult
 
-BOOTING, EMPTY, PARTLY_FILLED, WRONG_RATIO = "booting", "empty", "partly filled", "wrong ratio"
+BOOTING, EMPTY, PARTLY_FILLED, WRONG_RATIO = CAUSES = ("booting", "empty", "partly filled", "wrong ratio")
 
 
 def measure(seeds: int = 1) -> Iterator[BenchmarkResult]:
-    for workload in (burst, day, shrink):
-        excess = {BOOTING: 0.0, EMPTY: 0.0, PARTLY_FILLED: 0.0, WRONG_RATIO: -1.0}  # the bound itself is no excess
-        for seed in range(1, seeds + 1):
-            jobs = workload(Random(seed))
-            bound = lower_bound(jobs, TYPES)
-            for rental in cost_fleet.run(jobs, TYPES, seed, ["consolidate"]).rentals:
-                for cause, dollars in _split(rental):
-                    excess[cause] += dollars / bound / seeds
-        yield BenchmarkResult(f"cost: {workload.__name__}", f"{1 + sum(excess.values()):.3f} × the bound", "", None)
-        yield from (BenchmarkResult(f"  {cause}", f"{share:.3f}", "", None) for cause, share in excess.items())
+    excess = {workload.__name__: _excess(workload, seeds) for workload in (burst, day, shrink)}
+    for cause in CAUSES:
+        yield _row(cause, {name: shares[cause] for name, shares in excess.items()})
+    yield _row("the whole bill", {name: 1 + sum(shares.values()) for name, shares in excess.items()})
+
+
+def _row(name: str, multiples: dict[str, float]) -> BenchmarkResult:
+    columns = {workload: f"{multiple:.2f}" for workload, multiple in multiples.items()}
+    return BenchmarkResult(name, ", ".join(map(" ".join, columns.items())), columns=columns)
+
+
+def _excess(workload: Callable[[Random], list[WorkloadJob]], seeds: int) -> dict[str, float]:
+    excess = dict.fromkeys(CAUSES, 0.0) | {WRONG_RATIO: -1.0}  # the bound itself is no excess
+    for seed in range(1, seeds + 1):
+        jobs = workload(Random(seed))
+        bound = lower_bound(jobs, TYPES)
+        for rental in cost_fleet.run(jobs, TYPES, seed, ["consolidate"]).rentals:
+            for cause, dollars in _split(rental):
+                excess[cause] += dollars / bound / seeds
+    return excess
 
 
 def _split(rental: Rental) -> Iterator[tuple[str, float]]:

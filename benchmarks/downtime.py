@@ -22,4 +22,4 @@ def measure(jobs: int = 1000) -> Iterator[BenchmarkResult]:
         assert fleet.rmctl("server", "stop").code == fleet.rmctl("restore", str(backup), *store).code == 0
         assert "ready" in fleet.server(*store).line
         text = f"{time.monotonic() - began:.1f} s with a backup of {backup.stat().st_size / 1e6:.0f} MB"
-    yield BenchmarkResult(f"migrate {jobs} jobs", text, "", None)
+    yield BenchmarkResult(f"API downtime while {jobs:,} jobs move from SQLite to PostgreSQL", text)

@@ -18,9 +18,9 @@ DISCONNECT = {"silentSeconds": 3, "lostSeconds": 5}
 
 def measure() -> Iterator[BenchmarkResult]:
     durations = [run_in_subprocess(_round) for _ in range(ROUNDS)]
-    p50, worst = median(durations), max(durations)
-    text = f"p50 {p50:.2f} s of {ROUNDS}, worst {worst:.2f} s; {BUNDLES * JOBS} jobs, {NODES} nodes"
-    yield BenchmarkResult("lost node → rescheduled", text, f"≤ {GOAL_SECONDS:g} s", p50 <= GOAL_SECONDS)
+    seconds = median(durations)
+    name = f"restarting {BUNDLES * JOBS} jobs elsewhere once their node is declared lost"
+    yield BenchmarkResult(name, f"{seconds:.2f} s", f"≤ {GOAL_SECONDS:g} s", seconds <= GOAL_SECONDS)
 
 
 async def _round() -> float:

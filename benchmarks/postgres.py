@@ -158,15 +158,17 @@ def _latency(url: str, jobs: int) -> Iterator[BenchmarkResult]:
     samples = run_in_subprocess(_run_bursts, url, jobs)
     medians = {key: tuple(map(median, zip(*rounds, strict=True))) for key, rounds in samples.items()}
     for action in ("start", "delete"):
-        name, (local, trips) = f"postgres: {action} {jobs} jobs", medians[action, 0.0]
-        text = f"local: {local:.0f}/s, {trips:.1f} round trips per job"
-        yield BenchmarkResult(name, text, f"≤ {MAX_ROUND_TRIPS} round trips", trips <= MAX_ROUND_TRIPS)
-        for latency, goal in LATENCY_GOALS.items():
+        local, _ = medians[action, 0.0]
+        for latency in (0.0, *LATENCY_GOALS):
             rate, trips = medians[action, latency]
-            text = f"+{latency * 1000:g} ms: {rate / local:.2f} × ({rate:.0f}/s, {trips:.1f} round trips per job)"
-            yield BenchmarkResult(
-                name, text, f"≥ {goal} × local" if goal else "", rate / local >= goal if goal else None
-            )
+            name = f"{action}s with {latency * 1000:g} ms of added latency"
+            text = f"{rate:.0f} per second, with {trips:.1f} round trips each"
+            if not latency:
+                yield BenchmarkResult(name, text, f"≤ {MAX_ROUND_TRIPS} round trips", trips <= MAX_ROUND_TRIPS)
+            elif goal := LATENCY_GOALS[latency]:
+                yield BenchmarkResult(name, text, f"≥ {goal} × local", rate / local >= goal)
+            else:
+                yield BenchmarkResult(name, text)
 
 
 def measure(jobs: int | None = None) -> Iterator[BenchmarkResult]:
@@ -179,9 +181,9 @@ def measure(jobs: int | None = None) -> Iterator[BenchmarkResult]:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         yield _writes(database.create(), directory / "writes")
         sides = {
-            "SQLite": _servers(stack, "", directory / "file", 1),
-            "one server": _servers(stack, database.create(), directory / "one", 1),
-            "three servers": _servers(stack, database.create(), directory / "three", 3),
+            "one server on SQLite": _servers(stack, "", directory / "file", 1),
+            "one server on PostgreSQL": _servers(stack, database.create(), directory / "one", 1),
+            "three servers on PostgreSQL": _servers(stack, database.create(), directory / "three", 3),
         }
         (directory / "url").write_text(database.create())
         other = stack.enter_context(peer("procrastinate", directory))
@@ -191,4 +193,4 @@ def measure(jobs: int | None = None) -> Iterator[BenchmarkResult]:
             yield BenchmarkResult("postgres: procrastinate", f"not measured: {other}", "", None)
         rates = interleaved(ROUNDS, *sides.values())
     for name, rate in zip(sides, rates, strict=True):
-        yield BenchmarkResult("postgres: cycles", f"{name}: {rate:.0f}/s, {rate / rates[0]:.2f} × SQLite", "", None)
+        yield BenchmarkResult(name, f"{rate:,.0f} cycles per second, {rate / rates[0]:.2f} × SQLite")

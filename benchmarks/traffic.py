@@ -25,7 +25,7 @@ def measure(rounds: int = 10) -> Iterator[BenchmarkResult]:
 
 
 def _slowest(name: str, seconds: list[float], limit: float) -> BenchmarkResult:
-    text = f"median {statistics.median(seconds):.2f} s, at most {max(seconds):.2f} s in {len(seconds)}"
+    text = f"{statistics.median(seconds):.2f} s in the median of {len(seconds)}, {max(seconds):.2f} s at worst"
     return BenchmarkResult(name, text, f"≤ {limit:g} s", max(seconds) <= limit)
 
 
@@ -35,7 +35,7 @@ def _failover(lan: Lan, rounds: int) -> Iterator[BenchmarkResult]:
     scenarios.start_channel(lan)
     roles = ("backup", "primary")
     clients = [scenarios.switch_under_load(lan, "switch", "news", "--to", roles[n % 2]) for n in range(rounds)]
-    yield _slowest("UDP lost in a switch", [client.lost() / 100 for client in clients], 0.1)
+    yield _slowest("UDP lost in a planned switch", [client.lost() / 100 for client in clients], 0.1)
     cuts, kills = [], []
     for _ in range(rounds):
         _start_afresh(lan)
@@ -46,8 +46,8 @@ def _failover(lan: Lan, rounds: int) -> Iterator[BenchmarkResult]:
         cuts.append(seconds)
         lan.heal(node)
         lan.ok("wait", f"node/{node}")
-    yield _slowest("killed job replaced", kills, 1)
-    yield _slowest("cut-off node replaced", cuts, 3)
+    yield _slowest("from killing the active job to the switch", kills, 1)
+    yield _slowest("from cutting off its node to the switch", cuts, 3)
 
 
 def _srt(lan: Lan, rounds: int) -> Iterator[BenchmarkResult]:
@@ -62,7 +62,7 @@ def _srt(lan: Lan, rounds: int) -> Iterator[BenchmarkResult]:
         command = (("switch", "news", "--to", standby), ("drain", node, "--wait"), ("apply", "-f", "-", "--wait"))
         gaps.append(scenarios.switch_under_load(lan, *command[number % 3], stdin=update, client=Stream(lan)).gap())
         lan.ok("uncordon", node)
-    yield _slowest("SRT gap in a switch, drain or update", gaps, 1)
+    yield _slowest("gap in an SRT stream in a switch, a drain or an update", gaps, 1)
     gaps = []
     for _ in range(min(rounds, 3)):
         _start_afresh(lan, **entry)
@@ -73,7 +73,7 @@ def _srt(lan: Lan, rounds: int) -> Iterator[BenchmarkResult]:
         gaps.append(stream.gap())
         lan.heal(node)
         lan.ok("wait", f"node/{node}")
-    yield _slowest("SRT gap when the node is cut off", gaps, 6)
+    yield _slowest("gap in an SRT stream whose node is cut off", gaps, 6)
 
 
 def _start_afresh(lan: Lan, **entry: object) -> None:
@@ -87,5 +87,6 @@ def _routes(lan: Lan, rounds: int) -> Iterator[BenchmarkResult]:
     scenarios.start_site(lan)
     client = scenarios.churn(lan, edge.ip, changes=2 * rounds, requests=500 * rounds)
     failed = len(client.failures)
-    text = f"{failed} of {failed + len(client.bodies):,} in {2 * rounds} renewals and changes, and a rollout"
-    yield BenchmarkResult("failed requests", text, "0", not failed)
+    name = f"failed requests during {2 * rounds} certificate renewals and route changes, and a rollout"
+    text = f"{failed} of {failed + len(client.bodies):,}"
+    yield BenchmarkResult(name, text, "0", not failed)

@@ -51,15 +51,19 @@ def measure(megabytes: int = 1000) -> Iterator[BenchmarkResult]:
             seconds, growth = _timed(partial(site.ok, *command.split()), processes)
             limit = MAX_RATIO * bare + ALLOWANCE_SECONDS
             yield BenchmarkResult(
-                f"{name} of {megabytes} MB",
+                f"a {name} of {megabytes:,} MB",
                 f"{seconds:.1f} s; the tool alone {bare:.1f} s",
                 f"≤ {limit:.1f} s",
                 seconds <= limit,
             )
             text = "server {:+.1f} MiB, agents {:+.1f} and {:+.1f} MiB".format(*growth)
-            yield BenchmarkResult("  memory", text, f"≤ {MAX_GROWTH_MIB} MiB", max(growth) <= MAX_GROWTH_MIB)
+            yield BenchmarkResult(
+                f"memory for the {name}", text, f"≤ {MAX_GROWTH_MIB} MiB", max(growth) <= MAX_GROWTH_MIB
+            )
         move = site.status("volume/shop/pg")["finished"][0]
-        yield BenchmarkResult("  downtime", f"{instant(move['endedAt']) - instant(move['stoppedAt']):.1f} s", "", None)
+        yield BenchmarkResult(
+            "the downtime of that move", f"{instant(move['endedAt']) - instant(move['stoppedAt']):.1f} s", "", None
+        )
 
 
 def _fill(site: DatabaseSite, megabytes: int) -> Path:

@@ -172,16 +172,16 @@ class Scenario:
                 self._lost_at.setdefault(node, instant(lost_at))
 
     async def _write(self, turn: int) -> None:
-        await self._apply("small write", document("template", "probe", {"command": ["echo", str(turn)]}))
+        await self._apply("a small write", document("template", "probe", {"command": ["echo", str(turn)]}))
 
     async def _deploy(self, turn: int) -> None:
         app = self._random.choice(self._groups[turn % len(self._groups)])
         app.release += 1
-        await self._apply("deploy request", app.manifest())
+        await self._apply("a deploy request", app.manifest())
 
     async def _read(self, turn: int) -> None:
         command = READS[turn % len(READS)]
-        await self._rmctl(command, *command.split())
+        await self._rmctl(f"`rmctl {command}`", *command.split())
 
     async def _drain(self, _turn: int) -> None:
         machine = self._random.choice([other for other in self._others if other.instances and not other.is_edge])
@@ -193,9 +193,9 @@ class Scenario:
             replaced = (self._log.latest[instance.job].instance != instance.instance_id for instance in old)
             return not machine.instances and all(replaced)
 
-        await self._rmctl("drain --no-wait", "drain", machine.name, "--no-wait")
+        await self._rmctl("`rmctl drain --no-wait`", "drain", machine.name, "--no-wait")
         self._measured.drains.append(await _when(have_moved) - began)
-        await self._rmctl("uncordon", "uncordon", machine.name)
+        await self._rmctl("`rmctl uncordon`", "uncordon", machine.name)
         machine.is_draining = False
 
     async def _lose_zone(self) -> None:
