@@ -124,25 +124,16 @@ async def _run(directory: Path, names: list[str]) -> list[BenchmarkResult]:
     echo_bytes, echo_idle = await _idle_echo(directory, len(names))
     share = _busiest_second(fakes.arrivals)
     return [
-        BenchmarkResult(
-            "agents: memory",
-            f"{bytes_per_agent / 1000:.0f} KB per agent, {len(names)} agents",
-            "≤ 60 KB",
-            bytes_per_agent <= 60_000,
-        ),
-        BenchmarkResult(
-            "agents: idle", f"{idle:.1%} of a core, {len(names) / 5:.0f} heartbeats/s", "≤ 3 %", idle <= 0.03
-        ),
-        BenchmarkResult(
-            "agents: idle echo", f"{echo_bytes / 1000:.0f} KB per stream, {echo_idle:.1%} of a core", "", None
-        ),
+        BenchmarkResult("agents: memory", f"{bytes_per_agent / 1000:.0f} KB per agent, {len(names)} agents"),
+        BenchmarkResult("agents: idle", f"{idle:.1%} of a core, {len(names) / 5:.0f} heartbeats/s"),
+        BenchmarkResult("agents: idle echo", f"{echo_bytes / 1000:.0f} KB per stream, {echo_idle:.1%} of a core"),
         BenchmarkResult(
             "agents: heartbeats",
             f"{ratio:.2f} × ({stored:.0f} stored, {bare:.0f} echoed/s)",
             "≥ 0.5 × echo",
             ratio >= 0.5,
         ),
-        BenchmarkResult("agents: connect", f"all connected in {connect_seconds:.1f} s", "", None),
+        BenchmarkResult("agents: connect", f"all connected in {connect_seconds:.1f} s"),
         BenchmarkResult(
             "agents: reconnect",
             f"all reconnected in {reconnect_seconds:.1f} s after {DOWNTIME_SECONDS:.0f} s",

@@ -31,14 +31,10 @@ async def _run(jobs: int) -> list[BenchmarkResult]:
         BenchmarkResult(
             "node uncordoned",
             f"{uncordon_seconds:.1f} s until {JOBS_PER_NODE} of {jobs:,} pending jobs are running",
-            "",
-            None,
         ),
         BenchmarkResult(
             "jobs deleted one by one",
             f"{delete_seconds:.1f} s for {JOBS_PER_NODE}, {cpu_seconds * 1000:.0f} ms of CPU time per job",
-            "",
-            None,
         ),
-        BenchmarkResult("idle with a backlog", f"{idle:.1%} of a core for {jobs:,} jobs", "", None),
+        BenchmarkResult("idle with a backlog", f"{idle:.1%} of a core for {jobs:,} jobs"),
     ]

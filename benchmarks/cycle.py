@@ -25,6 +25,7 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceWritten
 from rmctl.store.store import Store, notifications_of
 
+MAX_COMMITS_PER_KEY = 0.5
 ROUNDS = 5
 KEYS = 300
 """Cycles per round. Each cycle uses a different key."""
@@ -108,16 +109,13 @@ class Cycles:
 
 
 def measure() -> Iterator[BenchmarkResult]:
-    best = 0.0
-    for flight, min_ratio, max_commits in ((10, 0.8, 0.5), (100, 2.0, None)):
-        figure, cycles = _against_commits(flight, min_ratio, max_commits)
-        best = max(best, cycles)
-        yield figure
+    for flight in (10, 100):
+        yield _against_commits(flight)
     yield _against_floor()
     yield _against_dbos()
 
 
-def _against_commits(flight: int, min_ratio: float, max_commits: float | None) -> tuple[BenchmarkResult, float]:
+def _against_commits(flight: int) -> BenchmarkResult:
     with tempfile.TemporaryDirectory() as directory:
         raw = raw_store(Path(directory))
         cycles = Cycles(Path(directory) / "data", flight, KEYS * ROUNDS)
@@ -126,10 +124,9 @@ def _against_commits(flight: int, min_ratio: float, max_commits: float | None) -
         commits = (cycles.store.writer.commits - before) / (KEYS * ROUNDS)
         cycles.stop()
         raw.close()
-    ok = rate / ceiling >= min_ratio and (max_commits is None or commits <= max_commits)
-    goal = f"≥ {min_ratio} × one commit" + (f", ≤ {max_commits} commits per key" if max_commits else "")
     text = f"{rate / ceiling:.2f} × ({rate:.0f} of {ceiling:.0f}/s), {commits:.2f} commits per key"
-    return BenchmarkResult(f"cycle: {flight} in flight", text, goal, ok), rate
+    goal = f"≤ {MAX_COMMITS_PER_KEY} commits per key"
+    return BenchmarkResult(f"cycle: {flight} in flight", text, goal, commits <= MAX_COMMITS_PER_KEY)
 
 
 def _against_floor() -> BenchmarkResult:

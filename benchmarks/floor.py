@@ -75,7 +75,7 @@ def measure_floor(batches: int = BATCHES) -> Floor:
 
 def describe_floor(name: str, floor: Floor) -> BenchmarkResult:
     text = f"{floor.work_seconds * 1e6:.0f} µs per unit, {floor.cpu_seconds * 1e6:.0f} µs of it in SQL"
-    return BenchmarkResult(f"{name} CPU time", f"{text} ({floor.statements:.0f} statements)", "", None)
+    return BenchmarkResult(f"{name} CPU time", f"{text} ({floor.statements:.0f} statements)")
 
 
 def floor_of(store: Store, work: Callable[[], object], units: int, batches: int) -> Floor:

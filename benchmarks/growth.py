@@ -51,7 +51,7 @@ def _scenario(world: World, size: int, report: Callable[[BenchmarkResult], None]
             counts["reconciles"] += server.manager.reconciler.reconcile_count
             server.manager.reconciler.reconcile_count = 0
         text = ", ".join(f"{counts[key] / units:.1f} {key}" for key in ("reconciles", "rows", "notification bytes"))
-        report(BenchmarkResult(f"{size} nodes: {name}", text, "", None))
+        report(BenchmarkResult(f"{size} nodes: {name}", text))
         counts.clear()
 
     for name in (f"node-{number}" for number in range(size)):

@@ -194,8 +194,8 @@ def measure(jobs: int = 1000) -> Iterator[BenchmarkResult]:
         median(batches) / BATCH * 1000,
         (sum(controller.seconds for controller in timed) - before) / sum(batches),
     )
-    yield BenchmarkResult("single-threaded", f"{ms_per_job:.2f} ms of CPU time per job, without sockets", "", None)
-    yield BenchmarkResult("  of which", f"{ms_per_job * share:.2f} ms in its four pure decisions", "", None)
+    yield BenchmarkResult("single-threaded", f"{ms_per_job:.2f} ms of CPU time per job, without sockets")
+    yield BenchmarkResult("  of which", f"{ms_per_job * share:.2f} ms in its four pure decisions")
 
 
 def _create(tx: Tx, name: str, fields: dict[str, Any]) -> None:

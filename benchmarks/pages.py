@@ -72,9 +72,7 @@ def measure(nodes: int = NODES) -> Iterator[BenchmarkResult]:
         yield BenchmarkResult(f"pages {name}", f"{size:.1f} KiB", f"≤ {max_kib} KiB", size <= max_kib)
     with a_scene(JOBS, nodes) as scene:
         with closing(PageReader(scene)) as reader:
-            yield BenchmarkResult(
-                "pages first request", f"{reader.get('').milliseconds:.0f} ms, builds the index", "", None
-            )
+            yield BenchmarkResult("pages first request", f"{reader.get('').milliseconds:.0f} ms, builds the index")
             for name in scene.pages:
                 yield _page(scene, reader, name)
             yield _refresh(reader)

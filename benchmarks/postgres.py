@@ -190,7 +190,7 @@ def measure(jobs: int | None = None) -> Iterator[BenchmarkResult]:
         if isinstance(other, PeerLibrary):
             sides[f"procrastinate {other.version}"] = lambda: other.work(CYCLES)
         else:
-            yield BenchmarkResult("postgres: procrastinate", f"not measured: {other}", "", None)
+            yield BenchmarkResult("postgres: procrastinate", f"not measured: {other}")
         rates = interleaved(ROUNDS, *sides.values())
     for name, rate in zip(sides, rates, strict=True):
         yield BenchmarkResult(name, f"{rate:,.0f} cycles per second, {rate / rates[0]:.2f} × SQLite")

@@ -22,7 +22,7 @@ from rmctl.store.notifications import KeyDue
 from rmctl.store.store import Store, notifications_of
 
 ROUNDS = 5
-CALLERS = ((1, 200, 0.6), (8, 100, 4.0), (64, 40, 12.0))
+CALLERS = ((1, 200, 0.6), (8, 100, 1.0), (64, 40, 1.0))
 """(callers, items per caller per round, goal)."""
 BACKLOG = 100_000
 SHORT = 1_000

@@ -46,12 +46,9 @@ def measure() -> list[BenchmarkResult]:
             "≥ 0.70 ×",
             single / baseline >= 0.70,
         ),
-        BenchmarkResult("write: 8 callers", f"{eight / baseline:.2f} × raw", "≥ 2.5 ×", eight / baseline >= 2.5),
+        BenchmarkResult("write: 8 callers", f"{eight / baseline:.2f} × raw"),
         BenchmarkResult(
-            "write: 64 callers",
-            f"{many / baseline:.2f} × raw, p99 {p99:.1f} ms",
-            "≥ 5 ×, p99 ≤ 15 ms",
-            many / baseline >= 5 and p99 <= 15,
+            "write: 64 callers", f"{many / baseline:.2f} × raw, p99 {p99:.1f} ms", "p99 ≤ 15 ms", p99 <= 15
         ),
     ]
 

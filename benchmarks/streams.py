@@ -53,9 +53,9 @@ def measure(megabytes: int = 500) -> Iterator[BenchmarkResult]:
     text = f"{ours['seconds']:.2f} s, {megabytes / ours['seconds']:.0f} MB/s"
     yield BenchmarkResult(f"{megabytes} MB through exec", text, "≤ 3 × ssh, or faster than nomad", is_fast)
     for peer, ratio in ratios.items():
-        yield BenchmarkResult(f"  {peer}", f"{runs[peer]['seconds']:.2f} s; rmctl takes {ratio:.2f} ×", "", None)
+        yield BenchmarkResult(f"  {peer}", f"{runs[peer]['seconds']:.2f} s; rmctl takes {ratio:.2f} ×")
     text = ", ".join(f"{name} {ours[f'{name}.cpu']:.2f} s" for name in ("server", "agent"))
-    yield BenchmarkResult("  CPU time", text, "", None)
+    yield BenchmarkResult("  CPU time", text)
     for name, key, max_ms in (("keystroke", "keystroke", 5), ("exec true, with the CLI", "open", None)):
         text = "; ".join(f"{system} {run[key] * 1000:.2f} ms" for system, run in {"rmctl": ours, **runs}.items())
         yield BenchmarkResult(name, text, f"≤ {max_ms} ms" if max_ms else "", max_ms and ours[key] * 1000 <= max_ms)
@@ -64,7 +64,7 @@ def measure(megabytes: int = 500) -> Iterator[BenchmarkResult]:
     for name in ("server", "agent"):
         growth = loaded[f"{name}.stalled"] / MB
         yield BenchmarkResult(f"stalled reader: {name}", f"{growth:+.1f} MB", "≤ 8 MB", growth <= 8)
-    yield BenchmarkResult("four streams, default limit", f"{loaded['rate'] / MB:.0f} MB/s in total", "", None)
+    yield BenchmarkResult("four streams, default limit", f"{loaded['rate'] / MB:.0f} MB/s in total")
     for name in ("API write", "heartbeat"):
         idle, busy, tail = (loaded[f"{name}.{key}"] * 1000 for key in ("idle", "busy", "tail"))
         text = f"{idle:.2f} → {busy:.2f} ms, {busy / idle:.2f} ×; p95 {tail:.1f} ms"

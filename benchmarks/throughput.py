@@ -55,7 +55,7 @@ def measure(rounds: int = 5) -> Iterator[BenchmarkResult]:
     yield BenchmarkResult("requests through a route", text, f"≥ {GOAL} ×", ratio >= GOAL)
     ratio = route.cpu_microseconds / base.cpu_microseconds
     text = f"{ratio:.2f} × plain HAProxy ({route.cpu_microseconds:.0f} and {base.cpu_microseconds:.0f} µs)"
-    yield BenchmarkResult("CPU time per request", text, "", None)
+    yield BenchmarkResult("CPU time per request", text)
 
 
 def _start_route(lan: Lan) -> list[psutil.Process]:

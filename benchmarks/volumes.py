@@ -61,9 +61,8 @@ def measure(megabytes: int = 1000) -> Iterator[BenchmarkResult]:
                 f"memory for the {name}", text, f"≤ {MAX_GROWTH_MIB} MiB", max(growth) <= MAX_GROWTH_MIB
             )
         move = site.status("volume/shop/pg")["finished"][0]
-        yield BenchmarkResult(
-            "the downtime of that move", f"{instant(move['endedAt']) - instant(move['stoppedAt']):.1f} s", "", None
-        )
+        downtime = instant(move["endedAt"]) - instant(move["stoppedAt"])
+        yield BenchmarkResult("the downtime of that move", f"{downtime:.1f} s")
 
 
 def _fill(site: DatabaseSite, megabytes: int) -> Path:

@@ -27,7 +27,7 @@ def measure(nodes: int = 10_000) -> Iterator[BenchmarkResult]:
         "no such label": replace(plain, labels={"rmctl/cap.sdi": "*"}),
     }.items():
         seconds = median(_explain(request, fleet) for _ in range(ROUNDS))
-        yield BenchmarkResult(f"why: {name}", f"{seconds:.2f} s at {nodes:,} nodes", "", None)
+        yield BenchmarkResult(f"why: {name}", f"{seconds:.2f} s at {nodes:,} nodes")
 
 
 def _explain(request: Request, fleet: FleetView) -> float:

@@ -70,7 +70,7 @@ def compare(row: ComparisonRow, samples: Samples, system: str = "rmctl") -> Benc
     ours, theirs = samples[system, row.key], samples.get((row.peer, row.key))
     text = ours.describe(row.unit)
     if theirs is None:
-        return BenchmarkResult(row.name, f"{text}; {row.peer} was not measured", "", None)
+        return BenchmarkResult(row.name, f"{text}; {row.peer} was not measured")
     ratio = theirs.median / ours.median
     text += f"; {row.peer} {theirs.describe(row.unit)}, {ratio:.2f} ×"
     columns = {

@@ -24,9 +24,8 @@ def measure(minutes: int = 30) -> Iterator[BenchmarkResult]:
 
 def report(measured: Measurements) -> Iterator[BenchmarkResult]:
     yield BenchmarkResult("starting all jobs", f"{measured.fill:.0f} s, with {measured.fill_cpu:.0f} s of CPU time")
-    yield BenchmarkResult(
-        "the server's CPU use on 1,000 busy nodes", f"{measured.run_cpu / measured.run:.0%} of a core"
-    )
+    load = measured.run_cpu / measured.run
+    yield BenchmarkResult("a busy server with 1,000 nodes and 6,000 jobs", f"{load:.0%} of a core")
     peak = measured.peak_mib
     yield BenchmarkResult("its peak memory", f"{peak:.0f} MiB", f"≤ {GOAL_MIB} MiB", peak <= GOAL_MIB)
     fifth = math.ceil(len(measured.memory_mib) / 5)
