@@ -195,7 +195,7 @@ class World:
         if not data.exists() and "token" not in settings:
             settings["token"] = self.join_token(name)
         merged = {"node": name, "server": self.socket, "data": str(data), "capacity": 4.0} | settings
-        output = self.directory / f"{name}.out"
+        output = self.directory / f"{name}.{len(self._agents)}.out"  # two agents may be given one name
         before = self.facts.arrivals[name]
         agent = AgentProcess(await to_thread.run_sync(start_agent, merged, output, first), data, output)
         self._agents.append(agent)
