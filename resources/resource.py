@@ -12,7 +12,7 @@ from pydantic import Field
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.conditions import Condition
 from rmctl.resources.model import BrokenRule, Frozen, merged_by
-from rmctl.resources.names import Ref
+from rmctl.resources.names import Ref, display_ref
 
 KEY_ANNOTATION = "rmctl/key"
 """The annotation that stores a resource's key if the key cannot be used as its name."""
@@ -92,6 +92,11 @@ class ManagedResource(Generic[S, T]):
     def key(self) -> str:
         """The resource's key if its name was derived from one, and otherwise its name."""
         return self.annotations.get(KEY_ANNOTATION, self.ref.name)
+
+    @property
+    def display_ref(self) -> str:
+        """`KIND/KEY`, as messages show it and commands accept it."""
+        return display_ref(self.ref.kind, self.key)
 
     @property
     def user(self) -> str | None:

@@ -63,7 +63,7 @@ from rmctl.resources.conditions import Condition, custom_condition, find
 from rmctl.resources.defaults import DEFAULT_POOL, DEFAULT_POOL_SPEC
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.custom import status_of
-from rmctl.resources.names import Ref, display_ref
+from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.workflow_run import NESTED, Completion, RunRecord, is_nested
 from rmctl.resources.validation import FieldError, Invalid
@@ -259,7 +259,7 @@ class Trial:
         """Return a resource's children by `KIND/NAME`."""
         with self._store.read() as tx:
             children = resources.children(tx, resources.get(tx, self._ref(key)).uid)
-        return {display_ref(child.ref.kind, child.key): _seen(child) for child in children}
+        return {child.display_ref: _seen(child) for child in children}
 
     def find(self, ref: str) -> Seen | None:
         """Return any resource by `KIND/NAME`, or None if it does not exist."""

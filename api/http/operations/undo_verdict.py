@@ -117,9 +117,9 @@ def judge(guard: Guard, observed: Sequence[Observed], now: float) -> Verdict:
     for live, state in existing:
         stall = None if state.stale else _current_condition(live, "Stalled")
         if stall is not None and stall.status == "True" and (guard.deadline is not None or _is_halted(live)):
-            return Undo(_describe_stall(live, stall), _name(live))
+            return Undo(_describe_stall(live, stall), live.display_ref)
         if state.probe_failure is not None:
-            return Undo(f"rollout of {_name(live)} failed: {state.probe_failure}", _name(live))
+            return Undo(f"rollout of {live.display_ref} failed: {state.probe_failure}", live.display_ref)
     unready = [(live, state.suspension) for live, state in existing if state.stale or not _is_ready(live)]
     if not unready:
         return GuardOutcome(state="ready")
@@ -127,8 +127,9 @@ def judge(guard: Guard, observed: Sequence[Observed], now: float) -> Verdict:
     awaited = next(live for live, suspension in unready if suspension == suspended)
     if suspended is None and guard.deadline is not None and (guard.suspended_at or now) >= guard.deadline:
         timeout = format_duration(guard.timeout_seconds or 0)
-        return Undo(f"{_name(awaited)} has not reached Ready after {timeout}{_ready_detail(awaited)}", _name(awaited))
-    return GuardWait(f"waiting for {_name(awaited)}{_ready_detail(awaited)}", suspended)
+        problem = f"{awaited.display_ref} has not reached Ready after {timeout}{_ready_detail(awaited)}"
+        return Undo(problem, awaited.display_ref)
+    return GuardWait(f"waiting for {awaited.display_ref}{_ready_detail(awaited)}", suspended)
 
 
 def _superseded(state: Observed) -> str | None:
@@ -138,7 +139,7 @@ def _superseded(state: Observed) -> str | None:
     if live is None:
         return f"{display_ref(member.ref.kind, member.ref.name)} has been deleted"
     if live.generation != member.expected_generation:
-        return f"{_name(live)} has been changed again and is now at generation {live.generation}"
+        return f"{live.display_ref} has been changed again and is now at generation {live.generation}"
     return None
 
 
@@ -163,15 +164,11 @@ def _describe_stall(resource: AnyResource, stall: Condition) -> str:
     """
     halt = resource.status.rollout.halt if isinstance(resource, Bundle | NodeService) else None
     if halt is not None:
-        return f"rollout of {_name(resource)} failed: {halt.message}"
+        return f"rollout of {resource.display_ref} failed: {halt.message}"
     ready = _current_condition(resource, "Ready") if stall.reason == "RolloutFailed" else None
-    return f"{_name(resource)} is stalled ({stall.reason}): {(ready or stall).message}"
+    return f"{resource.display_ref} is stalled ({stall.reason}): {(ready or stall).message}"
 
 
 def _ready_detail(resource: AnyResource) -> str:
     ready = _current_condition(resource, "Ready")
     return "" if ready is None else f": {', '.join(filter(None, (ready.reason, ready.message)))}"
-
-
-def _name(resource: AnyResource) -> str:
-    return display_ref(resource.ref.kind, resource.key)

@@ -16,7 +16,6 @@ from rmctl.api.http.owners.omitted import Omitted
 from rmctl.api.http.owners.owned_secrets import OwnedSecret
 from rmctl.api.http.owners.readiness import ChildrenRule, Obstacle
 from rmctl.api.http.owners.reads import SECRET
-from rmctl.api.http.owners.rivals import name_of
 from rmctl.api.http.owners.safeguards import MustWait
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.controllers.definitions.server.decision import postponed
@@ -175,7 +174,7 @@ class _Attempt:
         if known != DroppedFields(accepted, new):
             dropped_fields.put(self.tx, owner.uid, DroppedFields(accepted, new))
             if new:
-                advice = f"apply {name_of(owner)} with the definition's current fields"
+                advice = f"apply {owner.display_ref} with the definition's current fields"
                 self.events.append(Event("FieldsDropped", f"{_describe_dropped(new)}; {advice}", "Warning"))
         if new:
             self.authority.journal.notes.append(f"would be reconciled without {abridged(new, MAX_NAMED)}")
@@ -246,8 +245,8 @@ class _Attempt:
 
     def _report_withheld(self, left_out: Omitted, frozen: Sequence[Ref], dropped: Sequence[str]) -> None:
         unchanged = (resources.get(self.tx, ref) for ref in frozen)
-        if names := list(map(name_of, (*left_out.doomed.values(), *left_out.released, *unchanged))):
-            kept = f"keeping {abridged(names, MAX_NAMED)} until {name_of(self.authority.owner)} is applied again"
+        if names := [each.display_ref for each in (*left_out.doomed.values(), *left_out.released, *unchanged)]:
+            kept = f"keeping {abridged(names, MAX_NAMED)} until {self.authority.owner.display_ref} is applied again"
             self.obstacles.append(readiness.refused(f"{kept}, because {_describe_dropped(dropped)}"))
 
     def _prune(self, left_out: Omitted) -> list[AnyResource]:

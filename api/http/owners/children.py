@@ -164,7 +164,7 @@ def _attribute(tx: Tx, live: AnyResource, editors: Mapping[str, str]) -> Edited:
         controller = rivals.find_controller(tx, live.project, writer)
         if controller is None or controller.uid == live.owner:
             return Edited(live, writer)
-        names.append(rivals.name_of(controller))
+        names.append(controller.display_ref)
     return Edited(live, " and ".join(dict.fromkeys(names)), tuple(editors))
 
 
@@ -242,7 +242,7 @@ def _adopt(tx: Tx, authority: Authority, child: Child, live: AnyResource) -> tup
     """Become the owner. The state remains Foreign if there is no earlier declaration to continue from."""
     owner = authority.owner
     if others := resources.ancestors(tx, live):
-        other = rivals.name_of(others[0])
+        other = others[0].display_ref
         keep = quoted("annotate", live.ref, f"{KEEP_ANNOTATION}=true")
         first = "" if KEEP_ANNOTATION in live.annotations else f"run {keep} and "
         raise MustWait(live.ref, f"belongs to {other}", hint=f"choose another name, or {first}remove it from {other}")
@@ -254,7 +254,7 @@ def _adopt(tx: Tx, authority: Authority, child: Child, live: AnyResource) -> tup
         raise conflict(live.ref, f"already exists{former}", hint="choose another name, or adopt it with force=True")
     _check_levels(tx, owner, child, live)
     live = resources.set_owner(tx, live, owner)
-    authority.journal.notes.append(f"would adopt {rivals.name_of(live)}")
+    authority.journal.notes.append(f"would adopt {live.display_ref}")
     events.add(tx, live.ref, live.uid, Event("Adopted", f"was adopted by {owner.ref}"))
     if declared is not None and is_offered:
         return _take_over(tx, authority, child, live, declared, rows)

@@ -12,7 +12,6 @@ from rmctl.api.http.operations import pruning
 from rmctl.api.http.owners import safeguards
 from rmctl.api.http.owners.authority import Authority
 from rmctl.api.http.owners.children import Child
-from rmctl.api.http.owners.rivals import name_of
 from rmctl.api.http.owners.safeguards import MustWait
 from rmctl.api.http.write_rules.references import References
 from rmctl.api.http.write_rules.scaled_counts import entries_of
@@ -73,7 +72,7 @@ def prune(
         if child.ref in keep:
             live = resources.replace(tx, live, annotations={**live.annotations, KEEP_ANNOTATION: "true"})
         resources.release(tx, live, owner)
-        authority.journal.notes.append(f"would release {name_of(child)}, which stays as it is")
+        authority.journal.notes.append(f"would release {child.display_ref}, which stays as it is")
     free = {ref: child for ref, child in omitted.doomed.items() if ref not in omitted.waits}
     kept = pruning.find_kept(tx, free, owner.project, owned)
     for ref, child in free.items():
@@ -88,7 +87,7 @@ def list_renamed(omitted: Omitted, created: Iterable[Child]) -> Iterator[MustWai
     for child in created:
         old = next((each for each in omitted.list_waiting() if _may_be_renamed(each, child)), None)
         if old is not None:
-            wait, name = omitted.waits[old.ref], name_of(old)
+            wait, name = omitted.waits[old.ref], old.display_ref
             likeness = "job names" if isinstance(old, Bundle) else "spec"
             problem = f"is not created, because it has the same {likeness} as {name}, and may be that one renamed"
             hint = f"restore the old name, or let it start afresh: {wait.hint}"

@@ -17,7 +17,7 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.custom import DefinedStatus
 from rmctl.resources.labels import INDEPENDENT_LABEL
 from rmctl.resources.model import updated
-from rmctl.resources.names import Ref, display_ref
+from rmctl.resources.names import Ref
 from rmctl.resources.reasons import OWNER_REASONS, OwnerReason, is_borrowed
 from rmctl.resources.records.event import Event
 from rmctl.resources.status.health import health_of
@@ -73,13 +73,13 @@ def find_obstacle(state: State) -> Obstacle | None:
             verb = "is being" if is_in_progress else "was"
             change = f"{verb} rolled back from generation {declared.generation}{cause}"
             source = "its manifest" if INDEPENDENT_LABEL in live.labels else "its manifest or its owner's spec"
-            return overridden(f"{_name(live)} {change}; to try again, change {source}", live.ref)
+            return overridden(f"{live.display_ref} {change}; to try again, change {source}", live.ref)
         case Edited(live, by, contested) if contested:
-            message = f"{by} also sets {', '.join(contested)} of {_name(live)}, and is not reverted"
+            message = f"{by} also sets {', '.join(contested)} of {live.display_ref}, and is not reverted"
             return overridden(f"{message}; remove the field from the manifest, or delete {by}", live.ref)
         case Edited(live, by):
             change = f"was changed by {by}" if by else "was changed"
-            message = f"{_name(live)} {change}, which holds until it is reverted or its manifest changes"
+            message = f"{live.display_ref} {change}, which holds until it is reverted or its manifest changes"
             return overridden(f"{message}; see {quoted('history', live.ref)}", live.ref)
         case Current(live):
             return _find_unready(live)
@@ -105,14 +105,10 @@ def _find_unready(child: AnyResource) -> Obstacle | None:
     detail = stall.message if stall is not None and health.status == "True" else health.message
     state = "is being deleted" if child.deleting else "is not ready yet"
     colon = ":" if present(child, 0.0).has_subject() else ""
-    message = f"{_name(child)}{colon} {detail}" if detail else f"{_name(child)} {state}"
+    message = f"{child.display_ref}{colon} {detail}" if detail else f"{child.display_ref} {state}"
     if health.nature in ("changing", "waiting"):
         return Obstacle("WaitingForChild", message, child.ref)
     return Obstacle("ChildNotReady", message, child.ref, health.stalled)
-
-
-def _name(child: AnyResource) -> str:
-    return display_ref(child.ref.kind, child.key)
 
 
 def with_obstacles(decision: Decision, obstacles: Sequence[Obstacle]) -> Decision:

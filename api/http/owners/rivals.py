@@ -9,7 +9,7 @@ from typing import Any
 from rmctl.api.http.write_rules.scaled_counts import entries_of, entry_name
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.names import Ref, display_ref
+from rmctl.resources.names import Ref
 from rmctl.resources.registry import BUILT_IN
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -55,19 +55,15 @@ def describe_contest(tx: Tx, scaler: AnyResource, bundle: Bundle, entry: str, co
     if owner is not None and owner.uid != scaler.uid:
         applied = managed_fields.parse_last_applied(managed_fields.texts(tx, bundle.uid), str(owner.ref))
         if (declared := entries_of(applied).get(entry, {}).get("count", count)) != count:
-            return f"{name_of(owner)} sets {field} to {declared}, not {count}; remove the count from its manifest"
+            return f"{owner.display_ref} sets {field} to {declared}, not {count}; remove the count from its manifest"
     for newer, older in pairwise(generations.of(tx, bundle.uid)):
         theirs = _count_in(newer, entry)
         if (newer.at or 0.0) > tx.now - RECENT_SECONDS and theirs not in (count, _count_in(older, entry)):
             rival = find_controller(tx, bundle.project, newer.written_by)
             if rival is not None and rival.uid not in (scaler.uid, bundle.owner):
-                return f"{name_of(rival)} also sets {field}, to {theirs}; only one controller should scale it"
+                return f"{rival.display_ref} also sets {field}, to {theirs}; only one controller should scale it"
     return None
 
 
 def _count_in(generation: Generation, entry: str) -> Any:
     return entries_of({"spec": generation.document}).get(entry, {}).get("count", 1)
-
-
-def name_of(resource: AnyResource) -> str:
-    return display_ref(resource.ref.kind, resource.key)

@@ -44,7 +44,7 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_age, format_duration
 from rmctl.resources.labels import SYSTEM
-from rmctl.resources.names import Ref, display_ref
+from rmctl.resources.names import Ref
 from rmctl.resources.records.event import LIFECYCLE_EVENTS
 from rmctl.resources.records.messages import shortened
 from rmctl.resources.registry import stored_kind
@@ -240,7 +240,7 @@ def _list_pool(lines: StatusSnapshot, pool: str) -> tuple[Sequence[Row], Sequenc
 def _owner(tx: Tx, resource: AnyResource) -> tuple[str, str]:
     """Return the owner's display name and URL, or two empty strings if there is no owner."""
     owner = resources.by_uid(tx, resource.owner) if resource.owner is not None else None
-    return ("", "") if owner is None else (display_ref(owner.ref.kind, owner.key), page_url(*owner.ref))
+    return ("", "") if owner is None else (owner.display_ref, page_url(*owner.ref))
 
 
 def _facts(resource: AnyResource, report: Report, columns: Sequence[Fact]) -> tuple[Fact, ...]:

@@ -584,7 +584,7 @@ def _warn_of_owner(tx: Tx, child: AnyResource, consequence: str) -> list[str]:
     owner = None if child.owner is None else resources.by_uid(tx, child.owner)
     if owner is None or owner.deleting or declarations.find(tx, child.uid) is None:
         return []
-    return [f"{child.ref} belongs to {display_ref(owner.ref.kind, owner.key)}, {consequence}"]
+    return [f"{child.ref} belongs to {owner.display_ref}, {consequence}"]
 
 
 def _warn_of_pause(tx: Tx, written: AnyResource) -> list[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from rmctl.api.http.problems import conflict
 from rmctl.resources.kinds.volume import VolumeSpec
 from rmctl.resources.labels import INDEPENDENT_LABEL, KEEP_ANNOTATION, OWNER_KIND_LABEL
-from rmctl.resources.names import Ref, display_ref
+from rmctl.resources.names import Ref
 from rmctl.resources.quoting import quoted
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.registry import BUILT_IN
@@ -68,4 +68,4 @@ def _describe_pause(tx: Tx, owner: AnyResource) -> list[str]:
 
 
 def _names(listed: list[AnyResource]) -> str:
-    return abridged([display_ref(each.ref.kind, each.key) for each in listed], MAX_NAMED)
+    return abridged([each.display_ref for each in listed], MAX_NAMED)

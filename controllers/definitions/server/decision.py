@@ -18,7 +18,7 @@ from rmctl.resources.commands import command
 from rmctl.resources.conditions import Condition, condition, custom_condition
 from rmctl.resources.kinds.custom import RESERVED, DefinedStatus, WorkflowRun, status_of
 from rmctl.resources.model import Frozen, Number, Text, updated
-from rmctl.resources.names import TYPE, display_ref
+from rmctl.resources.names import TYPE
 from rmctl.resources.reasons import ReadyReason
 from rmctl.resources.records.effect import EFFECTS_FINALIZER
 from rmctl.resources.records.event import Event
@@ -151,7 +151,7 @@ def awaiting_children(resource: ManagedResource[Any, Any], children: Sequence[Ma
     """Return the decision for a deleted resource that remains only until its children are gone."""
     child = max(children, key=lambda each: health_of(each).stalled)
     health = health_of(child)
-    waiting = f"waiting for {display_ref(child.ref.kind, child.key)}"
+    waiting = f"waiting for {child.display_ref}"
     message = deletion.progress(f"{waiting}: {health.message}" if health.stalled else waiting)
     new: tuple[Condition, ...] = (condition("Ready", False, "Deleting", message).because_of(child.ref),)
     if health.stalled:
