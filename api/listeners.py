@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import ipaddress
 from typing import NamedTuple
 
+from rmctl.resources.installation import is_loopback
 from rmctl.resources.quoting import quoted
 
 SECURE = ("https://", "tls://")
@@ -42,10 +42,3 @@ def listener(text: str) -> Listener:
     if text.startswith(PLAIN) and not is_loopback(bare):
         raise InvalidListenAddress(f'"{text}": plain HTTP is only allowed on loopback; use https://')
     return Listener(bare, int(port), tls or not is_loopback(bare))
-
-
-def is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"

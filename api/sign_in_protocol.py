@@ -10,8 +10,8 @@ from contextlib import suppress
 from http.client import HTTPResponse
 from urllib.parse import urlsplit
 
-from rmctl.api.listeners import is_loopback
 from rmctl.api.pinned_authority import PIN_PREFIX
+from rmctl.resources.installation import is_loopback
 from rmctl.resources.version import VERSION
 
 REDIRECT_URI = "http://localhost:7445/callback"

@@ -71,6 +71,14 @@ def escape(text: str) -> str:
     return re.sub(r"""[\\"' ]""", r"\\\g<0>", re.sub(r"\s", " ", text))
 
 
+def is_loopback(host: str) -> bool:
+    """`host` is a name, or an IP address without brackets."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
 def is_private(address: str) -> bool:
     """Raises ValueError unless `address` is an IP address. Loopback is neither private nor public."""
     return any(ip_address(address) in network for network in PRIVATE_NETWORKS)

@@ -14,7 +14,7 @@ import structlog
 
 from rmctl.agent.errors import InvalidSettings
 from rmctl.agent.shim.files import read_json, replace_json
-from rmctl.api.listeners import is_loopback
+from rmctl.resources.installation import is_loopback
 
 SOCKET_PATH_BYTES = 107
 

@@ -7,7 +7,6 @@ from typing import Annotated, Any
 
 import typer
 
-from rmctl.api.listeners import is_loopback
 from rmctl.cli.agent_options import check_address, check_capability, check_capacity, parse_label, parse_resources
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch
@@ -22,6 +21,7 @@ from rmctl.cli.output.terminal import out, print_info, safe, warn
 from rmctl.cli.typer_app import command_group
 from rmctl.cli.views.wire import ready
 from rmctl.resources.commands import command
+from rmctl.resources.installation import is_loopback
 from rmctl.resources.instants import rfc3339
 
 CONFLICT = 409

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import psutil
 
-from rmctl.api.listeners import Listener, is_loopback
+from rmctl.api.listeners import Listener
+from rmctl.resources.installation import is_loopback
 
 WILDCARD_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104 - only compared against, never bound
 BACKLOG = 512

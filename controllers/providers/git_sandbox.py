@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fcntl
-import ipaddress
 import os
 import re
 import shlex
@@ -18,6 +17,7 @@ from typing import Literal, NamedTuple
 from rmctl.controllers.providers import git_worktrees
 from rmctl.controllers.providers.git_worktrees import Login
 from rmctl.resources.durations import format_duration
+from rmctl.resources.installation import is_loopback
 from rmctl.resources.quoting import inline_output, printable, quoted
 
 COMMAND_TIMEOUT_SECONDS = 30.0
@@ -101,7 +101,7 @@ def check_url(url: str) -> str:
     http = HTTP_URL.fullmatch(url)
     if http is None and not is_ssh_url(url):
         raise ValueError("expected https://HOST/PATH, ssh://USER@HOST/PATH or USER@HOST:PATH, without a password")
-    if http is not None and http["scheme"] == "http" and not _is_loopback(http["host"]):
+    if http is not None and http["scheme"] == "http" and not is_loopback(http["host"].strip("[]")):
         raise ValueError("expected https, because http is allowed only for a loopback address")
     return url
 
@@ -259,13 +259,6 @@ def _parse_entry(line: str) -> _TreeEntry:
 
 def _too_large(limit_bytes: int) -> GitFailed:
     return GitFailed("TooLarge", f"the repository exceeds the limit of {limit_bytes >> 20} MiB; use a smaller one")
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host.strip("[]")).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 def _find_program(name: str) -> str:

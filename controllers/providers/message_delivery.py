@@ -31,6 +31,7 @@ from rmctl.controllers.runtime.retry import exponential_delay
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import set_secret
 from rmctl.resources.durations import format_duration
+from rmctl.resources.installation import is_loopback
 from rmctl.resources.kinds.alert import mail_recipients
 from rmctl.resources.records.effect import Absent, Applied, ApplyResult, Deferred, EffectRecord, Observation, Rejected
 from rmctl.resources.records.effect_kinds import SEND_MESSAGE
@@ -184,7 +185,7 @@ class MessageDriver:
                 session.ehlo()
                 encrypted = True
             if server.password is not None:
-                if not encrypted and not _is_loopback(server.host):
+                if not encrypted and not is_loopback(server.host):
                     raise Undelivered(f"{server.host} does not support encryption, so the password was not sent")
                 password = self._secret(*server.password)
                 if not f"{server.user}{password}".isascii():
@@ -316,13 +317,6 @@ def check_address(text: str, *, encrypted: bool) -> None:
         raise Undelivered(f"webhooks are not allowed to connect to {mapped}")
     if not encrypted and not mapped.is_loopback:
         raise Undelivered("a webhook on a remote host requires an https URL")
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 def _reason(error: Exception) -> str:
