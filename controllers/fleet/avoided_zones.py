@@ -36,7 +36,7 @@ def _outages(
     for node in instances:
         tier = pool.spec.tier(node.spec.tier or "")
         if node.status.boot_id is not None:
-            if node.status.phase in ("silent", "lost") and not is_machine_ending(node):
+            if node.status.is_unresponsive and not is_machine_ending(node):
                 yield AvoidedZone(zone=zone, reason="Silent", node=node.name, since=now)
         elif tier is not None and has_missed_deadline(node, tier, server_started_at, now):
             yield AvoidedZone(zone=zone, reason="NeverJoined", node=node.name, since=node.created_at)

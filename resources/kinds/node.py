@@ -11,7 +11,7 @@ from rmctl.resources.kinds.pool import InstanceShape, Machine, PoolSpec, RootVol
 from rmctl.resources.model import Bool, Frozen, Instant, Number, Text
 from rmctl.resources.reasons import UNHEARD
 from rmctl.resources.records.agent_report import UNRESPONSIVE_PHASES, NodeFacts
-from rmctl.resources.records.allocation import is_available
+from rmctl.resources.records.allocation import DRAINING, is_available
 from rmctl.resources.resource import ManagedResource, Spec, Status
 
 NodePhase = Literal["prospective", "booting", "running", "silent", "stopping", "terminated", "released", "lost"]
@@ -303,6 +303,11 @@ class NodeStatus(Status):
     terminated."""
     reclaimed: bool = False
     """Whether the provider is terminating the cloud instance, or has done so, without a request from rmctl."""
+
+    @property
+    def is_cordoned_by_drain(self) -> bool:
+        """Whether a drain keeps jobs off the node. The drain may still be running, or be done."""
+        return any(row.reason == DRAINING for row in self.no_schedule)
 
     @property
     def is_unresponsive(self) -> bool:

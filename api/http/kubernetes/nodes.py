@@ -217,7 +217,7 @@ def node_patch(change: Callable[[Document], Document]) -> Patch:
     """Translate a `change` to a core node into the equivalent patch of the rmctl node."""
 
     def patch(_tx: Tx, live: AnyResource) -> tuple[Submission, Document]:
-        drained = any(row.reason == DRAINING for row in live.status.no_schedule)
+        drained = live.status.is_cordoned_by_drain
         before = _editable_core_node(live, {"unschedulable": True} if live.spec.cordoned or drained else {})
         after = change(before)
         core_spec = after.get("spec") or {}

@@ -10,7 +10,6 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.records.allocation import DRAINING
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 
@@ -41,9 +40,8 @@ def explain_wait(tx: Tx, job: Job, title: str) -> Findings | None:
 
 
 def _will_return(node: Node, drain: Drain) -> bool:
-    is_cordoned = any(row.reason == DRAINING for row in node.status.no_schedule)
     is_kept = drain.spec.when_empty == "keep" or node.spec.provider == "agent"
-    return is_cordoned and is_kept and not node.deleting
+    return node.status.is_cordoned_by_drain and is_kept and not node.deleting
 
 
 def _describe(drain: Drain, now: float) -> str:

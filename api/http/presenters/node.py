@@ -104,7 +104,7 @@ class NodePresenter(Presenter[Node]):
     def explain(self, tx: Tx, sources: Sources) -> Findings:
         node = self.resource
         termination = _failing_termination(tx, node)
-        is_rented = node.spec.provider != "agent" and not node_data.is_draining(node) and not node.status.terminate
+        is_rented = node.spec.provider != "agent" and not node.status.is_cordoned_by_drain and not node.status.terminate
         is_reachable = not node.status.is_unresponsive
         stays = tuple(sources.explain_instance(node)) if sources.explain_instance and is_rented and is_reachable else ()
         # The advice comes last, because its preview uses up the copy of the fleet.
@@ -202,7 +202,7 @@ def _next_steps(tx: Tx, node: Node) -> tuple[str, ...]:
         return (node_data.mark_lost_command(tx, node.name),)
     if node.status.terminate is not None:
         return (command("get", node.ref, "-w"),)
-    if node_data.is_draining(node) and node.status.jobs and not is_drained(node):
+    if node.status.is_cordoned_by_drain and node.status.jobs and not is_drained(node):
         return (command("get", f"drain/{node.name}", "-w"),)
     return node_data.uncordon_steps(node)
 

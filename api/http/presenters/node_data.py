@@ -6,7 +6,6 @@ from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION
 from rmctl.resources.commands import command
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.messages import abridged
 from rmctl.store import resources
 from rmctl.store.capacity import volumes
@@ -52,11 +51,7 @@ def next_steps(tx: Tx, job: Job) -> tuple[str, ...]:
 
 
 def uncordon_steps(node: Node) -> tuple[str, ...]:
-    return (command("uncordon", node.name),) if is_draining(node) or node.spec.cordoned else ()
-
-
-def is_draining(node: Node) -> bool:
-    return any(block.reason == DRAINING for block in node.status.no_schedule)
+    return (command("uncordon", node.name),) if node.status.is_cordoned_by_drain or node.spec.cordoned else ()
 
 
 def holds_data(tx: Tx, node: str) -> bool:

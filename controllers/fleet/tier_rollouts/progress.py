@@ -345,7 +345,7 @@ def _instances_in(zone: str, view: RolloutView) -> list[Node]:
 
 def _is_silent(nodes: Sequence[Node]) -> bool:
     joined = [node for node in nodes if node.status.boot_id is not None and not is_reclaimed(node)]
-    return bool(joined) and all(node.status.phase in ("silent", "lost") for node in joined)
+    return bool(joined) and all(node.status.is_unresponsive for node in joined)
 
 
 def _find_boot_timeout(node: Node, view: RolloutView) -> str | None:

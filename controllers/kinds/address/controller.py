@@ -10,7 +10,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.traffic import describe_obstacles
 from rmctl.controllers.kinds.address.closing import awaited_holder, follow_closing
 from rmctl.controllers.kinds.address.ranks import next_ranks
-from rmctl.controllers.kinds.address.view import AddressView, is_about_to_stop, is_drained, is_heard, observe
+from rmctl.controllers.kinds.address.view import AddressView, is_about_to_stop, is_heard, observe
 from rmctl.controllers.providers.elastic_ips import PROVIDER
 from rmctl.controllers.runtime.builder import Builder
 from rmctl.controllers.runtime.decision import Decision, Facts, ForgetEffects
@@ -42,7 +42,7 @@ State = Builder[AddressStatus]
 
 
 def _availability(node: Node) -> tuple[bool, bool]:
-    return is_drained(node), is_heard(node)
+    return node.status.is_cordoned_by_drain, is_heard(node)
 
 
 def _addresses_of(tx: Tx, job: Job) -> Sequence[Ref]:

@@ -22,7 +22,6 @@ from rmctl.resources.kinds.node_service import PROJECT
 from rmctl.resources.labels import ADDRESS_LABEL, FAILOVER_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
-from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.floating import Rank, address_driver
 
@@ -65,7 +64,7 @@ class AddressView:
             return "NoProxy"
         if node.name in self.reports and self.reports[node.name].stopped:
             return "NoKeepalived"
-        return "Drained" if is_drained(node) else None
+        return "Drained" if node.status.is_cordoned_by_drain else None
 
     def listed(self, incumbents: Collection[str]) -> dict[str, tuple[str, ...]]:
         """Return the ready instance on each node that should hold the address.
@@ -100,7 +99,7 @@ def observe(address: Address, reader: FleetReader) -> AddressView:
     facts = list(filter(None, (reader.facts(node.name) for node in nodes)))
     closing_until = max((_closing_until(job, reader) for job in jobs), default=0.0)
     overdue, next_check = _find_overdue(address, [each for each in facts if each.node in edge_nodes], reader)
-    drains = filter(None, (reader.by_name(Drain, node.name) for node in nodes if is_drained(node)))
+    drains = filter(None, (reader.by_name(Drain, node.name) for node in nodes if node.status.is_cordoned_by_drain))
     return AddressView(
         user,
         jobs,
@@ -159,10 +158,6 @@ def is_about_to_stop(job: Job) -> bool:
     status = job.status
     is_preparing = status.deferred is None or status.deferred.reason in ("Pulling", "Busy", "Replacing", "Moving")
     return is_serving(job) and status.instance_id == status.active_instance and is_preparing
-
-
-def is_drained(node: Node) -> bool:
-    return any(block.reason == DRAINING for block in node.status.no_schedule)
 
 
 def is_heard(node: Node) -> bool:
