@@ -20,7 +20,13 @@ from rmctl.api.agents.batching import results_or_errors
 from rmctl.api.http.problems import Problem, RequestTimedOut
 from rmctl.api.http.requester import current_user, while_connected
 from rmctl.api.http.write_groups import KeyedGroups, Write, WriteGroups
-from rmctl.controllers.definitions.server.definitions import Readings, sharing_readings, validate_together
+from rmctl.controllers.definitions.server.definitions import (
+    Readings,
+    collect_unresolved,
+    sharing_readings,
+    validate_together,
+    with_readings,
+)
 from rmctl.controllers.runtime.outcomes import Stopped
 from rmctl.resources.kind import SourceChanged, Unresolved
 from rmctl.store.db.read_ahead import ReadAhead, ReadSet
@@ -287,7 +293,7 @@ class Threads:
     async def _write_all_custom(self, writes: list[tuple[Write, CustomWrite]]) -> list[object]:
         """Validate the new specs together and write. Then do the same for the specs that only the writes revealed."""
         readings: Readings = {}
-        functions: list[Write] = [partial(_with_readings, fn, readings) for fn, _ in writes]
+        functions: list[Write] = [partial(with_readings, fn, readings) for fn, _ in writes]
         is_validated = await self._validate_in_time(partial(_validate_ahead, [each for _, each in writes], readings))
         results = await self._write_all(functions)
         unresolved = {index: result for index, result in enumerate(results) if isinstance(result, Unresolved)}
@@ -352,19 +358,9 @@ def _with_read_ahead(fn: Callable[[Tx], T], expected: ReadSet, tx: Tx) -> T:
 
 
 def _validate_ahead(writes: Sequence[CustomWrite], readings: Readings) -> None:
-    unresolved = []
     with sharing_readings(readings):
-        for write in writes:
-            try:
-                write.propose()
-            except Unresolved as error:
-                unresolved.append(error.with_traceback(None))  # the traceback would form a cycle with this frame
+        unresolved = collect_unresolved(write.propose for write in writes)
     validate_together(unresolved)
-
-
-def _with_readings(fn: Callable[[Tx], T], readings: Readings, tx: Tx) -> T:
-    with sharing_readings(readings):
-        return fn(tx)
 
 
 def write_resolved(write: Callable[[Callable[[Tx], T]], T], fn: Callable[[Tx], T]) -> T:
@@ -377,7 +373,7 @@ def write_resolved(write: Callable[[Callable[[Tx], T]], T], fn: Callable[[Tx], T
     """
     for _ in range(MAX_ATTEMPTS):
         try:
-            return write(partial(_with_readings, fn, {}))
+            return write(partial(with_readings, fn, {}))
         except Unresolved as unresolved:
             last = unresolved
             unresolved.resolve()

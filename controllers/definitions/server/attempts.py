@@ -8,7 +8,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from rmctl.controllers.definitions.server.definitions import Readings, sharing_readings, validate_together
+from rmctl.controllers.definitions.server.definitions import (
+    Readings,
+    sharing_readings,
+    validate_together,
+    with_readings,
+)
 from rmctl.controllers.definitions.server.derivations import Derivation
 from rmctl.controllers.definitions.server.fairness import MAX_WAKE_UPS, RunnerQuota, WakeUps, poll_instead
 from rmctl.controllers.definitions.server.relations import Relations
@@ -122,12 +127,8 @@ class AttemptStore:
             self._outcomes.run(attempt.claim, finish, since=attempt.started_at)
 
     def _write_all(self, writes: Sequence[Write], readings: Readings) -> list[WriteRequest]:
-        def with_readings(write: Write, tx: Tx) -> object:
-            with sharing_readings(readings):
-                return write(tx)
-
         try:
-            return self._store.write_all([partial(with_readings, write) for write in writes])
+            return self._store.write_all([partial(with_readings, write, readings) for write in writes])
         except Exception as error:  # noqa: BLE001  each key records it
             requests = [WriteRequest(write) for write in writes]
             for request in requests:

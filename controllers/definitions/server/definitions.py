@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import threading
 from collections import OrderedDict, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from rmctl.controllers.definitions.files.discovery import SearchPath
 from rmctl.controllers.definitions.files.loading import InvalidDefinition, source
@@ -22,7 +22,9 @@ from rmctl.resources.canonical_json import Document, fingerprint
 from rmctl.resources.kind import KindSchema, Undefined, Unresolved
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import FieldError, Invalid
+from rmctl.store.db.transaction import Tx
 
+T = TypeVar("T")
 MAX_CACHED_PROPOSALS = 8192
 """A batch can only be stored while the proposals for all of its documents are cached."""
 MAX_SPECS_PER_QUERY = 32
@@ -64,6 +66,22 @@ def sharing_readings(readings: Readings) -> Iterator[None]:
         yield
     finally:
         _readings.reset(token)
+
+
+def with_readings(fn: Callable[[Tx], T], readings: Readings, tx: Tx) -> T:
+    with sharing_readings(readings):
+        return fn(tx)
+
+
+def collect_unresolved(proposals: Iterable[Callable[[], None]]) -> list[Unresolved]:
+    """Call each function, and return the errors of those whose spec a definition has yet to validate."""
+    unresolved = []
+    for propose in proposals:
+        try:
+            propose()
+        except Unresolved as error:
+            unresolved.append(error.with_traceback(None))  # the traceback would form a cycle with this frame
+    return unresolved
 
 
 def validate_together(unresolved: Iterable[Unresolved]) -> bool:
