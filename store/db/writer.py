@@ -80,6 +80,12 @@ class WriteRequest:
         self.error: BaseException | None = None
         self.notifications: list[object] = []
 
+    def get_result(self) -> Any:
+        """Return the write's result, or raise its error."""
+        if self.error is not None:
+            raise self.error
+        return self.result
+
 
 class WriteBatch:
     """Requests that arrived while the writer was busy; one signal wakes all of their callers."""
@@ -148,9 +154,7 @@ class Writer:
         `fn` may be run several times, so it must only execute SQL and have no side effects outside the database.
         """
         (request,) = self.write_all((fn,), background=background)
-        if request.error is not None:
-            raise request.error
-        return cast("T", request.result)
+        return cast("T", request.get_result())
 
     def write_all(self, functions: Sequence[Callable[[Tx], Any]], *, background: bool = False) -> list[WriteRequest]:
         """Run several independent writes with a single commit. A failing write does not roll back the others.

@@ -146,9 +146,7 @@ class AttemptStore:
                 write = partial(_commit, claim=claim, resource=resource, decision=decision)
                 return Ending(write, partial(_check, _describe(attempt, decision)))
             case Derived() as derived:
-                return Ending(
-                    partial(_derive, claim=claim, derived=derived), lambda request: _check(request.result, request)
-                )
+                return Ending(partial(_derive, claim=claim, derived=derived), WriteRequest.get_result)
             case Decided() as decided:
                 return self._prepare_decision(attempt, decided)
             case Unvalidated():
@@ -205,8 +203,7 @@ def _finish(attempt: Attempt, ending: Ending, request: WriteRequest, fields: Log
 
 
 def _check(outcome: str, request: WriteRequest) -> str:
-    if request.error is not None:
-        raise request.error
+    request.get_result()
     return outcome
 
 
