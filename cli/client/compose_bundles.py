@@ -25,7 +25,7 @@ from rmctl.cli.manifests.documents import load
 from rmctl.cli.manifests.manifest import API_VERSION, Manifest
 from rmctl.cli.output.terminal import warn
 from rmctl.cli.views.changes import volume_name
-from rmctl.cli.views.wire import metadata, name, spec
+from rmctl.cli.views.wire import job_entries, metadata, name, spec
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.labels import COMPOSE_LABEL
 from rmctl.resources.names import ROLES
@@ -58,7 +58,7 @@ class ServerDeployment:
 
     def read_images(self, bundle: str) -> DeployedImages:
         live = self._find(Target(BUNDLE, bundle)) or {}
-        images = {job["jobName"]: job.get("image") or "" for job in spec(live).get("jobs", ())}
+        images = {job: entry.get("image") or "" for job, entry in job_entries(live).items()}
         try:
             record = json.loads(metadata(live)["annotations"][BUILT_FROM_ANNOTATION])
             built_from = {job: list(map(str, values)) for job, values in record.items()}

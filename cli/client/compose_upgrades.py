@@ -8,7 +8,7 @@ from copy import deepcopy
 from rmctl.cli.compose.former_values import Correction, FormerValue
 from rmctl.cli.manifests.manifest import Manifest
 from rmctl.cli.output.terminal import warn
-from rmctl.cli.views.wire import Document, ready, spec
+from rmctl.cli.views.wire import Document, job_entries, ready
 from rmctl.resources.secret_references import secret_references
 
 FIRST_VERSION_WITH_CORRECTIONS = "0.5.0"
@@ -24,7 +24,7 @@ def convert_as_before(bundle: Manifest, server_version: str) -> None:
 
 def keep_deployed_values(bundle: Manifest, live: Document) -> None:
     """Put back the former values whose correction has to wait for a change."""
-    stored, entries = _entries(live), _entries(bundle.document)
+    stored, entries = job_entries(live), job_entries(bundle.document)
     kept: list[FormerValue] = []
     dependencies: list[FormerValue] = []
     for name in sorted(entries.keys() & stored.keys()):
@@ -49,16 +49,12 @@ def keep_deployed_values(bundle: Manifest, live: Document) -> None:
         _restore(bundle, dependencies)
 
 
-def _entries(bundle: Document) -> dict[str, Document]:
-    return {entry["jobName"]: entry for entry in spec(bundle).get("jobs", ())}
-
-
 def _select(values: Iterable[FormerValue], correction: Correction) -> list[FormerValue]:
     return [former for former in values if former.correction is correction]
 
 
 def _restore(bundle: Manifest, values: Iterable[FormerValue]) -> None:
-    entries = _entries(bundle.document)
+    entries = job_entries(bundle.document)
     for former in values:
         former.restore(entries[former.job])
 

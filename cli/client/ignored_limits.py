@@ -18,7 +18,7 @@ from rmctl.cli.client.targets import Target
 from rmctl.cli.errors import CliError
 from rmctl.cli.manifests.manifest import Manifest
 from rmctl.cli.output.terminal import warn
-from rmctl.cli.views.wire import Document, metadata, spec
+from rmctl.cli.views.wire import Document, job_entries, metadata
 
 ANNOTATION = "rmctl/ignored-limits"
 """Such as `web.cpuLimit=0.5,web.pidsLimit=8`. Empty if no limit is ignored."""
@@ -50,7 +50,7 @@ def omit_ignored_limits(bundle: Manifest, live: Document | None) -> LimitRecord 
     if live is None:
         return LimitRecord(bundle.name, "")
     wanted = [limit for limit in _limits(bundle.document) if (limit.job, limit.field) in bundle.compose_limits]
-    enforced, stored_jobs = {limit.key for limit in _limits(live)}, _entries(live)
+    enforced, stored_jobs = {limit.key for limit in _limits(live)}, job_entries(live)
     recorded = (metadata(live).get("annotations") or {}).get(ANNOTATION)
     existing = {limit.key: limit for limit in wanted if limit.job in stored_jobs}
     if recorded is not None:
@@ -68,17 +68,13 @@ def omit_ignored_limits(bundle: Manifest, live: Document | None) -> LimitRecord 
 
 
 def _limits(bundle: Document) -> Iterator[Limit]:
-    for job, entry in _entries(bundle).items():
+    for job, entry in job_entries(bundle).items():
         container = entry.get("container") or {}
         yield from (Limit(job, field, container[field]) for field in LIMIT_NAMES if container.get(field))
 
 
-def _entries(bundle: Document) -> dict[str, Document]:
-    return {entry["jobName"]: entry for entry in spec(bundle).get("jobs", ())}
-
-
 def _omit(bundle: Manifest, job: str, limits: list[Limit]) -> None:
-    entry = _entries(bundle.document)[job]
+    entry = job_entries(bundle.document)[job]
     for limit in limits:
         del entry["container"][limit.field]
     if not entry["container"]:

@@ -23,7 +23,7 @@ from rmctl.cli.compose.image_build import ImageBuild
 from rmctl.cli.errors import CliError, UsageError
 from rmctl.cli.manifests.manifest import Manifest
 from rmctl.cli.output.terminal import print_info, safe, warn
-from rmctl.cli.views.wire import metadata, spec
+from rmctl.cli.views.wire import job_entries, metadata, spec
 from rmctl.resources.records.images import ARCHITECTURE_DRIVER, SHORT_DIGEST, name_of, registry_of, short_reference
 
 OWN_TAG_PREFIX = "rmctl-%Y%m%d-%H%M%S-"
@@ -97,7 +97,7 @@ def _read_deployed_images(session: Session, bundle: Manifest) -> Mapping[str, st
 
 def _confirm_replacement(bundle: Manifest, before: Mapping[str, str], now: Mapping[str, str]) -> None:
     """A slow build can outlast the deploy of a later commit. Nothing here shows which of the two is newer."""
-    wanted = {entry["jobName"]: entry.get("image") for entry in spec(bundle.document)["jobs"]}
+    wanted = {job: entry.get("image") for job, entry in job_entries(bundle.document).items()}
     if replaced := [job for job, image in now.items() if image not in (before.get(job), wanted.get(job))]:
         ask_or_warn(
             f"another apply has deployed {', '.join(replaced)} to bundle/{bundle.name} during this build; "

@@ -124,6 +124,11 @@ def ready(document: Document) -> ResourceHealth:
     )
 
 
+def job_entries(bundle: Document) -> dict[str, Document]:
+    """Return a bundle's entries by job name."""
+    return {entry["jobName"]: entry for entry in spec(bundle).get("jobs", ())}
+
+
 def blocker(job: Document) -> Document:
     """Return the job's blocker, or an empty dict if there is none or the server is too old to report it."""
     return _mapping(status(job), "blocker")
