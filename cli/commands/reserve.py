@@ -34,7 +34,6 @@ from rmctl.resources.owners import personal_project
 DECISION_TIMEOUT = "1m"
 MAX_TYPING_SECONDS = 60.0
 """A start within the current minute means now."""
-USER_REVIEWS = "/apis/authentication.k8s.io/v1/selfsubjectreviews"
 
 
 class PlacementDecided(JsonPathGoal):
@@ -252,7 +251,7 @@ def _may_replace(session: Session, target: Target) -> bool:
 
 def _own_name(session: Session) -> str:
     review = {"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"}
-    return str(session.client.send("POST", USER_REVIEWS, review)["status"]["userInfo"]["username"])
+    return str(session.client.send("POST", paths.WHO_AM_I, review)["status"]["userInfo"]["username"])
 
 
 def _warn_if_shortened(session: Session, target: Target, written: Document) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from rmctl.cli.client.pruning import pruned_lines
+from rmctl.cli.client.session import DEFAULT_PROJECT
 from rmctl.cli.commands.apply import fits, print_plan
 from rmctl.cli.errors import UNSCHEDULABLE, CliError
 from rmctl.cli.output.terminal import out, out_lines, safe, warn
@@ -14,7 +15,6 @@ from rmctl.resources.commands import command
 from rmctl.resources.version import is_older
 
 FIRST_VERSION = "0.7.0"
-DEFAULT_PROJECT = "default"
 
 
 def print_definitions_plan(plan: SetupPlan, server: Connection) -> int:
