@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from rmctl.resources import conditions
-from rmctl.resources.kinds.pool import InstanceShape, Machine, PoolSpec, RootVolume
+from rmctl.resources.kinds.pool import InstanceShape, Machine, PoolSpec, RootVolume, Tier
 from rmctl.resources.model import Bool, Frozen, Instant, Number, Text
 from rmctl.resources.reasons import UNHEARD
 from rmctl.resources.records.agent_report import UNRESPONSIVE_PHASES, NodeFacts
@@ -86,11 +86,15 @@ class NodeSpec(Spec):
     """Restrictions on the work that the node accepts. A dedicated node accepts only its tenant's reservations, their
     jobs, and node services."""
 
+    def find_tier(self, pool: PoolSpec | None) -> Tier | None:
+        """Return the tier that the node names, or the pool's fixed tier if it names none."""
+        if pool is None:
+            return None
+        return pool.tier(self.tier) if self.tier else pool.fixed_tier
+
     def is_interruptible(self, pool: PoolSpec | None) -> bool:
         """Return True if the node may be reclaimed. An instance keeps its launch mode when its tier's changes."""
-        tier = None
-        if pool is not None:
-            tier = pool.tier(self.tier) if self.tier else pool.fixed_tier
+        tier = self.find_tier(pool)
         if self.instance is not None and (tier is None or tier.reliability is None):
             return self.instance.launch_mode == "spot"
         return tier is not None and not tier.durable

@@ -223,7 +223,7 @@ def _domain(name: str, reader: FleetReader) -> Domain | None:
         return None
     pool = reader.by_name(Pool, node.spec.pool)
     spec = None if pool is None else pool.spec
-    tier = None if spec is None else spec.tier(node.spec.tier) if node.spec.tier else spec.fixed_tier
+    tier = node.spec.find_tier(spec)
     cloud = "" if tier is None else tier.kind
     durable = not node.spec.is_interruptible(spec)
     spans_clouds = spec is not None and any(other.kind != cloud for other in spec.tiers)
