@@ -13,6 +13,7 @@ import pytest
 from pydantic import BaseModel
 from ruamel.yaml import YAML
 
+from rmctl.agent.jobs.environment import SET_BY_SERVER
 from rmctl.cli.manifests.file_inlining import inline_files
 from rmctl.cli.server.settings import Blobs, Cadence, Definitions, Placement, ServerSettings, Workflows
 from rmctl.controllers.definitions.files.loading import load
@@ -109,6 +110,13 @@ def test_documented_events_match_the_source() -> None:
     _, _, table = (ROOT / "docs" / "reference" / "reasons.md").read_text(encoding="utf-8").partition("## Events")
     listed = {name for row in re.findall(r"^\| (`.*?) \|", table, re.MULTILINE) for name in re.findall(r"`(\w+)`", row)}
     assert (recorded - listed, listed - texts) == (set(), set())
+
+
+def test_every_variable_that_a_job_receives_is_documented() -> None:
+    literals = _string_literals(ast.walk(parsed(ROOT / "agent" / "jobs" / "environment.py")))
+    variables = {*filter(re.compile(r"RM_[A-Z_]*[A-Z]").fullmatch, literals), *SET_BY_SERVER}
+    documented = {name for page in PAGES for name in re.findall(r"RM_\w+", page.read_text(encoding="utf-8"))}
+    assert variables - documented == set()
 
 
 def _callee_name(call: ast.Call) -> str:

@@ -32,8 +32,8 @@ class FileSource(Frozen):
     """The content of a file or directory: literal text, a local path, an uploaded archive, or a secret's value."""
 
     from_: Annotated[Text | None, Field(alias="from")] = None
-    """A file or directory in the manifest's directory or below it. `rmctl apply`, `diff` and `plan` replace it with
-    `text` for a small text file, and otherwise with `blob`; the server does not accept this field."""
+    """A file or directory within the manifest's directory or Git work tree. `rmctl apply`, `diff` and `plan` replace
+    it with `text` for a small text file, and otherwise with `blob`; the server does not accept this field."""
     upload: Bool | None = None
     """With `from`, send even a small text file as a blob, which keeps its executable bit and does not count toward the
     size limit for text. The server does not accept this field."""
