@@ -23,7 +23,7 @@ from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.manifests.compose_options import ComposeOptions
 from rmctl.cli.manifests.documents import load
 from rmctl.cli.manifests.manifest import API_VERSION, Manifest
-from rmctl.cli.output.terminal import warn
+from rmctl.cli.output.terminal import safe, warn
 from rmctl.cli.views.changes import volume_name
 from rmctl.cli.views.wire import job_entries, metadata, name, spec
 from rmctl.resources.canonical_json import Document
@@ -32,6 +32,9 @@ from rmctl.resources.names import ROLES
 from rmctl.resources.status.addresses import published_endpoints
 
 DEFAULT_POOL = "default"
+DIRECTORY_ANNOTATION = "compose.rmctl/directory"
+COMMON_DIRECTORIES = ("app", "compose", "deploy", "deployment", "docker", "docker-compose", "infra", "prod", "src")
+"""These names say nothing about a project, so their parent has to. Other parents differ from computer to computer."""
 
 
 class ServerDeployment:
@@ -102,6 +105,7 @@ def complete_manifests(session: Session, manifests: list[Manifest]) -> LimitReco
         return None
     manifests[-1:-1] = list(_missing_volumes(session, manifest, manifests))
     live = _find(session, Target(BUNDLE, manifest.name))
+    _record_directory(manifest, live)
     if live is not None:
         _warn_of_replaced_paths(manifest, spec(live))
     if "pool" not in spec(manifest.document):
@@ -115,15 +119,36 @@ def complete_manifests(session: Session, manifests: list[Manifest]) -> LimitReco
     return record
 
 
+def _record_directory(bundle: Manifest, live: Document | None) -> None:
+    """A bundle that was created without the record does not get one, which would count as a change."""
+    directory = bundle.named_after
+    if directory is None or directory.name.lower() not in COMMON_DIRECTORIES:
+        return
+    if live is None or _find_directory(live) is not None:
+        annotations = bundle.document["metadata"].setdefault("annotations", {})
+        annotations[DIRECTORY_ANNOTATION] = f"{directory.parent.name}/{directory.name}"
+
+
+def _find_directory(bundle: Document) -> str | None:
+    directory: str | None = (metadata(bundle).get("annotations") or {}).get(DIRECTORY_ANNOTATION)
+    return directory
+
+
 def check_guessed_name(session: Session, bundle: Manifest, *, may_ask: bool) -> None:
     """Two projects may both be in a directory such as `docker`. Raises CliError if the user declines."""
-    live = _find(session, Target(BUNDLE, bundle.name)) if bundle.is_name_guessed else None
-    running = [job["jobName"] for job in spec(live or {}).get("jobs", ())]
-    if not running or any(job["jobName"] in running for job in spec(bundle.document)["jobs"]):
+    live = _find(session, Target(BUNDLE, bundle.name)) if bundle.named_after else None
+    if live is None or not (running := job_entries(live)):
         return
-    message = (
-        f"bundle/{bundle.name} has this directory's name, but none of its services. The file replaces "
-        f"{', '.join(running)}, and takes over the volumes of the same names; for a separate project, pass --name"
+    theirs, ours = _find_directory(live), _find_directory(bundle.document)
+    if theirs and ours and theirs != ours:
+        evidence = f"was deployed from {theirs}, not {ours}"
+    elif running.keys().isdisjoint(job_entries(bundle.document)):
+        evidence = "has this directory's name, but none of its services"
+    else:
+        return
+    message = safe(
+        f"bundle/{bundle.name} {evidence}. The file replaces {', '.join(running)}, and takes over the volumes of the "
+        "same names; for a separate project, pass --name"
     )
     if may_ask:
         ask_or_warn(message)

@@ -93,7 +93,7 @@ def compose_manifest(files: Sequence[ManifestSource], options: ComposeOptions) -
         former_values=conversion.former_values,
         builds=conversion.builds,
         skipped_builds=conversion.skipped_builds,
-        is_name_guessed=conversion.is_name_guessed,
+        named_after=conversion.directory.resolve() if conversion.is_name_guessed else None,
     )
 
 

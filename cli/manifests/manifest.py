@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Protocol
 
 from rmctl.cli.compose.former_values import FormerValue
@@ -51,8 +52,8 @@ class Manifest:
     former_values: Sequence[FormerValue] = ()
     builds: Sequence[ImageBuild] = ()
     skipped_builds: Sequence[SkippedBuild] = ()
-    is_name_guessed: bool = False
-    """True for a compose project that is named after its directory."""
+    named_after: Path | None = None
+    """The directory of a compose project that has no name of its own."""
 
     @property
     def kind(self) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.kinds import BUNDLE
@@ -14,17 +15,26 @@ from rmctl.cli.slurm.options import Options
 from rmctl.cli.slurm.values import Dependencies
 from rmctl.cli.views.wire import Document, metadata, name, spec, status
 from rmctl.resources.names import MAX_DEPENDENCIES
-from rmctl.resources.records.workload import TITLE_ANNOTATION
+from rmctl.resources.records.workload import SINGLETON_ANNOTATION, TITLE_ANNOTATION
 
 
-def resolve(session: Session, options: Options, title: str) -> tuple[dict[str, str], dict[str, str]]:
-    """Return the fields `after` and `afterUids`. Raises CliError."""
+class Awaited(NamedTuple):
+    after: dict[str, str]
+    after_uids: dict[str, str]
+    annotations: dict[str, str]
+
+
+def resolve(session: Session, options: Options, title: str) -> Awaited:
+    """Raises CliError."""
     wanted: Dependencies = options.value("dependency", Dependencies())
     collection = paths.collection(BUNDLE, session.project)
     awaited: list[tuple[Document, str]] = []
+    annotations = {}
     if wanted.is_singleton:
         bundles = session.client.get(collection)["items"]
         awaited += [(bundle, "ended") for bundle in namesakes(bundles, title, MAX_DEPENDENCIES - len(wanted.goals))]
+        numbers = (name(bundle).removeprefix(NAME_PREFIX) for bundle in bundles if _title(bundle) is not None)
+        annotations[SINGLETON_ANNOTATION] = str(max(map(int, filter(str.isdecimal, numbers)), default=0))
     for number, goal in wanted.goals.items():
         try:
             awaited.append((session.client.get(f"{collection}/{NAME_PREFIX}{number}"), goal))
@@ -36,7 +46,7 @@ def resolve(session: Session, options: Options, title: str) -> tuple[dict[str, s
     if len(after) > MAX_DEPENDENCIES:
         problem = f"the job would wait for {len(after)} jobs, but the maximum is {MAX_DEPENDENCIES}"
         raise options.error("dependency", problem, hint="submit the other jobs as one array")
-    return after, {name(bundle): metadata(bundle)["uid"] for bundle, _ in awaited}
+    return Awaited(after, {name(bundle): metadata(bundle)["uid"] for bundle, _ in awaited}, annotations)
 
 
 def namesakes(bundles: Iterable[Document], title: str, limit: int) -> list[Document]:

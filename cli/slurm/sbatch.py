@@ -146,11 +146,12 @@ def _batch(
         secret_env={allocation.SECRET_VARIABLE: {"secret": secret, "key": "environment"}},
         array=array and Array({"first": array.ids[0], "total": len(array.ids)}, array.concurrency),
     )
-    resolved = Resolved("", partition.name, port, "", *dependencies.resolve(session, options, title))
+    awaited = dependencies.resolve(session, options, title)
+    resolved = Resolved("", partition.name, port, "", awaited.after, awaited.after_uids)
     document = _bundle(options, complete, request, resolved)
     notes = {TITLE_ANNOTATION: title, NOTE_PREFIX + allocation.INDEXES_NOTE: plan["array"]}
     annotations = {key: text for key, text in (notes | {"comment": options.value("comment")}).items() if text}
-    document["metadata"]["annotations"] = annotations
+    document["metadata"]["annotations"] = annotations | awaited.annotations
     entry: Document = document["spec"]["jobs"][0]
     entry["files"] = {allocation.SCRIPT_FILE: script, allocation.PLAN_FILE: json.dumps(plan)}
     entry["requiredPaths"] = required_paths(plan)

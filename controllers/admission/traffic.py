@@ -90,7 +90,7 @@ def _check_address(path: str, name: str, ref: Ref, edge: EdgeSpec | None, lookup
 
 def _already_used(path: str, name: str, ref: Ref, rival: Ref) -> FieldError:
     if rival.project == ref.project:
-        hint = "remove it there, in the same apply or before"
+        hint = "to move it, start this bundle without it, and then change both bundles in one apply"
         return FieldError(path, f'"{name}" is already used by {rival}', hint, code=CLAIMED)
     return FieldError(path, f'"{name}" is already used by another project', SEE_OWNER, code=CLAIMED)
 

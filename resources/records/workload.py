@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import NotRequired, TypedDict
 
 TITLE_ANNOTATION = "rmctl/title"
+SINGLETON_ANNOTATION = "sbatch.rmctl/singleton"
+"""Asks the server to make a new job wait for the jobs with its title whose IDs are above this one. It is not stored."""
 NOTE_PREFIX = "workload.rmctl/"
 """A bundle publishes the annotations with this prefix to everyone who can read the workload."""
 

@@ -16,6 +16,7 @@ import structlog
 
 from rmctl.api.http.operations.undo import UndoRequest, result_of, undo_all
 from rmctl.api.http.operations.undo_cause import describe_cause, list_halted
+from rmctl.api.http.operations.undo_claims import take_back_claims
 from rmctl.api.http.operations.undo_verdict import GuardWait, Undo, Verdict, verdict_of
 from rmctl.api.http.problems import Problem, conflict
 from rmctl.api.http.queries import WriteOptions
@@ -141,6 +142,7 @@ def _undo(tx: Tx, guard: Guard, undo: Undo, options: WriteOptions, criteria: Seq
     is_apply = guard.timeout_seconds is not None
     if is_apply:
         _check_is_cause(tx, guard, undo)
+        take_back_claims(tx, guard, replace(options, caller=caller), caller, criteria)
     requests = [
         UndoRequest(
             member.ref,

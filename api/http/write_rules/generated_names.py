@@ -9,6 +9,7 @@ from itertools import count
 from rmctl.api.http.envelope import Submission
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.write_rules import validation
+from rmctl.api.http.write_rules.singletons import with_unseen_namesakes
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.labels import ID_LABEL
 from rmctl.store import resources
@@ -33,7 +34,7 @@ def assign(tx: Tx, submissions: Sequence[Submission], options: WriteOptions) -> 
         candidates = ((each, submission.ref._replace(name=f"{submission.prefix}{each}")) for each in count(last + 1))
         number, ref = next((each, ref) for each, ref in candidates if ref not in taken and not resources.find(tx, ref))
         taken.add(ref)
-        named[index] = replace(submission, ref=ref, system_labels={ID_LABEL: str(number)})
+        named[index] = replace(with_unseen_namesakes(tx, submission), ref=ref, system_labels={ID_LABEL: str(number)})
         last = number + _count_tasks(submission, options)
     meta.put(tx, LAST_ID, last)
     return named

@@ -426,6 +426,16 @@ def test_another_project_in_a_directory_of_the_same_name_is_not_applied_silently
     assert shop.spec()["jobs"][0]["jobName"] == "wiki"
 
 
+def test_another_project_with_the_same_services_is_told_apart_by_its_parent_directory(shop: Shop) -> None:
+    def apply(project: str) -> str:
+        Path(project, "docker").mkdir(parents=True, exist_ok=True)
+        write(f"{project}/docker/compose.yaml", "services: {app: {image: app}}")
+        return shop.rmctl(f"apply -f {project}/docker/compose.yaml").err
+
+    assert "--name" not in apply("wiki") + apply("wiki")
+    assert "bundle/docker was deployed from wiki/docker, not blog/docker. The file replaces app" in apply("blog")
+
+
 def test_a_secrets_key_can_be_any_variable_name(shop: Shop) -> None:
     keys = ("A" * 80, "_APP_ENV", "__")
     write("app.env", "".join(f"{key}=production\n" for key in keys))

@@ -7,6 +7,7 @@ from itertools import count
 
 import pytest
 
+from rmctl.resources.records.workload import SINGLETON_ANNOTATION, TITLE_ANNOTATION
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db import meta
 from rmctl.store.maintenance import epochs
@@ -75,3 +76,24 @@ def test_a_restore_skips_the_numbers_that_the_lost_database_may_have_issued(serv
 def test_bad_input_is_rejected(served, document, options, problem):
     response = served.apply(document, **options)
     assert (response.is_client_error, problem in response.text) == (True, True), response.text
+
+
+def test_a_singleton_also_waits_for_the_namesakes_that_its_client_has_not_seen(served):
+    def submit(title, seen=None, project="default"):
+        document = numbered(project=project)
+        notes = {} if seen is None else {SINGLETON_ANNOTATION: str(seen)}
+        document["metadata"]["annotations"] = {TITLE_ANNOTATION: title, **notes}
+        response = served.apply(document)
+        assert response.is_success, response.text
+        return response.json()["items"][0]["object"]
+
+    submit("nightly")
+    second, _, _ = submit("nightly", seen=1), submit("other"), submit("nightly", project="other")
+    fifth = submit("nightly")
+    last = submit("nightly", seen=1)
+
+    assert not second["spec"]["jobs"][0].get("after")
+    (entry,) = last["spec"]["jobs"]
+    assert entry["after"] == {"job-2/web": "ended", "job-5/web": "ended"}
+    assert entry["afterUids"] == {"job-2": second["metadata"]["uid"], "job-5": fifth["metadata"]["uid"]}
+    assert SINGLETON_ANNOTATION not in last["metadata"]["annotations"]

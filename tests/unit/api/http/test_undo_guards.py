@@ -244,3 +244,24 @@ def test_a_token_for_another_project_does_not_see_the_guard(server: Server) -> N
 def test_a_malformed_timeout_is_rejected(field: Any) -> None:
     with pytest.raises(Problem, match=r"^undoOnFailure"):
         read_undo_timeout(field)
+
+
+def routed(number: int, *hosts: str) -> dict[str, Any]:
+    routes = [{"host": host, "tls": False} for host in hosts]
+    ports = {"requiredHostPorts": ["8080/tcp"]}
+    return a_bundle(a_job_entry(command=["sleep", str(number)], routes=routes, requirements=ports))
+
+
+def test_an_undo_takes_a_host_back_from_a_bundle_that_the_apply_has_created(server: Server) -> None:
+    new = Ref("bundle", "new", "default")
+    server.apply({A: routed(1, "shop.example")})
+    server.report(A, ready=True)
+    (guard,) = server.apply({A: routed(1), new: routed(2, "shop.example", "next.example")}, timeout=60)
+    server.report(A, ready=True)
+    server.report(new, stalled="NoImage")
+    server.watch()
+
+    assert server.guard(guard)["state"] == "undone"
+    with server.store.read() as tx:
+        hosts = {ref: [route.host for _, route in resources.get(tx, ref).spec.routes()] for ref in (A, new)}
+    assert hosts == {A: ["shop.example"], new: ["next.example"]}
