@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Annotated, Any, NamedTuple
 
@@ -148,8 +148,10 @@ def delete(
         ]
         if not missing or ignore_not_found:
             emit({"items": items}, output_format)
+    elif output_format == "name":
+        out_lines(map(str, accepted))
     else:
-        out_lines(map(str, accepted) if output_format == "name" else _describe(accepted, outcome, children))
+        _print_outcomes(accepted, outcome, children)
     if in_use:
         raise in_use[0][1]
     if missing and not ignore_not_found:
@@ -157,13 +159,12 @@ def delete(
     return 0
 
 
-def _describe(
-    targets: Sequence[Target], outcome: str, children: Mapping[Target, list[dict[str, str]]]
-) -> Iterator[str]:
+def _print_outcomes(targets: Sequence[Target], outcome: str, children: Mapping[Target, list[dict[str, str]]]) -> None:
+    """Scripts rely on one line of standard output per target."""
     for target in targets:
-        yield f"{target} {outcome}"
+        out(f"{target} {outcome}")
         for child in children.get(target, ()):
-            yield f"  {display_ref(child['kind'], child['name'])} {child['outcome']}"
+            print_info(f"  {display_ref(child['kind'], child['name'])} {child['outcome']}")
 
 
 def _check_flags(dry_run: str, reason: str, *, force: bool) -> None:

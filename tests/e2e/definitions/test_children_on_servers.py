@@ -71,11 +71,9 @@ def test_an_owner_is_renamed_without_a_restart(site):
     header, row = run(site, "history", "shop").out.splitlines()
     assert row[header.index("CAUSE") :].startswith("3f2a1c9 Fix <the> cache")
     assert "by stack/old (3f2a1c9 Fix &lt;the&gt; cache)" in fetch(site, "/ui/bundle/shop").text
-    assert run(site, "delete", "stack/old", "--dry-run", "server").out.splitlines() == [
-        "stack/old would be deleted",
-        "  bundle/shop would be deleted",
-        "  volume/uploads would be kept",
-    ]
+    listed = run(site, "delete", "stack/old", "--dry-run", "server")
+    assert listed.out == "stack/old would be deleted\n"
+    assert listed.err.splitlines()[-2:] == ["  bundle/shop would be deleted", "  volume/uploads would be kept"]
     previewed = run(site, "delete", "stack/old", "--dry-run", "server", "--cascade=orphan", "-o", "json")
     assert [child["outcome"] for child in json.loads(previewed.out)["items"][0]["children"]] == ["would be kept"] * 2
 
