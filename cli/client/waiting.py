@@ -204,7 +204,7 @@ class WaitTracker:
         stall = {} if _awaits_other_commit(self.goal, document) else stalled_condition(document)
         if stall and not isinstance(self.goal, DeletedGoal) and self.goal != WaitCondition("Stalled"):
             problem = f"is stalled ({stall.get('reason')}): {stall.get('message', '')}".rstrip(": ")
-        elif _is_out_of_reach(self.goal, document):
+        elif self.goal == COMPLETED and is_in_broken_bundle(document):
             problem = ready(document).message
         else:
             return
@@ -295,14 +295,6 @@ def _awaits_other_commit(goal: Goal, document: Document) -> bool:
         return False
     is_commit = goal.expression.strip("{}.") == "status.commit"
     return is_commit and status(document).get("latestCommit") not in (None, goal.value)
-
-
-def _is_out_of_reach(goal: Goal, document: Document) -> bool:
-    """Return True if the goal needs someone to act, although the resource itself is not Stalled."""
-    if goal == COMPLETED:
-        return is_in_broken_bundle(document)
-    is_cancelled = document.get("kind") == "pull-request" and ready(document).reason == "Cancelled"
-    return goal in (READY, READY_OR_PAUSED) and is_cancelled and not is_status_stale(document)
 
 
 def is_in_broken_bundle(document: Document) -> bool:

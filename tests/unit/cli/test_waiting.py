@@ -126,7 +126,7 @@ def test_waiting_for_a_job_to_complete_ends_if_its_bundle_is_broken() -> None:
         wait.observe(broken)
 
 
-def test_waiting_for_a_merge_ends_if_the_pull_request_is_cancelled() -> None:
+def test_waiting_for_a_merge_outlasts_a_cancellation_which_may_be_temporary() -> None:
     define("pull-request")
     document = an_object(
         "pull-request", "site-12", ("False", "Cancelled", "is a draft"), metadata={"namespace": "default"}
@@ -134,8 +134,9 @@ def test_waiting_for_a_merge_ends_if_the_pull_request_is_cancelled() -> None:
     cancelled = WatchChange("LISTED", "pull-request", summary_from_condition(document))
     targets = [Target(JOB._replace(name="pull-request"), "site-12")]
     WaitTracker(targets, DeletedGoal(), "default").observe(cancelled)
-    with pytest.raises(Stalled, match="pull-request/site-12 is a draft"):
-        WaitTracker(targets, READY, "default").observe(cancelled)
+    wait = WaitTracker(targets, READY, "default")
+    wait.observe(cancelled)
+    assert list(wait.pending.values()) == targets
 
 
 @pytest.mark.parametrize("reason", ["Starting", "StartDelayed", "StartFailed"])
