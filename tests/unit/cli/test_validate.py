@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cli_runs import Rmctl
+from tests.support.elastic_pool import FLEET
 
 MANIFEST = """\
 kind: bundle
@@ -49,3 +50,11 @@ def test_a_shell_variable_is_rejected_with_a_hint_to_escape_it(errors: Callable[
     assert error.startswith("9:25: spec.jobs[0].command[2]: unknown reference ${HOME}")
     assert "use $${HOME}" in error
     assert errors("command: [sh, -c, 'echo $${HOME}']") == []
+
+
+def test_a_provider_that_only_the_server_knows_draws_a_warning(rmctl: Rmctl, tmp_path: Path) -> None:
+    path = tmp_path / "pool.yaml"
+    path.write_text(FLEET.replace("kind: aws", "kind: asw"), encoding="utf-8")
+    result = rmctl("validate", "-f", str(path))
+    assert result.code == 0
+    assert 'pool/cloud: "asw" is not built in, so the server refuses it unless' in result.err
