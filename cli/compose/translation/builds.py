@@ -103,8 +103,8 @@ def _read_build(bundle: BundleDraft, service: Setting, image: str) -> ImageBuild
         context = str(directory)
         dockerfile = str(directory / dockerfile)
         used = find_used_images(_read_dockerfile(dockerfile), arguments)
-    bases = dict(_find_bases(bundle, service, used.values()))
-    bases |= {each.key: _named_service(bundle, each) for each in build["additional_contexts"].children}
+    bases = {each.key: _named_service(bundle, each) for each in build["additional_contexts"].children}
+    bases |= dict(_find_bases(bundle, service, [image for image in used.values() if image not in bases]))
     return ImageBuild(
         service=service.key,
         image=image,
@@ -136,6 +136,10 @@ def _find_bases(bundle: BundleDraft, service: Setting, used: Iterable[str]) -> I
         name = _comparable(image)
         base = next((other for other in builders if name in _local_names(bundle, other) - own), None)
         if base is None:
+            continue
+        if base.key not in bundle.jobs and names_registry(base["image"].text):  # it may be released separately
+            remedy = f"to build it, add {image}={SERVICE_CONTEXT}{base.key} to additional_contexts"
+            bundle.warn(service["build"], f'uses the published "{image}", because "{base.key}" is skipped; {remedy}')
             continue
         try:
             check_keys(base["build"])

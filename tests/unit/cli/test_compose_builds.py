@@ -60,6 +60,12 @@ def test_a_skipped_service_is_built_only_as_a_base_and_needs_no_repository(build
     ]
 
 
+@pytest.mark.parametrize("keys", ["scale: 0", "profiles: [release]"])
+def test_a_skipped_service_does_not_replace_its_published_image(builds, keys):
+    base = (f"{keys}, image: a.invalid/base", "FROM scratch")
+    assert builds(web=("", "FROM a.invalid/base"), base=base) == [("web", "a.invalid/shop/web", {})]
+
+
 def test_neither_a_stage_nor_the_image_that_a_service_extends_is_another_service(builds):
     extends = ("image: node", "FROM node")
     converted = builds(one=extends, two=extends, web=("", "FROM scratch AS node\nFROM node"))
