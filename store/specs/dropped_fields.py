@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from rmctl.store.db import meta
@@ -11,10 +12,22 @@ PREFIX = "dropped-fields/"
 
 
 class DroppedFields(NamedTuple):
-    """Both are lists of paths. `accepted` were already dropped when the resource's first record was written."""
+    """Each is a list of paths."""
 
     accepted: list[str]
+    """Those that have no successor, or were already dropped when the resource's first record was written."""
     reported: list[str]
+    defaulted: Sequence[str] = ()
+    """The model's fields that the spec omitted before any field was reported."""
+
+
+def classify(known: DroppedFields | None, dropped: list[str], defaulted: list[str]) -> DroppedFields:
+    """Return the next record. A newly dropped field is reported only if the model has also gained a default."""
+    if known is None or set(defaulted).issubset(known.defaulted):
+        return DroppedFields(dropped, [], defaulted)
+    accepted = [path for path in dropped if path in known.accepted]
+    reported = [path for path in dropped if path not in accepted]
+    return DroppedFields(accepted, reported, known.defaulted if reported else defaulted)
 
 
 def find(tx: Tx, uid: str) -> DroppedFields | None:

@@ -30,7 +30,6 @@ from rmctl.store.db.transaction import Tx
 from rmctl.store.draft import Draft, attempt_on_any
 from rmctl.store.resource_rows import RESOURCES, AnyResource
 from rmctl.store.specs import declarations, dropped_fields
-from rmctl.store.specs.dropped_fields import DroppedFields
 
 MAX_CHILDREN = 200
 MAX_NAMED = 3
@@ -49,6 +48,7 @@ class Changes:
     counts: dict[tuple[Ref, str], int] = field(default_factory=dict)
     restarts: set[Ref] = field(default_factory=set)
     traits: Traits = field(default_factory=Traits)
+    defaulted_fields: list[str] = field(default_factory=list)
 
 
 class Outcome(NamedTuple):
@@ -165,15 +165,18 @@ class _Attempt:
         return ChildrenRule(status.conditions, current, len(changes.secrets))
 
     def _track_dropped_fields(self) -> list[str]:
-        """Report the stored fields that a change of the definition has dropped, and return them."""
+        """Report the stored fields that a change of the definition may have renamed, and return them.
+
+        A field that is removed without a successor is merely ignored, because no new default takes its place.
+        """
         owner, dropped = self.authority.owner, self.changes.traits.dropped_fields
         if not self.is_complete and not dropped:  # the definition may not have run at all
             return []
         known = dropped_fields.find(self.tx, owner.uid)
-        accepted = [path for path in dropped if known is None or path in known.accepted]
-        new = [path for path in dropped if path not in accepted]
-        if known != DroppedFields(accepted, new):
-            dropped_fields.put(self.tx, owner.uid, DroppedFields(accepted, new))
+        record = dropped_fields.classify(known, dropped, self.changes.defaulted_fields)
+        new = record.reported
+        if record != known:
+            dropped_fields.put(self.tx, owner.uid, record)
             if new:
                 advice = f"apply {name_of(owner)} with the definition's current fields"
                 self.events.append(Event("FieldsDropped", f"{_describe_dropped(new)}; {advice}", "Warning"))

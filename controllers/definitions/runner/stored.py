@@ -58,6 +58,19 @@ def _list_missing(stored: Any, known: Any, path: str) -> Iterator[str]:
             yield from _list_missing(value, known[index], f"{path}[{index}]")
 
 
+def list_defaulted_fields(value: object, path: str = "spec") -> Iterator[str]:
+    """Yield the paths, without indexes or keys, of the fields that a parsed spec got from its model's defaults."""
+    if isinstance(value, BaseModel):
+        for name in type(value).model_fields:
+            if name in value.model_fields_set:
+                yield from list_defaulted_fields(getattr(value, name), f"{path}.{name}")
+            else:
+                yield f"{path}.{name}"
+    elif isinstance(value, dict | list | tuple):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from list_defaulted_fields(item, path)
+
+
 def status_of(definition: Definition, stored: Document, spec: Any, *, deleting: bool) -> Any:
     """Parse a stored status, dropping invalid fields and falling back to the initial status."""
     model = definition.status

@@ -54,6 +54,8 @@ class ReconcileResponse(Frozen):
     """Whether an effect or a child run ended the reconcile before the definition returned."""
     inspected: tuple[Text, ...] | None = None
     """The children's fields that the definition has looked at. None unless the kind has `derive_ready`."""
+    defaulted: tuple[Text, ...] = ()
+    """The spec's fields that have the model's default, because the stored spec omits them."""
     busy: bool = False
     every: Annotated[Number, Field(ge=1)] | None = None
     at: Number | None = None

@@ -46,6 +46,9 @@ class Relations(Protocol):
     def handle(self, request: object, mask: SecretMask) -> Document:
         """Answer a call of a `ctx` method, and add any secret values that it involves to the runner's mask."""
 
+    def set_defaulted_fields(self, paths: Collection[str]) -> None:
+        """Record the spec's fields for which the reconcile saw the model's defaults."""
+
     def subscribe(self, tx: Tx) -> None:
         """Store only the reads, for a reconcile that has failed."""
 

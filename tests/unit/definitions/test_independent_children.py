@@ -450,6 +450,27 @@ def test_a_dropped_field_does_not_give_a_child_the_models_defaults(user, fleet):
     assert bundles(fleet) == {"b": web("default"), "scaled": web(count=1)}
 
 
+class WithoutNote(Spec):
+    own: dict[str, Any] = {}  # noqa: RUF012
+    force: bool = False
+    prune: tuple[str, ...] = ()
+    with_data: bool = False
+    scale: dict[str, int] = {}  # noqa: RUF012
+
+
+def test_a_field_that_is_removed_without_a_successor_is_ignored(user, fleet):
+    def body(ctx, _app):
+        ctx.own("bundle", "b", web("2"))
+        ctx.prune("bundle")
+
+    user.apply("app/a", {"own": {"bundle/b": web(), "bundle/c": web()}, "note": "obsolete"})
+    user.body = body
+    user.redefine(spec=WithoutNote)
+    wake(user)
+    assert bundles(fleet) == {"b": web("2")}
+    assert messages(fleet, "app/a", "FieldsDropped") == []
+
+
 def test_a_field_that_was_already_dropped_at_the_upgrade_changes_nothing(user, fleet):
     sync(user, b=web())
     uid = fleet.get("app/a").uid
