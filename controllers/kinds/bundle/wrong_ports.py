@@ -1,7 +1,8 @@
 """Tells a release that listens in the wrong place from one that is still starting.
 
 Listening on another port proves nothing: a job may serve metrics for minutes before it opens its routed port. So that
-port counts only if the change has put it in the routed port's place.
+port counts only if the change has put it in the routed port's place. Likewise, a job may listen on loopback during a
+long migration, so that address counts only if the change has chosen it.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from rmctl.resources.validation import Invalid, parse
 from rmctl.resources.values import changed
 
 OWN_PORT = re.compile(r"\$\{port\}|\$+\{?RM_PORT\b\}?")
+REACHABLE_HOSTS = ("0.0.0.0", "[::]", "${node.address}")  # noqa: S104
 WORD = re.compile(r"(?P<name>[A-Za-z_][\w-]*)|(?<![\w.])(?P<number>[0-9]{1,5})(?![\w.])")
 
 
@@ -47,15 +49,17 @@ def with_port_deadline(
 
 
 def _list_wrong_listeners(job: Job, claim: str, port: int, bundle: Bundle, view: BundleView) -> list[Listener]:
+    if (former := _find_former(job, claim, bundle, view)) is None:
+        return []
     listeners = parse_listeners(job.status.listeners or ())
     if on_port := [each for each in listeners if each.port == port]:
         address = view.peers.addresses.get(job.status.node or "", "")
         is_isolated = job.spec.image is not None and (
             job.spec.container is None or job.spec.container.network != "host"
         )
-        return [] if any(each.is_reachable(address, has_own_network=is_isolated) for each in on_port) else on_port
-    if (former := _find_former(job, claim, bundle, view)) is None:
-        return []
+        if any(each.is_reachable(address, has_own_network=is_isolated) for each in on_port):
+            return []
+        return [each for each in on_port if alters_address(former[0], job.spec, str(each.host))]
     altered = list_altered_ports(*former, job.spec, port)
     return [each for each in listeners if each.port in altered]
 
@@ -72,6 +76,13 @@ def _find_former(job: Job, claim: str, bundle: Bundle, view: BundleView) -> tupl
                 port = find_inner_port(spec, index)
                 return None if port is None else (spec, port)
     return None
+
+
+def alters_address(old: JobSpec, new: JobSpec, host: str) -> bool:
+    """Return True if the change adds this host to the command or environment, or removes a reachable one."""
+    before, after = (" ".join((*spec.env.values(), *(spec.command or ()))) for spec in (old, new))
+    is_added = any(after.count(name) > before.count(name) for name in (host, "localhost"))
+    return is_added or any(after.count(name) < before.count(name) for name in REACHABLE_HOSTS)
 
 
 def list_altered_ports(old: JobSpec, old_port: int, new: JobSpec, port: int) -> set[int]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from rmctl.controllers.kinds.bundle import wrong_ports
 from rmctl.controllers.kinds.bundle.wrong_ports import list_altered_ports
 from rmctl.resources.kinds.job import JobSpec
 from tests.support.routed_site import ROUTE, SHOP, Site
@@ -11,6 +12,7 @@ from tests.support.traffic_fleet import traffic_fleet
 
 pytestmark = pytest.mark.slow
 WEB, LOOPBACK, ELSEWHERE = "job/shop/primary/web", "127.0.0.1:8101", "0.0.0.0:9000"
+ON_LOOPBACK = ["serve", "--bind", "127.0.0.1", "--port", "${port}"]
 night = pytest.mark.night
 
 
@@ -38,7 +40,7 @@ def listen(site, *listeners):
 
 
 def test_a_release_on_loopback_is_named_immediately_and_undone_after_a_minute(site):
-    release(site, LOOPBACK, count=3, undo_within=600)
+    release(site, LOOPBACK, count=3, undo_within=600, command=ON_LOOPBACK)
     assert site.fleet.agents["a"].starts[-1].routed_ports == (8101,)
     assert site.rollout.unreachable.endswith(f":8101; it is listening only on {LOOPBACK}")
     assert f":8101; it is listening only on {LOOPBACK}" in site.fleet.condition(SHOP)[1]
@@ -75,11 +77,12 @@ def test_a_release_that_ignores_its_new_routed_port_halts(site):
     ("listeners", "options"),
     [
         ([ELSEWHERE], {"command": ["serve", "--port", "${port}", "--metrics", "9000"]}),
-        ([LOOPBACK], {"update": {"readyTimeoutSeconds": 600}}),
+        ([LOOPBACK], {"update": {"readyTimeoutSeconds": 600}, "command": ON_LOOPBACK}),
+        ([LOOPBACK], {}),
         pytest.param([], {"command": ["serve", "--port", "9000"]}, marks=night),
-        pytest.param([LOOPBACK, "[::]:8101"], {}, marks=night),
+        pytest.param([LOOPBACK, "[::]:8101"], {"command": ON_LOOPBACK}, marks=night),
     ],
-    ids=["metrics first", "own timeout", "unknown", "wildcard"],
+    ids=["metrics first", "own timeout", "migrating on loopback", "unknown", "wildcard"],
 )
 def test_a_release_that_may_be_starting_keeps_its_timeout(site, listeners, options):
     release(site, *listeners, **options)
@@ -93,7 +96,7 @@ def test_a_release_that_may_be_starting_keeps_its_timeout(site, listeners, optio
 
 @night
 def test_the_minute_begins_when_the_job_listens_on_loopback(site):
-    release(site, ELSEWHERE)
+    release(site, ELSEWHERE, command=ON_LOOPBACK)
     site.run(100)
     listen(site, ELSEWHERE, LOOPBACK)
     site.run(20)
@@ -105,6 +108,7 @@ def test_the_minute_begins_when_the_job_listens_on_loopback(site):
 def test_a_slow_edge_is_no_evidence(site):
     site.start(1, {"onFailure": "undo"})
     site.listens = None
+    site.entry["command"] = ON_LOOPBACK
     site.release(0)
     site.run(4)
     listen(site, LOOPBACK)
@@ -116,6 +120,7 @@ def test_a_job_whose_probe_has_yet_to_pass_is_named_but_not_halted(site):
     site.entry["readiness"] = {"http": "/", "graceSeconds": 300}
     site.start(1, {})
     site.fleet.becomes_ready = False
+    site.entry["command"] = ON_LOOPBACK
     site.release(0)
     site.run(4)
     listen(site, LOOPBACK)
@@ -125,7 +130,7 @@ def test_a_job_whose_probe_has_yet_to_pass_is_named_but_not_halted(site):
 
 
 def test_an_unheard_node_hides_no_port_and_its_last_report_halts_nothing(site):
-    release(site, LOOPBACK, count=3)
+    release(site, LOOPBACK, count=3, command=ON_LOOPBACK)
     site.fleet.agents.clear()
     site.fleet.clock.time += 120
     site.fleet.restart_server()
@@ -172,3 +177,18 @@ def test_only_a_value_that_stands_for_the_routed_port_alters_it(old, new, altere
 )
 def test_the_former_routed_port_counts_unless_it_has_a_new_purpose(new, altered):
     assert list_altered_ports(a_spec("app", "80/tcp"), 80, new, 90) == altered
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_altered"),
+    [
+        ("serve", "HOST=127.0.0.1 serve", True),
+        ("serve", "serve --bind localhost", True),
+        ("serve --bind 0.0.0.0", "serve", True),
+        ("serve --bind ${node.address}", "serve", True),
+        ("DB=127.0.0.1 serve", "DB=127.0.0.1 serve --migrate", False),
+        ("serve --bind 0.0.0.0", "serve --bind 0.0.0.0 --migrate", False),
+    ],
+)
+def test_an_address_counts_only_if_the_change_sets_it_or_removes_a_reachable_one(old, new, is_altered):
+    assert wrong_ports.alters_address(a_spec(old), a_spec(new), "127.0.0.1") == is_altered
