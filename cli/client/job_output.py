@@ -82,7 +82,7 @@ def _follow_chunks(
                         return
                     query["cursor"], unconfirmed = cursor.decode(), [following]
             session.check_login()
-            raise Unreachable(messages.LOST.format(address=session.address, why="the server is stopping"))
+            raise Unreachable(messages.LOST.format(address=session.address, why="the server has ended the stream"))
     if "cursor" in query:
         raise Unreachable(f"the server at {session.address} is too old to resume the output")
     outage.end()
