@@ -1,4 +1,4 @@
-"""Hidden labels, derived from a resource's spec, that let a watch or a request find it without scanning its kind.
+"""Hidden labels, derived from a resource's spec and deletion, that let a reader find it without scanning its kind.
 
 The store indexes them like other labels, but the resource does not show them. Their keys begin with a character that no
 visible label may contain.
@@ -16,7 +16,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.registry import KINDS
 from rmctl.resources.resource import ManagedResource
 
-VERSION = 1
+VERSION = 2
 """Increment this whenever `hidden_labels` changes, so that the next server rebuilds the rows."""
 REFERENCES = {kind.name: kind.references for kind in KINDS if kind.references is not None}
 INDEXED_KINDS = (*REFERENCES, "route")
@@ -35,6 +35,8 @@ def hidden_labels(resource: ManagedResource[Any, Any]) -> dict[str, str]:
     if isinstance(resource, Bundle):
         for _, claim in resource.spec.claims():
             labels.update((HAS_CLAIMS, claiming(claim)))
+        if resource.deleting:
+            labels.update([deleting_in(resource.project)])
     return labels
 
 
@@ -57,6 +59,10 @@ def target_of(label: Label) -> Ref:
 
 def claiming(claim: Claim) -> Label:
     return f"@claim/{digest_of('/'.join(claim))[:32]}", ""
+
+
+def deleting_in(project: str) -> Label:
+    return "@deleting", project
 
 
 def named(name: str) -> Label:

@@ -13,6 +13,7 @@ from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.origin import Origin, Revision
 from rmctl.resources.registry import BY_CLASS
 from rmctl.resources.resource import ManagedResource
+from rmctl.resources.spec_index import Label
 from rmctl.store import clock_jumps, effects, resources
 from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
@@ -52,6 +53,9 @@ class Reader:
     def list_all(self, kind: type[R]) -> Sequence[R]:
         """Return the kind's resources in all projects, sorted by project and name."""
         return _only(kind, resources.list_all(self._tx, BY_CLASS[kind].name))
+
+    def by_hidden_label(self, kind: type[R], label: Label) -> Sequence[R]:
+        return _only(kind, resources.indexed(self._tx, BY_CLASS[kind].name, label))
 
     def origin(self, resource: ManagedResource[Any, Any]) -> Origin:
         """Return how the resource's current generation was written."""

@@ -69,7 +69,8 @@ class CachedResources:
     ) -> None:
         """`parse` takes a row and an earlier version of the resource, whose unchanged parts it may reuse.
 
-        `serialize` returns the values of the mutable columns. `hidden_labels` must depend only on the spec.
+        `serialize` returns the values of the mutable columns. `hidden_labels` must depend only on the spec, and on
+        whether the resource is being deleted.
         """
         self._parse, self._serialize, self._hidden_labels = parse, serialize, hidden_labels
 
@@ -231,7 +232,7 @@ class CachedResources:
             return False
         if new.owner != old.owner:
             tx.write(_set_owner, {"u": old.uid, "owner": new.owner})
-        if new.labels != old.labels or new.document is not old.document:
+        if new.labels != old.labels or new.document is not old.document or new.deleting != old.deleting:
             before, after = self._stored_labels(old), self._stored_labels(new)
             if before != after:
                 self.rewrite_labels(tx, new)

@@ -146,6 +146,8 @@ def _predecessor(builder: DecisionBuilder, start: PendingStart) -> DecisionBuild
     if (old := builder.view.predecessor) is None:
         return None
     awaited = f"{job_display_name(old.name)} to stop, which may be this job under its old name"
+    if blocker := old.blocker_for("Deleting"):
+        awaited += f"; that job is {blocker}"
     message = f"is assigned to {start.node} and is waiting for {awaited}"
     return builder.holding("WaitingForJob", message, old.ref, node=start.node, cite=start.cite)
 
