@@ -19,6 +19,8 @@ from rmctl.controllers.workloads.disruption.policy import (
     is_serving,
 )
 from rmctl.controllers.workloads.expansion.bundle_jobs import KeptJob
+from rmctl.controllers.workloads.rollout.inputs import is_exempt
+from rmctl.controllers.workloads.rollout.last_good import expand_good_version, find_renames
 from rmctl.resources import merge, reasons
 from rmctl.resources.canonical_json import without
 from rmctl.resources.commands import Name, quoted
@@ -59,6 +61,7 @@ def change_warnings(
     return (
         *_ignored_edit(change),
         *_stopped_rollout(change),
+        *_renamed_entries(change),
         *_surplus_jobs(change),
         *_stopped_jobs(change),
         *_scaled_to_zero(change),
@@ -112,6 +115,28 @@ def _stopped_rollout(change: BundleChange) -> Iterator[JobWarning]:
         "will get the version that failed, because no last good version is available; "
         f"see {quoted('why', change.bundle.ref)}",
     )
+
+
+def _renamed_entries(change: BundleChange) -> Iterator[JobWarning]:
+    """Say whether the canary applies to each service that is added while another is removed."""
+    bundle, good = change.bundle, change.good_version
+    if good is None or not bundle.spec.update.canary:
+        return
+    names = {entry.job_name for entry in bundle.spec.jobs}
+    if not (removed := {job.spec.entry for job in change.removed if is_serving(job)} - names):
+        return
+    renames, known = find_renames(bundle, good), expand_good_version(bundle, good)
+    for entry in sorted(names - {job.spec.entry for job in change.jobs.values()}):
+        jobs = [job.key.wire for job in change.expected if job.spec.entry == entry and not is_exempt(job.spec)]
+        if entry in renames and known.keys() >= set(jobs):
+            text = f"will get the last good version of {renames[entry]} until the canary is promoted"
+            yield from _warn_of_all([name for name in jobs if name in change.rollout.added], text)
+        elif len(jobs) > bundle.spec.update.canary:
+            yield from _warn_of_all(
+                jobs,
+                f"will start without a canary pause, because {entry} is a new entry. "
+                f"If it replaces {' or '.join(sorted(removed))}, rename that in one apply, and change it in another",
+            )
 
 
 def _stopped_jobs(change: BundleChange) -> Iterator[JobWarning]:

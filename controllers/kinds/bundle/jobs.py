@@ -71,7 +71,8 @@ def held_document(bundle: Bundle, job: Job, *, broken: bool) -> Document:
 
 def added_document(bundle: Bundle, job: ExpectedJob, *, broken: bool) -> Document:
     """Return the spec of a job that is created with the last good version. A later restart is part of the rollout."""
-    document = held_at(job.document, good_generation(bundle, job), bundle.history_generation)
+    generation = good_generation(bundle, job) if bundle.status.rollout.is_active else bundle.status.observed_generation
+    document = held_at(job.document, generation, bundle.history_generation)
     return _with_bundle_fields(bundle, document, job.spec.restarted_at, broken=broken)
 
 

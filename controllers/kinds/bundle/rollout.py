@@ -28,7 +28,7 @@ from rmctl.controllers.workloads.rollout.inputs import (
     spec_version,
     with_pending_change,
 )
-from rmctl.controllers.workloads.rollout.last_good import expand_good_version
+from rmctl.controllers.workloads.rollout.last_good import expand_good_version, expand_renamed_entries
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, fingerprint
 from rmctl.resources.commands import quoted
@@ -272,6 +272,26 @@ def _add_jobs_with_good_version(draft: _Draft) -> _Draft:
     return changed(draft, members=members, good={**good, **draft.good})
 
 
+def _limit_renamed_entries_to_canaries(draft: _Draft) -> _Draft:
+    """All jobs of a renamed entry are missing. Those beyond its canaries start with the last good version."""
+    if draft.view.good_version is None or not draft.is_new:
+        return draft
+    added = set(draft.version.groups).difference(draft.bundle.spec.entries_at_zero)
+    added -= {member.group for member in draft.members if member.state != "missing" or member.exempt}
+    renamed = expand_renamed_entries(draft.bundle, draft.view.good_version)
+    good = _good_versions(draft.members, draft.desired, added, renamed)
+    policy = policy_of(draft.bundle, draft.view.change, ((job.spec, draft.desired[name]) for name, job in good.items()))
+    if not good or not policy.canary:
+        return draft
+    in_order = sorted(draft.members, key=lambda member: not member.backup)
+    held: dict[str, ExpectedJob] = {}
+    for group in added if policy.canary_groups is None else added & policy.canary_groups:
+        names = [member.name for member in in_order if member.group == group]
+        held |= {name: good[name] for name in names[policy.canary :] if name in good}
+    members = [changed(member, state="outdated") if member.name in held else member for member in draft.members]
+    return changed(draft, members=members, policy=policy, good={**held, **draft.good})
+
+
 STEPS: tuple[Callable[[_Draft], _Draft], ...] = (
     # First, because the edge is not awaited for a standby replica that goes second.
     _order_replicas,
@@ -288,8 +308,9 @@ STEPS: tuple[Callable[[_Draft], _Draft], ...] = (
     # After the fallback, whose jobs may have been stopped too. A job that splits a gang is never spared.
     _spare_stopped_jobs,
     _release_jobs_at_zero,
-    # Last, because it asks what the batch would be without the missing jobs.
+    # After the steps above, because it asks what the batch would be without the missing jobs.
     _add_jobs_with_good_version,
+    _limit_renamed_entries_to_canaries,
 )
 
 

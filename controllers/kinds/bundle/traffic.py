@@ -16,7 +16,7 @@ from rmctl.controllers.workloads.peers import is_listed_as_ready
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.conditions import Cause, Condition, condition
 from rmctl.resources.instants import latest, rfc3339
-from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.bundle import Bundle, BundleStatus
 from rmctl.resources.kinds.route import Route, RouteEntry, RouteSpec
 from rmctl.resources.labels import BUNDLE_LABEL, ROUTE_LABEL
 from rmctl.resources.model import updated
@@ -75,7 +75,7 @@ def plan_routes(
             "bundle": bundle.name,
             "job": entry,
             "hasStandby": bundle.spec.replica_count == 2,
-            **_backends(route, entry, index, plan.role, before, view),
+            **_backends(route, entry, index, plan.role, before, view, bundle.status),
         }
         if checks := view.checks.get(route.claim):
             document["checks"] = {
@@ -104,7 +104,9 @@ def plan_routes(
     return RoutePlan(changes, events, min(timeouts, default=None))
 
 
-def _backends(route: RouteEntry, entry: str, index: int, role: str, before: Route | None, view: BundleView) -> Document:
+def _backends(
+    route: RouteEntry, entry: str, index: int, role: str, before: Route | None, view: BundleView, status: BundleStatus
+) -> Document:
     """List the entry's ready jobs. Without one, keep a former entry's, hold requests, or list the placed jobs."""
     jobs = [job for job in view.jobs if job.spec.role == role and not job.deleting]
     own = sorted((job for job in jobs if job.spec.entry == entry), key=lambda job: job.spec.member)
@@ -119,6 +121,12 @@ def _backends(route: RouteEntry, entry: str, index: int, role: str, before: Rout
     ready = only_ready(placed)
     if not ready and before is not None:
         ready = only_ready(before.document["backends"])
+    elif before is not None and status.surplus:
+        # A renamed entry's canary must not get all requests while its peers are starting with the old version.
+        names = {job_display_name(job.name) for job in own}
+        if names.intersection(status.held).difference(place["job"] for place in ready):
+            former = set(status.surplus) - names
+            ready += only_ready([place for place in before.document["backends"] if place["job"] in former])
     hold_until = latest(job.status.hold_until for job in own)
     if not ready and hold_until is not None and route.max_hold_seconds:
         return _holding(hold_until)

@@ -5,18 +5,24 @@ Copying a job that the rollout has not reached would not do: members differ in t
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob, expand
 from rmctl.controllers.workloads.expansion.service_jobs import expand_service
+from rmctl.controllers.workloads.predecessors import is_same_program
+from rmctl.controllers.workloads.rollout.cause import read_trail
 from rmctl.controllers.workloads.rollout.image_pins import with_digest
-from rmctl.controllers.workloads.rollout.spec_fields import KEPT_IN_ROLLOUT_FIELDS, with_current_values
-from rmctl.resources.canonical_json import Document
+from rmctl.controllers.workloads.rollout.spec_fields import KEPT_IN_ROLLOUT_FIELDS, entries, with_current_values
+from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec
 from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job_entry import JobEntry
+from rmctl.resources.kinds.job_fields.dependencies import EntryKey
 from rmctl.resources.kinds.node_service import PROJECT, NodeService, NodeServiceSpec
+from rmctl.resources.kinds.rollout import LastGood
 from rmctl.resources.kinds.template import Template, TemplateSpec
 from rmctl.resources.model import updated
 from rmctl.resources.owners import account_of
@@ -37,7 +43,7 @@ def read_good_version(bundle: Bundle, jobs: Collection[Job], reader: Reader) -> 
     """Return None unless a rollout is in progress, a job may need the version, and the history has all the specs."""
     rollout = bundle.status.rollout
     if rollout.cause is None:
-        return None
+        return _read_before_rename(bundle, jobs, reader)
     may_fall_back = rollout.halt is not None and any(job.spec.after for job in jobs)
     may_have_wrong_port = any(job.status.listeners for job in jobs)
     return (
@@ -47,16 +53,27 @@ def read_good_version(bundle: Bundle, jobs: Collection[Job], reader: Reader) -> 
 
 def find_good_version(owner: Bundle | NodeService, reader: Reader) -> GoodVersion | None:
     cause = owner.status.rollout.cause
-    if cause is None:
+    return None if cause is None else _read_version(owner, cause.last_good, reader)
+
+
+def _read_before_rename(bundle: Bundle, jobs: Collection[Job], reader: Reader) -> GoodVersion | None:
+    """A renamed entry's jobs are created as their rollout begins, so its cause has not been stored yet."""
+    if not bundle.spec.update.canary or {job.spec.entry for job in jobs} <= {e.job_name for e in bundle.spec.jobs}:
         return None
+    trail = read_trail(bundle, (), reader.revisions)
+    is_undo = reader.origin(bundle).repeats is not None
+    return None if trail is None or is_undo else _read_version(bundle, trail.last_good, reader)
+
+
+def _read_version(owner: Bundle | NodeService, last_good: LastGood, reader: Reader) -> GoodVersion | None:
     templates = {}
-    for name, generation in cause.last_good.templates.items():
+    for name, generation in last_good.templates.items():
         template = reader.by_name(Template, name, owner.project or PROJECT)
         if template is None or (document := _find_spec(template, generation, reader)) is None:
             return None
         templates[name] = document
-    document = _find_spec(owner, cause.last_good.generation, reader)
-    return None if document is None else GoodVersion(document, templates, cause.last_good.images)
+    document = _find_spec(owner, last_good.generation, reader)
+    return None if document is None else GoodVersion(document, templates, last_good.images)
 
 
 def _lacks_jobs(bundle: Bundle, jobs: Iterable[Job]) -> bool:
@@ -71,7 +88,60 @@ def _find_spec(resource: Bundle | NodeService | Template, generation: int, reade
 
 
 def expand_good_version(bundle: Bundle, good: GoodVersion) -> dict[str, ExpectedJob]:
-    """Return its jobs by name, with the fields that an undo would keep, such as `count`. Empty if that is invalid."""
+    """Return its jobs by name, with the fields that an undo would keep, such as `count`. Empty if that is invalid.
+
+    The jobs of a renamed entry are included under both names.
+    """
+    return _expand(bundle, good) | expand_renamed_entries(bundle, good)
+
+
+def expand_renamed_entries(bundle: Bundle, good: GoodVersion) -> dict[str, ExpectedJob]:
+    """Return the last good version of the renamed entries' jobs, under their new names."""
+    if not (renames := find_renames(bundle, good)):
+        return {}
+    before = entries(bundle.name, good.document)
+    # The old entries stay, since others may refer to them, but two entries cannot have one route or address.
+    jobs = [
+        without(entry, "routes", "address") if name in renames.values() else entry for name, entry in before.items()
+    ]
+    for new, old in renames.items():
+        jobs.append(({"template": old} if old in good.templates else {}) | before[old] | {"jobName": new})
+    pins = tuple(updated(pin, entry=new) for new, old in renames.items() for pin in good.images if pin.entry == old)
+    expanded = _expand(bundle, GoodVersion(good.document | {"jobs": jobs}, good.templates, pins))
+    names = {name for entry in bundle.spec.jobs for name in entry.members}
+    return {name: job for name, job in expanded.items() if job.spec.entry in renames and _can_run_among(job, names)}
+
+
+def find_renames(bundle: Bundle, good: GoodVersion) -> dict[str, str]:
+    """Map each added entry to the removed one that it replaces, if that is unambiguous. Only a canary needs this."""
+    before, names = entries(bundle.name, good.document), {entry.job_name for entry in bundle.spec.jobs}
+    if not bundle.spec.update.canary or before.keys() <= names:
+        return {}
+    try:
+        removed = [old for old in parse(BundleSpec, good.document).jobs if old.job_name not in names]
+    except Invalid:
+        return {}
+    added = (new for new in bundle.spec.jobs if new.job_name not in before)
+    pairs = [(new.job_name, old.job_name) for new in added for old in removed if _is_renamed(old, new)]
+    uses = Counter(name for pair in pairs for name in pair)
+    return {new: old for new, old in pairs if uses[new] == uses[old] == 1}
+
+
+def _is_renamed(old: JobEntry, new: JobEntry) -> bool:
+    takes_route = not {route.claim for route in old.routes}.isdisjoint(route.claim for route in new.routes)
+    return takes_route or is_same_program(old, new) or (new.template or new.job_name) == (old.template or old.job_name)
+
+
+def _can_run_among(job: ExpectedJob, names: set[str]) -> bool:
+    """Return False if the job needs a sibling, or perhaps a bundle volume, that the current spec no longer has."""
+    spec = job.spec
+    awaited = (EntryKey.parse(name, spec.bundle) for name in spec.after)
+    used = {reference.job for reference in job.references if reference.bundle in ("", spec.bundle)}
+    used |= {key.entry for key in awaited if key.bundle == spec.bundle}
+    return not spec.shares_replica and names.issuperset((*used, *spec.co_locate_with))
+
+
+def _expand(bundle: Bundle, good: GoodVersion) -> dict[str, ExpectedJob]:
     try:
         spec = parse(BundleSpec, with_current_values(good.document, bundle.document, KEPT_IN_ROLLOUT_FIELDS))
         jobs = expand(bundle.name, spec, _parse_templates(good), account_of(bundle))
