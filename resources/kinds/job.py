@@ -773,7 +773,7 @@ class Deferral(Frozen):
 
 
 class Flap(Frozen):
-    """A protected instance that has stopped being ready less than a minute ago."""
+    """A protected job that has stopped being ready less than a minute ago, or is starting again since."""
 
     since: Instant
     """When the server learned of it. Requests from before this time still wait for the protection."""

@@ -15,7 +15,7 @@ from rmctl.controllers.kinds.job.core import view as job_view
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instances import parse_id
 from rmctl.controllers.kinds.job.core.view import JobView, KeptSpec
-from rmctl.controllers.workloads.disruption.policy import Subject
+from rmctl.controllers.workloads.disruption.policy import Subject, is_protected
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.controllers.workloads.rollout.inputs import spec_version
@@ -76,7 +76,7 @@ def observe(job: Job, reader: FleetReader) -> JobView:
 
 def as_restarted(job: Job, reader: FleetReader) -> Job:
     """Return the job with the spec that it would start with after a failure, for a prediction."""
-    is_held = job.status.kept_generation is not None and Subject.of(job).pending_change != "none"
+    is_held = job.status.kept_generation is not None and (is_protected(job) or Subject.of(job).pending_change != "none")
     row = reader.kept_spec(job) if is_held else None
     return job if row is None else changed(job, spec=_with_current_fields(JobSpec.model_validate(row.document), job))
 
@@ -137,9 +137,9 @@ def _is_kept_since_restore(builder: DecisionBuilder) -> bool:
 
 
 def is_reload_held(builder: DecisionBuilder) -> bool:
-    """Return True if only the job's files have changed, and the rollout no longer stands behind them."""
+    """Return True if only the job's files have changed, and its rollout or a flap holds them back."""
     view = builder.view
-    if view.kept is None or builder.outdated or not (view.is_superseded or view.halted_by):
+    if view.kept is None or builder.outdated or not (view.is_superseded or view.halted_by or builder.status.flap):
         return False
     return spec_version(view.kept.job.spec) != spec_version(builder.job.spec)
 

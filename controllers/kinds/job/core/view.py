@@ -26,7 +26,7 @@ from rmctl.controllers.workloads.dependencies import (
     read_dependencies,
     replica_dependencies,
 )
-from rmctl.controllers.workloads.disruption.policy import Budget, co_located, is_same_group, is_serving
+from rmctl.controllers.workloads.disruption.policy import Budget, co_located, is_protected, is_same_group, is_serving
 from rmctl.controllers.workloads.predecessors import find_predecessor
 from rmctl.controllers.workloads.retry_rules import Proof, explain_final_limit, find_proof
 from rmctl.controllers.workloads.rollout.inputs import latest_restart
@@ -334,7 +334,7 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
     if postponed := [record for record in own.effects.values() if record.error and not record.final]:
         full_node = next((record.target for record in postponed if record.code == DISK_FULL), None)
         own = changed(own, absent_secret=_find_absent_secret(job, reader), full_node=full_node)
-    if has_kept_spec or any(row.alive for row in own.instances):
+    if has_kept_spec or any(row.alive for row in own.instances) or is_protected(job):
         own = _with_owner(job, own, reader, may_start=has_kept_spec or moves or _is_changing(job))
     return changed(
         own,

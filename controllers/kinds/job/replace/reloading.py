@@ -26,11 +26,12 @@ REPORT_SECONDS = 1.0
 
 
 def hold(builder: DecisionBuilder) -> DecisionBuilder:
-    """Defer a reload that its rollout holds, even without an instance, so that a restart uses the old files."""
+    """Defer a reload that is being held, even without an instance, so that a restart uses the old files."""
     if builder.view.kept is None or not kept_spec.is_reload_held(builder):
         return builder
     verdict = permits.check(builder, Request("reload"))
-    assert isinstance(verdict, Wait)
+    if not isinstance(verdict, Wait):  # a forced drain overrides the protection
+        return builder
     return permits.wait(builder, "reload", verdict)
 
 

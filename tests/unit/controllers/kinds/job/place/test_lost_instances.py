@@ -114,16 +114,19 @@ def test_a_lost_instance_is_not_replaced_by_a_program_that_is_missing(fleet):
     assert len(alive(fleet)) == 1
 
 
+@pytest.mark.parametrize(("protected_seconds", "env"), [(40, NEW["env"]), (3600, {})])
 @variants("is_late", False, True)
-def test_an_update_that_fits_elsewhere_replaces_the_lost_instance(fleet, is_late):
+def test_an_update_that_fits_elsewhere_replaces_the_lost_instance_unless_it_is_protected(
+    fleet, is_late, protected_seconds, env
+):
     start(fleet)
-    protect(fleet, JOB)
+    protect(fleet, JOB, protected_seconds)
     apply(fleet, **NEW)
     steps = [lambda: fleet.join("b"), lambda: lose(fleet)]
     for step in reversed(steps) if is_late else steps:
         step()
     fleet.advance(1)
-    assert [each.spec.env for each in fleet.agents["b"].starts] == [NEW["env"]]
+    assert [each.spec.env for each in fleet.agents["b"].starts] == [env]
 
 
 @variants("has_other_node", False, True)

@@ -152,12 +152,61 @@ def test_crashes_do_not_apply_an_update_that_cannot_start_but_a_fix_gets_through
     assert count_kept(fleet) == 0
 
 
-def test_a_crash_applies_an_update_that_only_awaits_a_protection(fleet):
+@pytest.mark.parametrize(("disrupt", "job"), [(crash, WEB), (crash, PEER), (lose_node, WEB)])
+def test_a_failure_does_not_apply_an_update_that_awaits_a_protection(fleet, disrupt, job):
+    check_programs(fleet)
+    deploy(fleet, "old", count=2)
+    protect(fleet, SHOP)
+    entry = a_job_entry("web", count=2, env={"V": "new"}, requirements={"requiredCapacity": 0.25, "essential": False})
+    fleet.apply(SHOP, a_bundle(entry))  # one at a time, so the second job has not received it yet
+    disrupt(fleet, job)
+    fleet.advance(70, step=10)
+    assert versions(fleet, job) == ["old", "old"]
+    assert fleet.condition(SHOP)[0] == "Protected"
+    protect(fleet, SHOP, None)
+    fleet.advance(10, step=5)
+    assert versions(fleet, job) == ["old", "old", "new"]
+
+
+def test_a_crash_does_not_apply_a_reload_that_awaits_a_protection(fleet):
+    deploy(fleet, "same", reloadSignal="HUP", files={"conf": "old"})
+    protect(fleet, WEB)
+    deploy(fleet, "same", reloadSignal="HUP", files={"conf": "new"})
+    crash(fleet)
+    crash(fleet)
+    assert [start.files[0].text for start in starts(fleet)] == ["old"] * 3
+    assert waits_for(fleet, WEB) == "Protected"
+
+
+def test_a_protected_job_may_start_slowly_but_takes_the_update_if_that_fails_too(fleet):
     deploy(fleet, "old")
     protect(fleet, WEB)
     deploy(fleet, "new")
+    fleet.becomes_ready = False
     crash(fleet)
-    assert versions(fleet) == ["old", "new"]
+    fleet.advance(100, step=20)
+    assert versions(fleet) == ["old", "old"]
+    crash(fleet)
+    assert versions(fleet) == ["old", "old", "new"]
+
+
+def test_a_protected_job_that_keeps_crashing_once_it_is_ready_takes_the_update(fleet):
+    deploy(fleet, "old")
+    protect(fleet, WEB)
+    deploy(fleet, "new")
+    for _ in range(5):
+        fleet.exit(WEB, 1)
+        fleet.advance(60, step=20)
+    assert versions(fleet) == [*["old"] * 5, "new"]
+
+
+def test_a_fix_that_is_applied_after_the_crash_passes_the_protection(fleet):
+    deploy(fleet, "old")
+    protect(fleet, WEB)
+    deploy(fleet, "new")
+    fleet.exit(WEB, 1)
+    deploy(fleet, "fixed")
+    assert versions(fleet) == ["old", "fixed"]
 
 
 @pytest.mark.parametrize("env", [{"DB": DB_PORT}, {}], ids=["in both specs", "only in the kept spec"])
@@ -290,11 +339,11 @@ def test_a_surplus_job_does_not_apply_the_update_that_it_was_waiting_for(fleet):
     assert versions(fleet, PEER) == ["good"]
 
 
-@pytest.mark.parametrize("disrupt", [lose_node, evict])
-def test_a_job_that_leaves_its_node_starts_only_once_if_its_update_can_start(fleet, disrupt):
+@pytest.mark.parametrize(("disrupt", "protected_seconds"), [(lose_node, 30), (evict, 3600)])
+def test_a_job_that_leaves_its_node_starts_only_once_if_its_update_can_start(fleet, disrupt, protected_seconds):
     check_programs(fleet)
     deploy(fleet, "old")
-    protect(fleet, WEB)
+    protect(fleet, WEB, protected_seconds)
     deploy(fleet, "new")
     disrupt(fleet, WEB)
     fleet.advance(10, step=5)
