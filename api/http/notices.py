@@ -1,4 +1,4 @@
-"""Notices that the server is paused or cannot reach another, or that a resource is waiting in the work queue.
+"""Notices that the server is paused or cannot reach another, a node is gone, or a resource is in the work queue.
 
 They appear in Warning response headers, in `rmctl why` and in the web UI.
 """
@@ -9,12 +9,14 @@ from collections.abc import Sequence
 
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.summary import counted
+from rmctl.controllers.providers.agent_driver import ENDED
 from rmctl.resources.commands import quoted
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import stored_kind
-from rmctl.store import pauses, queue
+from rmctl.store import pauses, queue, resources
 from rmctl.store.cluster import roster, streams
 from rmctl.store.db.transaction import Tx
 
@@ -96,3 +98,12 @@ def unreachable_server_warnings(tx: Tx, silent_nodes: Sequence[str]) -> list[str
         for node, peer in peers
         if peer is not None and peer.id in unreachable
     ]
+
+
+def is_node_gone(tx: Tx, name: str) -> bool:
+    node = resources.by_name(tx, Node, name)
+    return node is None or node.status.phase in ENDED
+
+
+def lost_output_warnings(tx: Tx, nodes: Sequence[str]) -> list[str]:
+    return [f"{node} no longer exists, and the output that it held is lost" for node in nodes if is_node_gone(tx, node)]

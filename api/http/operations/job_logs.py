@@ -17,11 +17,11 @@ from starlette.routing import Route
 
 from rmctl.api.http import keepalive, messages, queries
 from rmctl.api.http.access import projects
-from rmctl.api.http.notices import unreachable_server_warnings
+from rmctl.api.http.notices import lost_output_warnings, unreachable_server_warnings
 from rmctl.api.http.operations import log_cursors
 from rmctl.api.http.operations.agent_log_reader import LogSource, NodeOutput, OutputReader, OutputUnavailable, gap
 from rmctl.api.http.operations.log_cursors import Cursor, Part
-from rmctl.api.http.operations.task_logs import TaskOutput, find_task_log
+from rmctl.api.http.operations.task_logs import TaskLog, TaskOutput, find_task_log
 from rmctl.api.http.operations.tasks import job_in_path
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT
@@ -124,7 +124,10 @@ class LogRoutes:
             return messages.with_warnings(keepalive.stream(encoded, interval, TEXT, headers), warnings)
 
         if (index := queries.number(request.query_params, "task")) is not None:
-            return respond(await self._task_log(ref, index, options), {})
+            log = await self._threads.read(lambda tx: find_task_log(tx, ref, index, options.attempt))
+            task_nodes = sorted({row.node for row, _ in log.attempts if row.node})
+            warnings += await self._threads.read(lambda tx: lost_output_warnings(tx, task_nodes))
+            return respond(self._task_log(ref, log, options), {})
         job_info = await self._threads.read(lambda tx: _find(tx, ref, options.attempt))
         command = ReadOutput(
             "", ref.project, ref.name, job_info.uid, since=options.since, timestamps=options.timestamps
@@ -137,6 +140,7 @@ class LogRoutes:
         selected = select_sources(sources, options.attempt, job_info.running)
         if missing:
             warnings += await self._threads.read(lambda tx: unreachable_server_warnings(tx, missing))
+            warnings += await self._threads.read(lambda tx: lost_output_warnings(tx, missing))
         if not selected and isinstance(options.attempt, int) and not missing:
             attempts = ", ".join(str(source.attempt) for source in sources) or "none"
             raise Problem(404, "NotFound", f"{ref}: no output for attempt {options.attempt}; available: {attempts}")
@@ -167,8 +171,7 @@ class LogRoutes:
             return respond(self._follow_stored(job_info.uid, job_info.tail, text, options), headers)
         return messages.with_warnings(Response(text, media_type=TEXT, headers=headers), warnings)
 
-    async def _task_log(self, ref: Ref, index: int, options: LogOptions) -> AsyncGenerator[Part, None]:
-        log = await self._threads.read(lambda tx: find_task_log(tx, ref, index, options.attempt))
+    def _task_log(self, ref: Ref, log: TaskLog, options: LogOptions) -> AsyncGenerator[Part, None]:
         command = ReadOutput("", ref.project, ref.name, log.uid, since=options.since, timestamps=options.timestamps)
         command = replace(command, last_lines=options.last_lines, last_bytes=options.last_bytes)
         if options.follow:

@@ -19,7 +19,7 @@ from rmctl.api.http import messages
 from rmctl.api.http.access import audit, projects
 from rmctl.api.http.access.roles import action_paths
 from rmctl.api.http.envelope import printable
-from rmctl.api.http.notices import has_unreachable_server
+from rmctl.api.http.notices import has_unreachable_server, is_node_gone
 from rmctl.api.http.operations import volumes
 from rmctl.api.http.operations.exec import (
     RECONNECT_SECONDS,
@@ -35,10 +35,9 @@ from rmctl.api.http.services import MEMBER, Caller, Services
 from rmctl.api.http.stream_relay import StreamRelay
 from rmctl.api.http.threads import Threads
 from rmctl.api.stream_calls import AgentCall, Disconnected, RateLimit
-from rmctl.controllers.providers.agent_driver import DISCONNECTED, ENDED
+from rmctl.controllers.providers.agent_driver import DISCONNECTED
 from rmctl.resources import commands, streams
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.copy_requests import VolumeStream
@@ -281,13 +280,12 @@ def _locate(tx: Tx, job: Job, request: StreamRequest) -> Instance:
         return find_task_slot(tx, job, request.task)
     if isinstance(request, Read | Write) and (job.spec.tasks is not None or request.task is not None):
         instances = (find_task_slot(tx, job, request.task),)
-    elif isinstance(request, Exec | Connect) or not instances or any(i.alive for i in instances):
+    elif isinstance(request, Exec | Connect) or any(i.alive for i in instances):
         return running_instance(tx, job)
-    instance = instances[-1]
-    node = resources.by_name(tx, Node, instance.node)
-    if node is None or node.status.phase in ENDED:
-        raise conflict(job.ref, f"its files were on {instance.node}, which no longer exists")
-    return instance
+    last = instances[-1] if instances else job.status.last_exit  # a node's instances are deleted with it
+    if last is not None and last.node and is_node_gone(tx, last.node):
+        raise conflict(job.ref, f"its files were on {last.node}, which no longer exists")
+    return instances[-1] if instances else running_instance(tx, job)
 
 
 def _not_opened(node: str, outcome: object, *, suspects_server: bool = False) -> Problem:

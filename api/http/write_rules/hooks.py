@@ -22,6 +22,7 @@ from rmctl.api.http.write_rules import (
     volumes,
 )
 from rmctl.api.http.write_rules.interruptible_replicas import warn_of_interruptible_replicas
+from rmctl.api.http.write_rules.lost_results import warn_of_lost_results
 from rmctl.api.http.write_rules.outdated_instances import warn_of_instances
 from rmctl.api.http.write_rules.retry_exceptions import warn_of_retry_exceptions
 from rmctl.api.http.write_rules.unjudged_rollouts import warn_of_unjudged_rollout
@@ -149,6 +150,7 @@ HOOKS = {
             *volumes.describe_existing_data(*write),
             *warn_of_interruptible_replicas(*write),
             *warn_of_retry_exceptions(*write),
+            *warn_of_lost_results(*write),
         ),
         option_warnings=warn_of_unjudged_rollout,
         revivable=True,
@@ -176,7 +178,10 @@ HOOKS = {
             *traffic.warn_of_last_edge_node(*write),
             *traffic.warn_of_lost_edge_node(*write),
         ),
-        deletion_warnings=traffic.warn_of_deleted_edge_node,
+        deletion_warnings=lambda *deletion: (
+            *affected_jobs.warn_of_protected_jobs_on(*deletion),
+            *traffic.warn_of_deleted_edge_node(*deletion),
+        ),
         immutable=("pool",),
         validate_deletion=deletion_checks.check_node_unused,
     ),
