@@ -54,5 +54,7 @@ class GitSyncStatus(Status):
     """The first line of that commit's message."""
     latest_commit: str | None = None
     """The hash of the commit that the conditions refer to. It differs from `commit` until that commit is applied."""
+    source: str | None = None
+    """The repository and the directory that `commit` was applied from."""
     resources: tuple[str, ...] = ()
     """The children as `KIND/NAME`, including those that are waiting to be pruned."""

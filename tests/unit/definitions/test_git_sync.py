@@ -282,3 +282,51 @@ def test_a_nested_sync_that_is_ahead_of_its_owner_prunes_nothing_that_moves(tria
     sync(trial)
     moved = sync(trial, home)["bundle/moved"]
     assert (moved.document["metadata"]["uid"], moved.generation) == (uid, 1)
+
+
+@pytest.mark.parametrize(
+    "mistake", ["directory", "url", "branch", "secret", "manifest", "pause", "an existing sync's directory"]
+)
+def test_a_removed_sync_waits_for_a_replacement_that_cannot_deploy(trial, repository, mistake):
+    existing = {**nested(repository, "new", "x"), "x/d.json": bundle("d")} if "existing" in mistake else {}
+    repository.commit({**nested(repository, "old", "other"), **existing})
+    sync(trial)
+    wrong = {"url": f"{repository.url}/typo", "branch": "typo", "secret": "typo", "directory": "typo"}
+    spec = {"url": repository.url, "directory": "other", **{key: wrong[key] for key in wrong if key in mistake}}
+    new = manifest("git-sync", "new", **spec)
+    new["metadata"]["annotations"] = {"rmctl/paused": ""} if mistake == "pause" else {}
+    invalid = {"other/z.json": "{"} if mistake == "manifest" else {}
+    repository.commit({"prod/old.json": None, "prod/new.json": new, **invalid})
+    assert "git-sync/old" in sync(trial)
+    assert trial.children("old").keys() == {"bundle/c"}
+    assert ready(trial).startswith("PruneWaiting: git-sync/old is not pruned, because ")
+
+    repository.commit(dict.fromkeys(["prod/new.json", *invalid]))
+    sync(trial)
+    assert trial.find("bundle/c") is None
+
+
+def test_a_manifest_that_moves_to_a_mistyped_sync_is_kept_until_the_typo_is_fixed(trial, repository):
+    repository.commit({**nested(repository, "x", "other"), "other/d.json": bundle("d")})
+    sync(trial)
+    uid = trial.find("bundle/d").document["metadata"]["uid"]
+    repository.commit({"other/d.json": None, "apps/d.json": bundle("d"), **nested(repository, "new", "aps")})
+    assert sync(trial, "x").keys() == {"bundle/c", "bundle/d"}
+    assert "`rmctl why git-sync/new`" in ready(trial, "x")
+
+    repository.commit(nested(repository, "new", "apps"))
+    sync(trial)
+    assert trial.children("new")["bundle/d"].document["metadata"]["uid"] == uid
+
+
+@pytest.mark.parametrize(("name", "is_pruned"), [("c", False), ("d", True)])
+def test_a_replacement_in_another_repository_shows_whether_a_sync_was_renamed(
+    trial, repository, tmp_path_factory, name, is_pruned
+):
+    repository.commit(nested(repository, "old", "other"))
+    sync(trial)
+    with a_served_repository(tmp_path_factory.mktemp("second")) as second:
+        second.commit({"apps/app.json": bundle(name)})
+        repository.commit({"prod/old.json": None, **nested(second, "new", "apps")})
+        assert ("git-sync/old" not in sync(trial)) is is_pruned
+        assert ("--cascade=orphan" not in ready(trial)) is is_pruned

@@ -160,7 +160,11 @@ def deploy(ctx: Context, sync: Sync, changes: Changes) -> Result:
         ctx.event("Synced", label)
     names = {*map(name_of, changes.directory.manifests), *map(name_of, changes.omitted)}
     status = GitSyncStatus(
-        commit=changes.commit, latest_commit=changes.commit, subject=subject, resources=tuple(sorted(names))
+        commit=changes.commit,
+        latest_commit=changes.commit,
+        subject=subject,
+        source=format_source(sync.spec.url, sync.spec.directory),
+        resources=tuple(sorted(names)),
     )
     for kind in sorted({"bundle", *(child.kind for child in changes.omitted)}.difference(changes.prune_problems)):
         ctx.prune(kind, keep=[child.name for child in changes.moved if child.kind == kind])
@@ -206,9 +210,19 @@ def compare(ctx: Context, sync: Sync, commit: Commit) -> Changes:
     homes = dict.fromkeys(map(name_of, directory.manifests), sync.key)
     unknown_home = ""
     for sibling, other in read_siblings(ctx, sync, commit, omitted) if omitted else ():
-        homes |= dict.fromkeys(map(name_of, other.manifests), sibling)
-        if other.problem and not other.is_empty:
-            unknown_home = f"it may have moved to {KIND}/{sibling}, whose manifests are invalid: {other.problem}"
+        if other is not None and not other.is_empty:
+            homes |= dict.fromkeys(map(name_of, other.manifests), sibling.name)
+            if other.problem:
+                unknown_home = f"it may have moved to {name_of(sibling)}, whose manifests are invalid: {other.problem}"
+        elif isinstance(sibling, Manifest):  # this commit does not show what it is meant to deploy
+            deployed = find_deployed(ctx, sibling)
+            if deployed is not None:
+                homes = dict.fromkeys(deployed if other is None else (), sibling.name) | homes
+            elif not ctx.dry_run:  # a plan shows what is pruned in the end
+                why = quoted("why", name_of(sibling), project=sync.metadata.project)
+                unknown_home = (
+                    f"it may have moved to {name_of(sibling)}, which has not deployed its directory; see {why}"
+                )
     moved = [child for child in omitted if name_of(child) in homes]
     removed = [child for child in omitted if name_of(child) not in homes]
     if directory.is_empty and (removed or not moved):
@@ -218,6 +232,18 @@ def compare(ctx: Context, sync: Sync, commit: Commit) -> Changes:
         if reason := unknown_home or find_moved_resource(ctx, sync, child, homes):
             problems[child.kind] = f"{name_of(child)} is not pruned, because {reason}"
     return Changes(commit.revision.commit, directory, omitted, moved, problems)
+
+
+def find_deployed(ctx: Context, declared: Manifest) -> Sequence[str] | None:
+    """Return a sync's resources, or None until it has applied a commit from the source that its manifest names."""
+    try:
+        stored = ctx.get(KIND, declared.name)
+    except ValueError:  # an invalid name, which its own sync reports
+        return None
+    source = format_source(str(declared.spec.get("url")), directory_of(declared))
+    if stored is None or stored.status.get("source") != source:
+        return None
+    return tuple(stored.status.get("resources", ()))
 
 
 def find_moved_resource(ctx: Context, sync: Sync, child: Object, homes: Mapping[str, str]) -> str | None:
@@ -266,24 +292,35 @@ def list_omitted(ctx: Context, sync: Sync, manifests: Sequence[Manifest]) -> lis
 
 def read_siblings(
     ctx: Context, sync: Sync, commit: Commit, omitted: Sequence[Object]
-) -> Iterator[tuple[str, Directory]]:
-    """Yield the other directories of this repository that a sync deploys, or will once this commit has been applied.
+) -> Iterator[tuple[Manifest | Object, Directory | None]]:
+    """Yield the other syncs, stored or declared by this commit, each with its directory if that is in this repository.
 
     Their refs are ignored: a sibling that is behind, or a plan of a pull request, must not turn a move into a deletion.
     """
     own, leaving = (sync.key, sync.spec.directory), {child.name for child in omitted if child.kind == KIND}
     stored = [other for other in ctx.list(KIND) if not other.deleting and other.name not in leaving]
     pending: list[Manifest | Object] = [*stored, *commit.read(sync.spec.directory).manifests]
-    seen = {own}
+    seen = {sync.spec.directory}
     for other in pending:
-        if other.kind != KIND or normalize_url(str(other.spec.get("url"))) != normalize_url(sync.spec.url):
+        path = directory_of(other)
+        if other.kind != KIND or (other.name, path) == own:
             continue
-        path = posixpath.normpath(str(other.spec.get("directory", ".")))
-        if (other.name, path) not in seen:
-            seen.add((other.name, path))
-            directory = commit.read(path)
+        if normalize_url(str(other.spec.get("url"))) != normalize_url(sync.spec.url):
+            yield other, None
+            continue
+        directory = commit.read(path)
+        if path not in seen:
+            seen.add(path)
             pending += directory.manifests
-            yield other.name, directory
+        yield other, directory
+
+
+def directory_of(sync: Manifest | Object) -> str:
+    return posixpath.normpath(str(sync.spec.get("directory", ".")))
+
+
+def format_source(url: str, directory: str) -> str:
+    return f"{normalize_url(url)} {directory}"
 
 
 def find_owning_sync(labels: Mapping[str, str]) -> str | None:
