@@ -387,7 +387,8 @@ class Trial:
     def _job_steps(self, key: str) -> dict[str, job_steps.JobStep]:
         runs = self.runs(key)
         with self._store.read() as tx:
-            return {step.name: step for run in runs for step in job_steps.list_running(tx, run.run_id)}
+            steps = [step for run in runs for step in job_steps.list_running(tx, run.run_id)]
+        return {step.name: step for step in steps if not step.job.is_leftover}
 
     @contextmanager
     def crash_after(self, effect: str) -> Iterator[None]:

@@ -70,11 +70,15 @@ class RunRecord:
 
 
 class StepJob(NamedTuple):
-    """The name and UID of the bundle that runs a step, and the file to fetch from its job."""
+    """The name and UID of the bundle that runs a step, and the file to fetch from its job.
+
+    With `is_leftover`, the bundle is an ended run's. The step submits its own job once that one has stopped.
+    """
 
     bundle: str
     uid: str
     fetch: str | None
+    is_leftover: bool = False
 
 
 @dataclass(frozen=True)

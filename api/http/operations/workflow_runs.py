@@ -154,4 +154,6 @@ def run_document(tx: Tx, run: RunRecord) -> Document:
 
 def _step_document(step: StepRecord) -> Document:
     document = {"name": step.name, "state": step.state}
-    return document if step.job is None else {**document, "bundle": step.job.bundle}
+    if step.job is None or step.job.is_leftover:
+        return document
+    return {**document, "bundle": step.job.bundle}

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from rmctl.resources.commands import command
+from rmctl.controllers.fleet.protected_jobs import find_protection
+from rmctl.resources.commands import command, quoted
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.custom import Defined
-from rmctl.resources.records.workflow_run import RunRecord
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.records.workflow_run import RunRecord, StepJob
+from rmctl.resources.status.endings import has_ended_for_good
 from rmctl.resources.status.health import health_of
 from rmctl.store import job_steps, pauses, resources, workflow_runs, workflow_steps
 from rmctl.store.db.transaction import Tx
@@ -42,8 +46,13 @@ def _is_at_checkpoint(tx: Tx, run: RunRecord) -> bool:
 
 
 def _wait_reason(tx: Tx, run: RunRecord) -> str:
-    if run.error or run.state == "failed":
-        return run.error or ""
+    if run.state == "failed":
+        steps = workflow_steps.list_of(tx, run.run_id)
+        cut_off = (step.job for step in steps if step.job is not None and step.was_cut_off(run))
+        left = (f"bundle/{job.bundle} has not stopped: {why}" for job in cut_off if (why := _explain_leftover(tx, job)))
+        return "; ".join(filter(None, (run.error, next(left, None))))
+    if run.error:
+        return run.error
     if run.waits_for_job:
         return _describe_jobs(tx, run)
     if run.state == "waiting" and _is_at_checkpoint(tx, run):
@@ -62,8 +71,13 @@ def _wait_reason(tx: Tx, run: RunRecord) -> str:
 
 
 def _describe_jobs(tx: Tx, run: RunRecord) -> str:
-    """Describe the first job that is not running or, if all are, the oldest."""
+    """Describe a leftover job, or else the first job that is not running or, if all are, the oldest."""
     steps = job_steps.list_running(tx, run.run_id)
+    others = f" (and {len(steps) - 1} more)" if len(steps) > 1 else ""
+    for step in steps:
+        if step.job.is_leftover:
+            why = _explain_leftover(tx, step.job) or "it is being deleted"
+            return f"step {step.name}{others} is waiting for bundle/{step.job.bundle} of an earlier run to stop: {why}"
     bundles = [(step, bundle) for step in steps if (bundle := resources.by_uid(tx, step.job.uid))]
     states = [
         (step, health_of(each)) for step, bundle in bundles for each in resources.children(tx, bundle.uid) or [bundle]
@@ -71,5 +85,16 @@ def _describe_jobs(tx: Tx, run: RunRecord) -> str:
     if not states:
         return "in progress"
     step, health = min(states, key=lambda state: state[1].status == "True")
-    others = f" (and {len(steps) - 1} more)" if len(steps) > 1 else ""
     return f"step {step.name}{others} is waiting for bundle/{step.job.bundle}: {health.message or 'submitted'}"
+
+
+def _explain_leftover(tx: Tx, leftover: StepJob) -> str | None:
+    """Say why an ended run's job has not stopped, and what would help."""
+    for job in resources.children(tx, leftover.uid):
+        if not isinstance(job, Job) or has_ended_for_good(job):
+            continue
+        if (protection := find_protection(tx, job)) is not None and not job.deleting:
+            clear = quoted("protect", protection.by, "--clear", project=job.project)
+            return f"it is protected until {rfc3339(protection.until)}; wait, or run {clear}"
+        return f"{health_of(job).message}; see {quoted('why', job.ref)}"
+    return None

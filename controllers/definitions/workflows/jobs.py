@@ -25,6 +25,7 @@ from rmctl.resources.status.endings import Ending, ending_of, has_ended_for_good
 from rmctl.resources.status.health import health_of
 from rmctl.store import job_steps, resources, workflow_runs, workflow_steps
 from rmctl.store.db.transaction import Tx
+from rmctl.store.errors import Corrupt
 from rmctl.store.job_steps import JobStep
 from rmctl.store.resource_rows import AnyResource
 
@@ -50,7 +51,7 @@ class JobFailed(NamedTuple):
 
 @dataclass(frozen=True)
 class JobUnwanted:
-    """The run has ended before its job."""
+    """The run has ended before its job, or the leftover job that a step was waiting for has stopped."""
 
 
 JobVerdict = JobSucceeded | JobFailed | JobUnwanted
@@ -89,13 +90,31 @@ class JobSubmitter:
             return refuse(tx, run, name, f"{run.owner} has been deleted")
         if len(job_steps.list_running(tx, run.run_id)) >= MAX_RUNNING_JOBS:
             return refuse(tx, run, name, f"a run can have at most {MAX_RUNNING_JOBS} unfinished jobs; use an array")
+        if (leftover := _find_leftover(tx, run, name)) is not None:
+            return _record_job(tx, run, name, leftover._replace(is_leftover=True))
         bundle = f"{run.workflow[:MAX_PREFIX_LENGTH].rstrip('-')}-{fingerprint([run.run_id, name])[:10]}"
         if refusal := self.create_child(tx, owner, "bundle", bundle, spec, {RUN_LABEL: run.run_id}):
             return refuse(tx, run, name, refusal.message)
         uid = resources.get(tx, Ref("bundle", bundle, owner.project)).uid
-        workflow_steps.forget(tx, run, name)  # before an edit, it may have begun as an ordinary step
-        job_steps.create(tx, run, name, StepJob(bundle, uid, fetch))
-        return _get_step(tx, run, name)
+        return _record_job(tx, run, name, StepJob(bundle, uid, fetch))
+
+
+def _find_leftover(tx: Tx, run: RunRecord, name: str) -> StepJob | None:
+    """Return this step's job of an ended run, if a protection, a silent node or a slow stop may keep it running."""
+    return next((step.job for step in job_steps.list_abandoned(tx, run, name) if not _has_stopped(tx, step)), None)
+
+
+def _has_stopped(tx: Tx, step: JobStep) -> bool:
+    try:
+        return resources.by_uid(tx, step.job.uid) is None or _have_ended(_list_jobs(tx, step))
+    except Corrupt:  # it is reported elsewhere
+        return False
+
+
+def _record_job(tx: Tx, run: RunRecord, name: str, job: StepJob) -> StepRecord:
+    workflow_steps.forget(tx, run, name)  # it may have waited for a leftover job, or begun as an ordinary step
+    job_steps.create(tx, run, name, job)
+    return _get_step(tx, run, name)
 
 
 def _find_submitted(tx: Tx, run: RunRecord, name: str) -> StepRecord | None:
@@ -131,6 +150,8 @@ def stored_failure(message: str, *, was_interrupted: bool = False) -> Document:
 
 def find_verdict(tx: Tx, step: JobStep) -> JobVerdict | None:
     """Return None while the step has to wait for its job."""
+    if step.job.is_leftover:
+        return JobUnwanted() if _has_stopped(tx, step) else None
     run = workflow_runs.by_id(tx, step.run_id)
     jobs = _list_jobs(tx, step)
     if run is None or run.state in ("succeeded", "failed"):  # the next attempt continues an interrupted run
@@ -172,6 +193,9 @@ def _have_ended(jobs: list[Job]) -> bool:
 
 def finish(tx: Tx, step: JobStep, outcome: bytes | JobFailed | JobUnwanted) -> None:
     """Record a job's output or failure. A bundle that has ended is left to expire, with its logs."""
+    if step.job.is_leftover:
+        job_steps.record_outcome(tx, step, {CUT_OFF: 0}, "its job has not been submitted")
+        return
     jobs = _list_jobs(tx, step)
     stops_jobs = not isinstance(outcome, bytes) and not _have_ended(jobs)
     if stops_jobs and _is_protected(tx, jobs):  # the verdict was read in an earlier transaction

@@ -9,6 +9,9 @@ from contextlib import ExitStack
 import pytest
 
 from rmctl import Spec, StepFailed, resource_manager, workflow
+from rmctl.api.http.operations.workflow_runs import run_document
+from rmctl.api.http.owners.write_path import ApiWritePath
+from rmctl.api.http.presenters import workflow_runs as run_rows
 from rmctl.cli.server.settings import Blobs
 from rmctl.cli.server.step_uploads import upload_directory
 from rmctl.controllers.definitions.ipc.masking import SecretMask
@@ -16,14 +19,18 @@ from rmctl.controllers.definitions.sdk import outcomes
 from rmctl.controllers.definitions.sdk.jobs import job_request
 from rmctl.controllers.definitions.workflows import jobs
 from rmctl.controllers.fleet.retention import delete_expired
+from rmctl.resources import registry
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
+from rmctl.resources.names import Ref
 from rmctl.resources.records.workflow_run import RunRequest, StepJob
 from rmctl.store import job_steps, resources, workflow_runs, workflow_steps
-from rmctl.testing import Trial, check_replay
+from rmctl.store.auth.secrets import SecretFiles
+from rmctl.testing import Clock, Trial, _Workflows, check_replay
 from tests.fixtures.controller_fleets import four_cpu_fleet  # noqa: F401
 from tests.support.api_user import ApiUser
 from tests.support.builders import a_bundle
+from tests.support.elastic_fleet import ref_of
 
 TRUE = {"command": ["true"]}
 
@@ -289,3 +296,84 @@ def test_a_protection_holds_before_the_status_shows_it_and_even_after_the_verdic
     fleet.store.write(lambda tx: jobs.finish(tx, step, unwanted))
     assert not fleet.get("bundle/b").deleting
     assert list(fleet.store.write(job_steps.list_running)) == [step]
+
+
+class Runs:
+    """Executes the runs of `app/a` beside the real controllers. Each has the job steps `a` and `b`."""
+
+    def __init__(self, fleet, directory):
+        async def work(ctx, _):
+            await asyncio.gather(*(ctx.job(name, TRUE, pool="local") for name in "ab"))
+
+        files = SecretFiles(directory, str)
+        submitter = jobs.JobSubmitter(ApiWritePath(fleet.store, files).create_child, None)
+        self.fleet = fleet
+        self.engine = _Workflows([workflow("work")(work)], fleet.store, Clock(), submitter)
+        self.owner = fleet.store.write(lambda tx: resources.create(tx, Ref("app", "a", "default"), {}))
+
+    def write(self, change, *arguments):
+        result = self.fleet.store.write(lambda tx: change(tx, *arguments))
+        self.advance(4)
+        return result
+
+    def advance(self, seconds, step=1):
+        for _ in range(0, seconds, step):
+            self.engine.execute_due()
+            self.fleet.advance(step, step=step)
+
+    def start(self, key):
+        return self.write(workflow_runs.ensure, self.owner, RunRequest(key, "work", {}))
+
+    def submitted(self, run):
+        """Return the run's own bundles, by step."""
+        steps = self.fleet.store.write(lambda tx: run_document(tx, run))["steps"]
+        return {step["name"]: f"bundle/{step['bundle']}" for step in steps if "bundle" in step}
+
+    def reason(self, failed=None):
+        return self.fleet.store.write(lambda tx: run_rows.rows(tx, self.owner.uid, failed))[-1][-1]
+
+
+@pytest.fixture
+def runs(fleet, tmp_path):
+    registry.define("app")
+    return Runs(fleet, tmp_path)
+
+
+@pytest.mark.parametrize("again", ["a fork", "a fork of a cancelled fork", "a new key"])
+def test_a_step_waits_for_its_protected_job_of_an_ended_run(fleet, runs, again):
+    first = runs.start("one")
+    old = runs.submitted(first)["b"]
+    protection = {PROTECTED_UNTIL: rfc3339(fleet.clock.time + 60)}
+    runs.write(lambda tx: resources.replace(tx, resources.get(tx, ref_of(old)), annotations=protection))
+    runs.write(workflow_runs.cancel, first, "enough")
+    cancelled = runs.write(workflow_runs.by_id, first.run_id)
+    left_behind = runs.reason(cancelled)
+    run = runs.start("two") if again == "a new key" else runs.write(workflow_runs.create_attempt, cancelled, 2)
+    if again == "a fork of a cancelled fork":
+        runs.write(workflow_runs.cancel, run, "enough")
+        run = runs.write(workflow_runs.create_attempt, runs.write(workflow_runs.by_id, run.run_id), 3)
+    assert runs.submitted(run).keys() == {"a"}
+    assert f"`rmctl protect {old} --clear`" in left_behind
+    assert f"step b (and 1 more) is waiting for {old} of an earlier run to stop" in runs.reason()
+    assert f"`rmctl protect {old} --clear`" in runs.reason()
+
+    runs.advance(60, step=5)
+    assert runs.submitted(run).keys() == {"a", "b"}
+    assert fleet.get(old) is None
+
+
+def test_a_fork_waits_for_the_old_jobs_until_their_silent_node_is_lost(fleet, runs):
+    first = runs.start("one")
+    fleet.disconnect("n1")
+    fleet.join("n2", 4)
+    runs.write(workflow_runs.cancel, first, "enough")
+    fork = runs.write(workflow_runs.create_attempt, runs.write(workflow_runs.by_id, first.run_id), 2)
+    assert runs.submitted(fork) == {}
+    assert "stopping on n1; see `rmctl why job/" in runs.reason()
+    runs.advance(60, step=5)
+    assert runs.submitted(fork).keys() == {"a", "b"}
+
+
+def test_two_active_runs_do_not_wait_for_each_other(runs):
+    runs.start("one")
+    assert runs.submitted(runs.start("two")).keys() == {"a", "b"}
