@@ -5,12 +5,14 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from rmctl.cli.setup.plan import HostPlan, SetupPlan
+from rmctl.cli.setup.plan import HostPlan, SetupPlan, parse_endpoints
+from rmctl.cli.setup.settings import parse_stored
 from rmctl.placement import CONTAINER
 from rmctl.placement.request import DRIVER_PREFIX
 from rmctl.resources import selectors
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.installation import is_public
+from rmctl.resources.kinds.cloud_traits import BUILT_IN
 from rmctl.resources.names import Ref
 from rmctl.resources.records.messages import abridged
 from rmctl.store.capacity.offline_facts import StoredVolume
@@ -21,6 +23,12 @@ MAX_NAMED = 10
 
 def describe_losses(plan: SetupPlan) -> Iterator[str]:
     """Empty until the backup has been read."""
+    yield from _describe_absent_nodes(plan)
+    if advice := _advise_on_instances(plan):
+        yield advice
+
+
+def _describe_absent_nodes(plan: SetupPlan) -> Iterator[str]:
     absent = _list_absent(plan)
     if not absent:
         return
@@ -54,7 +62,7 @@ def list_missing_flags(plan: SetupPlan) -> list[str]:
 
 
 def _list_absent(plan: SetupPlan) -> list[str]:
-    """A cloud instance is never named, and finds the server by itself."""
+    """A cloud instance is never named, because it follows the address that it was launched with."""
     named = {host.facts.name for host in plan.hosts if host.agent}
     nodes = plan.stored.roles.nodes.items()
     return [name for name, node in nodes if not (name in named or node.is_launched or node.is_connected)]
@@ -102,6 +110,21 @@ def _advise_on_traffic(plan: SetupPlan) -> str | None:
     new = abridged([_with_address(hosts[name]) if name in hosts else name for name in remaining], MAX_NAMED)
     entrances = abridged(roles.entrances, MAX_NAMED)
     return f"Change DNS, so that the clients of {entrances} reach {new} instead of {abridged(lost, MAX_NAMED)}."
+
+
+def _advise_on_instances(plan: SetupPlan) -> str | None:
+    """Only the settings tell whether there may be instances, since they may have been launched after the backup."""
+    request = plan.request
+    if request.restore is None or request.restore.unpacked is None:
+        return None
+    former = parse_stored(request.restore.unpacked.settings) or (request.settings.values if request.settings else {})
+    if former.keys().isdisjoint((*BUILT_IN, "providers")):
+        return None
+    endpoints = parse_endpoints([former.get("agentAddress", ""), *former.get("agents", ())])
+    if not endpoints or endpoints[0].host in plan.head.facts.addresses:
+        return None
+    remedy = f"point {endpoints[0].host} at {plan.head.facts.name}"
+    return f"Cloud instances keep connecting to {endpoints[0]}. Before you resume, {remedy}."
 
 
 def _with_address(host: HostPlan) -> str:

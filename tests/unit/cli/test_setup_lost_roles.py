@@ -9,12 +9,13 @@ from typing import Any
 import pytest
 
 from rmctl.cli.own_wheel import OwnWheel
+from rmctl.cli.setup.host.backups import Unpacked
 from rmctl.cli.setup.host.facts import HostFacts, Python
-from rmctl.cli.setup.inputs import BackupSource
+from rmctl.cli.setup.inputs import BackupSource, UserSettings
 from rmctl.cli.setup.lost_roles import describe_losses, list_missing_flags
 from rmctl.cli.setup.plan import SetupPlan, SetupRequest, StoredFacts, make_plan
 from rmctl.cli.setup.summary import describe_plan
-from rmctl.store.capacity.offline_facts import Roles, StoredNode, StoredVolume, read_database, read_roles
+from rmctl.store.capacity.offline_facts import Database, Roles, StoredNode, StoredVolume, read_database, read_roles
 from tests.support.released_data import DATA, unpack
 
 PYTHON = Python("/usr/bin/python3", 11, "x86_64", 36, has_ensurepip=True)
@@ -35,7 +36,7 @@ def restoring(roles: Roles, *nodes: str, **request: Any) -> SetupPlan:
         )
         for number, name in enumerate(("d", *nodes), 4)
     }
-    restore = SetupRequest(OwnWheel("0.7.0", "digest", "", b""), restore=BackupSource("/backups"), **request)
+    restore = SetupRequest(OwnWheel("0.7.0", "digest", "", b""), **{"restore": BackupSource("/backups"), **request})
     return make_plan(restore, hosts, None, StoredFacts(roles=roles))
 
 
@@ -88,6 +89,31 @@ def test_a_surviving_edge_node_takes_the_traffic(other: StoredNode) -> None:
 def test_a_floating_address_needs_no_dns_change() -> None:
     plan = restoring(replace(ROLES, edge={"nodes": "edge=yes", "address": "web"}))
     assert "DNS can stay as it is, once an edge node holds address/web" in list(describe_losses(plan))[-1]
+
+
+def a_backup(settings: str) -> BackupSource:
+    unpacked = Unpacked(description="", database=Database(store_id=""), roles=ROLES, settings=settings, definitions={})
+    return BackupSource("/backups", unpacked=unpacked)
+
+
+@pytest.mark.parametrize(
+    ("settings", "address"),
+    [
+        ('agentAddress = "manager.example:7444"\nproviders.hosts.file = "hosts.py"', "manager.example"),
+        ('agents = ["10.0.0.1:7444"]\n[aws]', "10.0.0.1"),
+        ('agentAddress = "10.0.0.4:7444"\n[aws]', None),
+        ('agents = ["10.0.0.1:7444"]', None),
+    ],
+)
+def test_cloud_instances_need_their_address_to_follow_the_server(settings: str, address: str | None) -> None:
+    advice = f"Cloud instances keep connecting to {address}:7444. Before you resume, point {address} at d."
+    assert list(describe_losses(restoring(ROLES, "a", restore=a_backup(settings)))) == ([advice] if address else [])
+
+
+def test_a_backup_without_settings_takes_the_instances_address_from_the_users() -> None:
+    settings = UserSettings({"agents": ["10.0.0.1:7444"], "aws": {}})
+    (advice,) = describe_losses(restoring(ROLES, "a", restore=a_backup(""), settings=settings))
+    assert advice.endswith("point 10.0.0.1 at d.")
 
 
 def test_nothing_is_lost_if_the_old_machine_is_named() -> None:
