@@ -53,6 +53,8 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import LaunchBackoff
 from rmctl.resources.values import changed
 
+RESUME_POLL_SECONDS = 10.0
+"""Resuming the server enqueues no node."""
 CONDITIONS = (
     "Ready",
     "Schedulable",
@@ -333,6 +335,9 @@ def request_drain(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
         bool(allocations) or builder.status.terminate is not None or termination.is_held_by(view.drain, view.blocks)
     )
     since = termination.idle_since(node, now, unused=builder.liveness.phase == "running" and not in_use)
+    if since is not None and view.awaits_resume:  # it may be running jobs that have yet to be reapplied
+        since = None
+        builder = builder.requeue_at(now + RESUME_POLL_SECONDS)
     if since is not None and (view.is_stale or since < view.restored_at):  # it may have been used since the backup
         since = None if view.is_stale else now
     until = termination.idle_until(node, view.pool_spec, since)

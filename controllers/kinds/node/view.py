@@ -74,6 +74,8 @@ class ObservedNode:
     """The data that keeps the instance from being terminated: any when it is idle, and persistent data always."""
     restored_at: float = 0.0
     """For a cloud instance, when the server's database was last restored, which is also its epoch."""
+    awaits_resume: bool = False
+    """For a cloud instance, whether the server is still paused after that restore."""
     cohort: Sequence[Node] = ()
     """The other nodes that failed together with this one."""
     stranded: Sequence[Allocation] = ()
@@ -141,6 +143,7 @@ def observe(node: Node, reader: FleetReader) -> ObservedNode:
         services=services,
         service_jobs=[job.name for job in reader.by_label(Job, JOB_LABEL, node.name, PROJECT)] if services else [],
         restored_at=reader.epoch() if machine.is_managed(node) else 0.0,
+        awaits_resume=machine.is_managed(node) and reader.awaits_resume(),
         cohort=cohort,
         leftovers=leftovers.observe(node, allocations, reader) if node.status.no_schedule else (),
         stranded=stranded,

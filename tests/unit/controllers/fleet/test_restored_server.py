@@ -118,6 +118,27 @@ def test_an_instance_that_was_idle_in_the_backup_keeps_its_newer_data(fleet, tmp
     assert fleet.condition(f"node/{node}", "Retained")[0] == "Volumes"
 
 
+@pytest.mark.parametrize("is_reapplied", [True, False])
+def test_an_instance_is_not_idle_until_the_restored_server_is_resumed(fleet, tmp_path: Path, is_reapplied) -> None:
+    fleet.apply("pool/cloud", a_pool(tiers=[a_tier(idleSeconds=60)]))
+    back_up(tmp_path)
+    deploy(fleet, service("db"), pool="cloud")
+    fleet.wait(fleet.is_running, 60)
+    (instance,) = fleet.cloud.live_instances
+
+    (agent,) = restore_server(fleet, tmp_path, without=[fleet.get(DB).status.node], resume=False)
+    fleet.audit.prepare()
+    fleet._connect(agent)
+    fleet.advance(120, step=10)
+    if is_reapplied:
+        deploy(fleet, service("db"), pool="cloud")
+    resume_server(fleet)
+    fleet.advance(50, step=10)
+    assert fleet.cloud.live_instances == [instance]
+    fleet.advance(50, step=10)
+    assert fleet.cloud.live_instances == ([instance] if is_reapplied else [])
+
+
 def announcements(fleet) -> list[str]:
     return [each.message for each in fleet.store.write(lambda tx: restart_audit.audit(tx, fleet.facts.strays()))]
 
