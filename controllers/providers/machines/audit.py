@@ -10,13 +10,14 @@ import hashlib
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Literal
 
 import structlog
 
 from rmctl.controllers.cloud.effect_keys import LAUNCH_KEY, last_termination
+from rmctl.controllers.cloud.instance_description import planned_devices, planned_shape
 from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION, CloudInstance, MachineRequest, launch_effect
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.providers.machines.booting import POLL_SECONDS, BootWatch, lacks_zone, record_end, record_zone
@@ -26,7 +27,7 @@ from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.instants import instant
 from rmctl.resources.kinds.cloud_traits import settings_table
-from rmctl.resources.kinds.pool import InstanceShape, Pool
+from rmctl.resources.kinds.pool import Pool, Tier
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.event import Event
@@ -382,7 +383,9 @@ def _adopt(tx: Tx, region: RegionListing, machine: CloudInstance) -> str:
     suffix = hashlib.sha256(machine.provider_id.encode()).hexdigest()[:8]
     name = machine.node if is_name_free else f"{machine.node[:54] or region.driver.provider}-{suffix}"
     pool, tier = machine.tags.get(POOL_TAG, ""), machine.tags.get(TIER_TAG, "")
-    shape = _shape(tx, pool, tier, machine.instance_type)
+    tier_spec = _find_tier(tx, pool, tier)
+    supply = Supply({stored.tier: stored.catalog for stored in catalogs.list_current(tx, pool)})
+    shape = None if tier_spec is None else supply.shape(tier_spec, machine.instance_type)
     spec: dict[str, Any] = {
         "pool": pool,
         "tier": tier,
@@ -401,6 +404,10 @@ def _adopt(tx: Tx, region: RegionListing, machine: CloudInstance) -> str:
         amounts,
         price=None if shape is None else shape.price_per_hour,
     )
+    if is_name_free and tier_spec is not None and shape is not None:
+        # Without these, no job would fit the node until its agent connects, and another instance would be launched.
+        labels = planned_shape(shape, tier_spec.machine).labels
+        new_machine = replace(new_machine, labels=labels, devices=planned_devices(shape))
     request = MachineRequest(
         node=name, pool=pool, tier=tier, region=region.name, instance_type=machine.instance_type, image=""
     )
@@ -411,9 +418,6 @@ def _adopt(tx: Tx, region: RegionListing, machine: CloudInstance) -> str:
     return name
 
 
-def _shape(tx: Tx, pool: str, tier: str, instance_type: str) -> InstanceShape | None:
-    """Return the instance type's shape as defined by its tier, or None if it is unknown."""
+def _find_tier(tx: Tx, pool: str, tier: str) -> Tier | None:
     resource = resources.find(tx, Ref("pool", pool)) if pool else None
-    tier_spec = resource.spec.tier(tier) if isinstance(resource, Pool) else None
-    supply = Supply({stored.tier: stored.catalog for stored in catalogs.list_current(tx, pool)})
-    return None if tier_spec is None else supply.shape(tier_spec, instance_type)
+    return resource.spec.tier(tier) if isinstance(resource, Pool) else None

@@ -9,13 +9,14 @@ import pytest
 
 from rmctl.api.http.operations.switching import request_switch
 from rmctl.controllers.fleet import restart_audit
+from rmctl.resources.devices import Device
 from rmctl.resources.kinds.failover import SwitchRequest
 from rmctl.resources.kinds.migration import JOB_UID_LABEL, MIGRATION_FINALIZER
 from rmctl.resources.records.workflow_run import RunRequest
 from rmctl.store import resources, workflow_runs
 from tests.fixtures.controller_fleets import one_node_fleet  # noqa: F401
 from tests.support.builders import a_job_entry, a_pool
-from tests.support.elastic_fleet import a_tier, ref_of
+from tests.support.elastic_fleet import SMALL, a_tier, ref_of
 from tests.support.gang_bundle import FOLLOWER, LEADER, a_gang
 from tests.support.server_restores import back_up, restore_server, resume_server
 from tests.support.shop_bundle import DB, SHOP, declare_lost, deploy, running, service, set_active
@@ -137,6 +138,26 @@ def test_an_instance_is_not_idle_until_the_restored_server_is_resumed(fleet, tmp
     assert fleet.cloud.live_instances == [instance]
     fleet.advance(50, step=10)
     assert fleet.cloud.live_instances == ([instance] if is_reapplied else [])
+
+
+@pytest.mark.parametrize("needs", [{}, {"nodeSelector": "disk=ssd"}, {"requirements": {"requiredGpuCapacity": 1}}])
+def test_a_reapplied_job_waits_for_an_adopted_instance_to_connect(fleet, tmp_path: Path, needs) -> None:
+    machine = {"image": "ami-12c6146b", "containers": True, "labels": {"disk": "ssd"}}
+    shape = SMALL | {"gpus": [{"model": "T4", "count": 1}]}
+    fleet.devices = {"m5.large": (Device("GPU-1", "gpu", {"gpuModel": "T4"}),)}
+    fleet.apply("pool/cloud", a_pool(tiers=[a_tier(machine=machine, candidateInstanceTypes=[shape])]))
+    back_up(tmp_path)
+    deploy(fleet, service("db") | needs, pool="cloud")
+    fleet.wait(fleet.is_running, 60)
+    node = fleet.get(DB).status.node
+
+    (agent,) = restore_server(fleet, tmp_path, without=[node], resume=False)
+    fleet.audit.prepare()
+    deploy(fleet, service("db") | needs, pool="cloud")
+    fleet._connect(agent)
+    resume_server(fleet)
+    fleet.wait(fleet.is_running, 60)
+    assert (fleet.get(DB).status.node, len(fleet.cloud.instances)) == (node, 1)
 
 
 def announcements(fleet) -> list[str]:
