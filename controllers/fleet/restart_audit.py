@@ -83,11 +83,18 @@ def _starts(tx: Tx, since: float, unconnected: Collection[str]) -> Iterator[Capa
                 yield CapacityFinding("start", "", message)
         elif node is not None and node in unconnected and job.spec.active:
             message = f"{_name(job.ref)} may start again if it has been stopped or deleted since the backup"
-            advice = "Wait for that node if you can, because resuming downgrades a job that has been updated since"
-            yield CapacityFinding("start", node, f"{message}; its node has not connected yet. {advice}", downgrade=True)
+            yield CapacityFinding("start", node, f"{message}; {_advise_on_absent_node(tx, node)}", downgrade=True)
         elif waiting and not completed and node is None and job.created_at <= since:
             message = f"{_name(job.ref)} starts when the server resumes, and may already have run since the backup"
             yield CapacityFinding("start", targets.get(job.uid) or job.status.node or "", message)
+
+
+def _advise_on_absent_node(tx: Tx, name: str) -> str:
+    node = resources.find(tx, Ref("node", name))
+    if node is None or node.status.given_up:
+        return "its node has been declared lost. If the job has been updated since, first apply its latest manifest"
+    advice = "Wait for that node if you can, because resuming downgrades a job that has been updated since"
+    return f"its node has not connected yet. {advice}"
 
 
 def _stops(tx: Tx, strays: Sequence[Instance]) -> Iterator[CapacityFinding]:

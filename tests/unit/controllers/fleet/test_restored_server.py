@@ -164,6 +164,18 @@ def announcements(fleet) -> list[str]:
     return [each.message for each in fleet.store.write(lambda tx: restart_audit.audit(tx, fleet.facts.strays()))]
 
 
+def test_the_audit_does_not_advise_waiting_for_a_node_that_was_declared_lost(fleet, tmp_path: Path) -> None:
+    deploy(fleet, service("db"))
+    back_up(tmp_path)
+    restore_server(fleet, tmp_path, without=["a"], resume=False)
+    assert "Wait for that node" in announcements(fleet)[0]
+
+    fleet.clock.time += 1
+    declare_lost(fleet, "a")
+    (message,) = announcements(fleet)
+    assert message.endswith("declared lost. If the job has been updated since, first apply its latest manifest")
+
+
 def end_stray(fleet) -> None:
     (stray,) = (each for each in fleet.agents["b"].instances.values() if each.alive)
     fleet.agents["b"].report(stray.id, state="exited", signal=15, cause="stopped")
