@@ -6,18 +6,17 @@ Meanwhile, a colleague signs in at Gitea, deploys, follows the server to its new
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
 
-from rmctl.api.sign_in_protocol import REDIRECT_URI
-from tests.support.colleagues import Colleague, a_colleague
+from tests.support.colleagues import Colleague, a_colleague, login_line, set_up_sign_on
 from tests.support.docker_hosts import IMAGE, PUSH_IMAGE, offer_docker
-from tests.support.gitea import ORGANIZATION, OWNER, Gitea, a_gitea
+from tests.support.gitea import OWNER, Gitea, a_gitea
 from tests.support.journeys import MARKS, Journey, a_journey
 from tests.support.setup_runs import SLEEPER, apply, background, deploy
+from tests.support.site_services import S3, START_S3
 from tests.support.ssh_hosts import NUMBERS
 from tests.support.waiting import until
 
@@ -26,11 +25,6 @@ pytestmark = [
     pytest.mark.needs("busybox", "curl", "docker-registry", "haproxy", "iptables", "podman", "restic"),
     pytest.mark.needs("chromium", "gitea"),
 ]
-S3 = {"https://s3.example": "http://203.0.113.254:9000"}
-START_S3 = """systemd-run -E PYTHONPATH=/srv/libraries python3 -c '
-from moto.moto_server.werkzeug_app import create_backend_app
-create_backend_app("s3").run("203.0.113.254", 9000)'
-"""
 SHOP = {
     "persistentVolumes": True,
     "volumes": ["data"],
@@ -128,16 +122,7 @@ def extend_and_configure(journey: Journey) -> None:
 
 
 def add_colleague(journey: Journey, gitea: Gitea, ana: Colleague) -> None:
-    gitea.add_user("ana")
-    team = gitea.call(OWNER, "POST", f"/orgs/{ORGANIZATION}/teams", name="dev", units=["repo.code"], permission="read")
-    gitea.call(OWNER, "PUT", f"/teams/{team['id']}/members/ana")
-    client_id, secret = gitea.register_client(REDIRECT_URI)
-    journey.run("cat >sso-secret", f"{secret}\n")
-    provider = {"https://git.example": gitea.url, "CLIENT_ID": client_id}
-    output = journey.follow("users.md", "Set up single sign-on", provider)
-    assert f"{gitea.url} publishes its keys" in output
-    assert secret not in output
-
+    set_up_sign_on(journey, gitea)
     assert "as sso:ana (operator)" in ana.sign_in(login_line(journey))
     with ana.web_ui():
         job = {"jobName": "web", "command": ["sleep", "7777"], "node": "b"}
@@ -147,11 +132,6 @@ def add_colleague(journey: Journey, gitea: Gitea, ana: Colleague) -> None:
     assert "sso:ana created" in journey.run("rmctl -p staging events --for bundle/preview").out
     assert "limited to" in ana.run("rmctl -p default get bundle/shop", code=3).err
     journey.run("rmctl backup")
-
-
-def login_line(journey: Journey) -> str:
-    (line,) = re.findall(r"rmctl login .+", journey.run("rmctl config users").err)
-    return line
 
 
 def follow_server(journey: Journey, ana: Colleague) -> None:

@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from tests.compatibility.releases import COMMITS, PREVIOUS
-from tests.support.booting_hosts import BootingEc2, Host, Hosts, booting_hosts
+from tests.support.booting_hosts import BootingEc2, Host, Hosts, booting_hosts, node_of
 from tests.support.cloud_sites import served
 from tests.support.host_service import HostService
 from tests.support.journeys import MARKS, Journey, a_journey, install_released_client, offer_libraries
@@ -107,10 +107,6 @@ class Rental:
 
 def wait(read, predicate=bool):
     return until(read, predicate, timeout=TIMEOUT_SECONDS)
-
-
-def node_of(host: Host) -> str:
-    return re.findall(r"--node (\S+)", host.user_data)[0]
 
 
 @contextmanager

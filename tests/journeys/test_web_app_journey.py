@@ -9,6 +9,7 @@ import pytest
 from tests.support.container_engine import ENGINE, HTPASSWD, PASSWORD, STORAGE, USER
 from tests.support.container_nodes import NETWORK_PROGRAMS
 from tests.support.journeys import MARKS, Journey, a_journey
+from tests.support.site_services import start_pebble
 from tests.support.waiting import until
 
 pytestmark = [*MARKS, pytest.mark.needs(*NETWORK_PROGRAMS, "docker-registry", "haproxy", "nginx", "curl", "pebble")]
@@ -33,13 +34,6 @@ cp /usr/bin/docker-registry bin/registry
 cp --parents $(ldd bin/registry | grep -o '/[^ ]*') .
 cp /bin/busybox bin && bin/busybox --install bin
 tar -c . | podman import --change 'ENV PATH=/bin' - docker.io/library/registry:2
-"""
-START_PEBBLE = """set -e
-openssl req -x509 -newkey rsa:2048 -nodes -keyout key -out cert -subj /CN=localhost -addext subjectAltName=DNS:localhost
-echo '{"pebble": {"listenAddress": "127.0.0.1:14000", "managementListenAddress": "127.0.0.1:15000",
-    "httpPort": 80, "certificate": "cert", "privateKey": "key"}}' >ca
-systemd-run --same-dir -E PEBBLE_VA_NOSLEEP=1 -E PEBBLE_WFE_NONCEREJECT=0 pebble -config ca
-cat cert
 """
 DOCKERFILE = """FROM scratch
 COPY busybox /bin/
@@ -90,17 +84,16 @@ def test_web_app() -> None:
 def prepare(journey: Journey) -> dict[str, object]:
     """Provide DNS, container engines, the source code and a certificate authority, whose settings are returned."""
     site = journey.site
-    certificate = site["a"].ok("root", START_PEBBLE)
-    root = until(lambda: site["a"].run("root", "curl -sf --cacert cert https://localhost:15000/roots/0").out)
+    authority = start_pebble(site["a"])
     for name, machine in site.machines.items():
-        machine.ok("root", CONFIGURE_PODMAN, root)
+        machine.ok("root", CONFIGURE_PODMAN, authority.root)
         if name != "laptop":
             machine.ok("root", START_PODMAN)
             until(lambda machine=machine: machine.run("root", "chmod 666 /run/podman/podman.sock").code == 0)
     site["laptop"].ok("root", PODMAN_AS_DOCKER)
     site["a"].ok("root", IMPORT_REGISTRY)
     journey.run("cp -r /bin/busybox /srv/checkout/examples .; echo one >index.html; cat >Dockerfile", DOCKERFILE)
-    return {"agreeToTerms": True, "directory": "https://localhost:14000/dir", "caCertificate": certificate}
+    return authority.acme
 
 
 def push_undeployed(journey: Journey, tag: str) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 import shutil
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -73,6 +74,10 @@ class Host:
     @property
     def console(self) -> str:
         return self.read("/var/log/console")
+
+
+def node_of(host: Host) -> str:
+    return re.findall(r"--node (\S+)", host.user_data)[0]
 
 
 class Hosts:

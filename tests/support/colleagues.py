@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 import threading
 from collections.abc import Iterator
@@ -11,10 +12,11 @@ from socketserver import BaseRequestHandler, ThreadingTCPServer
 from subprocess import Popen
 from urllib.parse import urlsplit
 
+from rmctl.api.sign_in_protocol import REDIRECT_URI
 from tests.support.browser import Browser, browser
 from tests.support.cli_runs import CliResult
 from tests.support.forge_proxy import listen_on
-from tests.support.gitea import PASSWORD, Gitea
+from tests.support.gitea import ORGANIZATION, OWNER, PASSWORD, Gitea
 from tests.support.journeys import Journey
 from tests.support.setup_runs import background
 from tests.support.ssh_hosts import Machine
@@ -72,12 +74,30 @@ def a_colleague(journey: Journey, gitea: Gitea) -> Iterator[Colleague]:
     laptop.write(NAME, "browser", f'#!/bin/sh\necho "$1" >{OPENED}\n')
     with ExitStack() as stack:
         for machine in journey.site.machines.values():
-            stack.enter_context(_forwarding(machine, urlsplit(gitea.url).port))
+            stack.enter_context(forwarding(machine, urlsplit(gitea.url).port))
         yield Colleague(journey, stack.enter_context(browser("nsenter", f"--net=/proc/{laptop.pid}/ns/net")))
 
 
+def set_up_sign_on(journey: Journey, gitea: Gitea, project: str = "staging") -> None:
+    """Give her an account at Gitea, in the team whose members are the project's operators."""
+    gitea.add_user(NAME)
+    team = gitea.call(OWNER, "POST", f"/orgs/{ORGANIZATION}/teams", name="dev", units=["repo.code"], permission="read")
+    gitea.call(OWNER, "PUT", f"/teams/{team['id']}/members/{NAME}")
+    client_id, secret = gitea.register_client(REDIRECT_URI)
+    journey.run("cat >sso-secret", f"{secret}\n")
+    provider = {"https://git.example": gitea.url, "CLIENT_ID": client_id, "staging": project}
+    output = journey.follow("users.md", "Set up single sign-on", provider)
+    assert f"{gitea.url} publishes its keys" in output
+    assert secret not in output
+
+
+def login_line(journey: Journey) -> str:
+    (line,) = re.findall(r"rmctl login .+", journey.run("rmctl config users").err)
+    return line
+
+
 @contextmanager
-def _forwarding(machine: Machine, port: int) -> Iterator[None]:
+def forwarding(machine: Machine, port: int) -> Iterator[None]:
     """Forward a port on the machine's loopback interface to the same port on the test's."""
 
     class Relay(BaseRequestHandler):

@@ -13,6 +13,7 @@ from tests.support.ssh_hosts import Site
 PACKAGES = ("docker.io", "containerd", "tini")
 REGISTRY = "203.0.113.254:5000"
 IMAGE = f"{REGISTRY}/busybox:1"
+GIT_IMAGE = f"{REGISTRY}/git:1"
 # The engine stays disabled until `rmctl setup --docker` enables it, which it does not do on a node that has Podman.
 UNPACK = f"""set -e
 rm -f /usr/bin/podman
@@ -48,6 +49,13 @@ cp /bin/busybox bin && bin/busybox --install bin
 tar -c . | docker import --change 'ENV PATH=/bin' - {IMAGE}
 docker push {IMAGE}
 """
+PUSH_GIT_IMAGE = f"""{PUSH_IMAGE}
+cp /usr/bin/git bin
+cp --parents $(ldd bin/git | grep -o '/[^ ]*') .
+tar -c . | docker import --change 'ENV PATH=/bin' - {GIT_IMAGE}
+docker push {GIT_IMAGE}
+"""
+"""Pushes both images."""
 
 
 def offer_docker(site: Site) -> None:

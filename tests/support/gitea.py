@@ -267,7 +267,11 @@ class GiteaRepository:
 
     def _commit(self, account: str, source: str, path: str, text: str, **options: Any) -> str:
         options["content"] = b64encode(text.encode()).decode()
-        return self.gitea.call(account, "POST", f"/repos/{source}/contents/{path}", **options)["commit"]["sha"]
+        method = "POST"
+        if source == self.name and (replaced := self.git("ls-tree", options["branch"], path).split()):
+            method = "PUT"
+            options["sha"] = replaced[2]
+        return self.gitea.call(account, method, f"/repos/{source}/contents/{path}", **options)["commit"]["sha"]
 
     def review(self, number: int, account: str = "reviewer", *, approves: bool = True) -> None:
         event = "APPROVED" if approves else "REQUEST_CHANGES"

@@ -86,7 +86,7 @@ if ! [ -e /usr/bin/$PYTHON_NAME ]; then  # a link would hide its library from a 
 fi
 sed -i -E '/^(rmctl|rmctl-agent|ops):/d' /etc/{passwd,group,shadow,gshadow}
 tr -d - </proc/sys/kernel/random/uuid >/etc/machine-id
-printf '127.0.0.1 localhost\\n127.0.1.1 %s\\n' $NAME >/etc/hosts
+printf '127.0.0.1 localhost\\n127.0.1.1 %s\\n' $NAME | cat - /srv/shared/hosts >/etc/hosts
 printf '[Journal]\\nReadKMsg=no\\nAudit=\\nStorage=volatile\\n' >/etc/systemd/journald.conf
 printf 'Defaults env_reset,use_pty,umask=077\\nops ALL=(ALL:ALL) ALL\\n' >/etc/sudoers
 useradd --create-home --shell /bin/bash ops
@@ -108,6 +108,8 @@ class Site:
     def __init__(self, directory: Path, cleanup: ExitStack) -> None:
         self.shared = directory / "shared"
         self.machines: dict[str, Machine] = {}
+        self.dns: dict[str, str] = {}
+        """The machine that each host name points at."""
         self._directory, self._cleanup = directory, cleanup
         self._power: dict[str, ExitStack] = {}
         self._write_shared_files()
@@ -159,6 +161,15 @@ class Site:
     def power_off(self, name: str) -> None:
         self._power[name].close()
 
+    def point(self, host_name: str, name: str) -> None:
+        """Resolve a host name to a machine's public address, on the machines that are running and on new ones."""
+        self.dns[host_name] = name
+        records = "".join(f"203.0.113.{NUMBERS[target]} {host} # DNS\n" for host, target in self.dns.items())
+        (self.shared / "hosts").write_text(records)
+        for machine in self.machines.values():
+            if psutil.pid_exists(machine.pid):
+                machine.ok("root", "sed -i -e '1r /srv/shared/hosts' -e '/# DNS$/d' /etc/hosts")
+
     def disk(self, name: str) -> Path:
         """Return the directory that holds a machine's files, except /etc and /usr, even while it is off."""
         return self._directory / name / "root"
@@ -192,6 +203,7 @@ class Site:
         hosts = "".join(f"Host {name}\n  HostName 203.0.113.{number}\n" for name, number in NUMBERS.items())
         files = {
             "first-boot": FIRST_BOOT,
+            "hosts": "",
             "ssh/authorized_keys": key,
             "ssh/known_hosts": f"203.0.113.* {key}",
             "ssh/config": f"KexAlgorithms curve25519-sha256\n{hosts}",  # the default costs ten times as much
