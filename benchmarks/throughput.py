@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 import statistics
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import psutil
@@ -58,8 +58,8 @@ def measure(rounds: int = 5) -> Iterator[BenchmarkResult]:
     yield BenchmarkResult("CPU time per request", text)
 
 
-def _start_route(lan: Lan) -> list[psutil.Process]:
-    """Return the proxy's processes, and its shim, which writes the log."""
+def _start_route(lan: Lan) -> psutil.Process:
+    """Return the proxy's shim, which writes the log."""
     lan.apply("edge", "edge", {"nodes": "edge=yes"})
     lan.set_certificate("lan", HOST)
     nginx = {
@@ -69,26 +69,26 @@ def _start_route(lan: Lan) -> list[psutil.Process]:
     web = a_job_entry(**nginx, routes=[OWN], requirements={"requiredHostPorts": ["8101/tcp"]})
     lan.apply("bundle", "shop", a_bundle(web, pool="default"), "--wait")
     lan.wait(f"route/{HOST}", "Serving")
-    master = psutil.Process(lan.get("job/rmctl-edge/primary/a")["status"]["pid"])
-    return [master.parent(), master, *until(master.children, lambda workers: len(workers) == 1)]
+    return psutil.Process(lan.get("job/rmctl-edge/primary/a")["status"]["pid"]).parent()
 
 
-def _start_plain(lan: Lan, edge: Machine) -> list[psutil.Process]:
+def _start_plain(lan: Lan, edge: Machine) -> psutil.Process:
     (pem := lan.directory / "plain.pem").write_text("".join(a_certificate(HOST)))
     (config := lan.directory / "plain.cfg").write_text(PLAIN.format(pem=pem, ip=edge.ip))
     haproxy = lan.spawn(edge, "haproxy", "-db", "-f", str(config))
     until(lambda: lan.fetch(f"{edge.ip}:8443", HOST)[0] == 200)
-    return [psutil.Process(haproxy.pid)]
+    return psutil.Process(haproxy.pid)
 
 
-def _run(lan: Lan, port: int, processes: Sequence[psutil.Process]) -> ThroughputRun:
-    before = _cpu_seconds(processes)
+def _run(lan: Lan, port: int, proxy: psutil.Process) -> ThroughputRun:
+    before = _cpu_seconds(proxy)
     output = lan.hub.run(f"wrk -t1 -c32 -d{SECONDS_PER_RUN}s https://{HOST}:{port}/")
     assert "Non-2xx" not in output, output
     requests = int(re.findall(r"(\d+) requests in", output)[0])
     per_second = float(re.findall(r"Requests/sec:\s*(\S+)", output)[0])
-    return ThroughputRun(per_second, 1e6 * (_cpu_seconds(processes) - before) / requests)
+    return ThroughputRun(per_second, 1e6 * (_cpu_seconds(proxy) - before) / requests)
 
 
-def _cpu_seconds(processes: Sequence[psutil.Process]) -> float:
-    return sum(sum(process.cpu_times()[:2]) for process in processes)
+def _cpu_seconds(root: psutil.Process) -> float:
+    """Include the descendants, also those that have exited: a reload replaces HAProxy's worker."""
+    return sum(sum(process.cpu_times()[:4]) for process in (root, *root.children(recursive=True)))
