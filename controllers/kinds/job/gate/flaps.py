@@ -48,7 +48,7 @@ def _is_starting(builder: DecisionBuilder) -> bool:
     startup = builder.status.startup
     health = assess("job", builder.status.conditions)
     is_overdue = startup is not None and startup.state == "overdue"
-    return health.reason in ("Starting", "Provisioning") and not (health.stalled or is_overdue)
+    return health.nature == "changing" and not is_overdue
 
 
 def _end(builder: DecisionBuilder, reason: str) -> DecisionBuilder:
