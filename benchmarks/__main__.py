@@ -65,13 +65,14 @@ def main(args: list[str]) -> int:
         print(f"bench: unknown suite {', '.join(unknown)}; choose from {', '.join(SUITES + PARTS)}", file=sys.stderr)
         return 2
     configure_like_server()
-    print(f"{'benchmark':<60}{'measured':<69} {'goal':<30}met")
-    commit, missed = figures.find_commit(), False
+    print(f"{'benchmark':<64} {'measured':<69} {'goal':<30}met")
+    commit, published = figures.find_commit(), figures.published_suites()
+    missed = False
     for word in words:
         results = list(_run(word))
         missed |= any(result.ok is False for result in results)
-        if commit:
-            figures.record(word, results, commit)
+        if word in published:
+            _publish(word, results, commit)
     return int(missed)
 
 
@@ -80,8 +81,18 @@ def _run(word: str) -> Iterator[BenchmarkResult]:
     measure = importlib.import_module(f"benchmarks.{name}").measure
     for result in measure(int(amount)) if amount else measure():
         verdict = {True: "yes", False: "no", None: "-"}[result.ok]
-        print(f"{result.name:<60}{result.measured:<69} {result.goal:<30}{verdict}", flush=True)
+        print(f"{result.name:<64} {result.measured:<69} {result.goal:<30}{verdict}", flush=True)
         yield result
+
+
+def _publish(suite: str, results: list[BenchmarkResult], commit: str | None) -> None:
+    if commit is None:
+        print(f"bench: {suite} is not recorded, because the checkout differs from its commit", file=sys.stderr)
+        return
+    try:
+        figures.record(suite, results, commit)
+    except figures.MissingFigure as error:
+        print(f"bench: {suite} is not recorded: {error}. Was a peer missing?", file=sys.stderr)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """The recorded results, and the tables that are generated from them.
 
 A table of results follows a comment that names its suites, such as `<!-- ./dev bench whole lost -->`. The page chooses
-the rows by naming results in the first column, and the columns by their headers. `refresh_pages` fills in the cells.
+the rows by naming results in the first column, and the columns by their headers. `render` fills in the cells.
 """
 
 from __future__ import annotations
@@ -41,10 +41,12 @@ def find_commit() -> str | None:
 
 
 def record(suite: str, results: Iterable[BenchmarkResult], commit: str) -> None:
-    """Replace the suite's entry in the results file."""
+    """Replace the suite's results, in the file and in the tables. Raises MissingFigure, and then changes nothing."""
     rows = {result.name: result.columns or {"result": result.measured} for result in results}
     recorded = load() | {suite: {"commit": commit, "machine": _describe_machine(), "rows": rows}}
-    RESULTS.write_text(json.dumps(dict(sorted(recorded.items())), indent=1, ensure_ascii=False) + "\n")
+    recorded = dict(sorted(recorded.items()))
+    write_pages(recorded)
+    RESULTS.write_text(json.dumps(recorded, indent=1, ensure_ascii=False) + "\n")
 
 
 def load() -> dict[str, dict]:
@@ -56,10 +58,10 @@ def published_suites() -> set[str]:
     return {suite for table in tables for suite in table["suites"].split()}
 
 
-def refresh_pages() -> None:
-    recorded = load()
-    for page in PAGES:
-        page.write_text(render(page.read_text(), recorded))
+def write_pages(recorded: dict[str, dict]) -> None:
+    rendered = {page: render(page.read_text(), recorded) for page in PAGES}
+    for page, text in rendered.items():
+        page.write_text(text)
 
 
 def render(page: str, recorded: dict[str, dict]) -> str:
@@ -94,7 +96,7 @@ def _cells(line: str) -> list[str]:
 def _line(name: str, columns: list[str], rows: Rows) -> str:
     missing = [column for column in columns if column not in rows.get(name, {})]
     if missing:
-        raise MissingFigure(f'no "{missing[0]}" is recorded for "{name}"')
+        raise MissingFigure(f'the row "{name}" has no value for the column "{missing[0]}"')
     return "| " + " | ".join([name, *(rows[name][column] for column in columns)]) + " |"
 
 
@@ -106,3 +108,7 @@ def _describe_machine() -> str:
 
 def _git(*args: str) -> str:
     return subprocess.run(["git", *args], cwd=ROOT, check=True, capture_output=True, text=True).stdout.strip()
+
+
+if __name__ == "__main__":
+    write_pages(load())

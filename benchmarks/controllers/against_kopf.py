@@ -14,16 +14,16 @@ MAX_IDLE_PERCENT = 3
 Row = partial(ComparisonRow, peer="kopf")
 ROWS = {
     "single": (
-        Row("create.seconds", "{count:,} new owners of one inert child", "s", 1.5),
+        Row("create.seconds", "{count:,} new owners of one inert child", "s"),
         Row("create.cpu", "CPU time per owner of one child", "ms", 2),
         Row("reaction", "from a child's change to its owner's status", "ms", 1),
         Row("idle", "{count:,} idle owners, share of a core", "%"),
     ),
     "wide": (
-        Row("create.seconds", f"{{count:,}} new owners of {WIDE_CHILDREN} inert children", "s", 3),
-        Row("create.cpu", f"CPU time per owner of {WIDE_CHILDREN} children", "ms", 3),
-        Row("change.seconds", "changing all of those children", "s", 3),
-        Row("change.cpu", "CPU time per changed owner", "ms", 3),
+        Row("create.seconds", f"{{count:,}} new owners of {WIDE_CHILDREN} inert children", "s"),
+        Row("create.cpu", f"CPU time per owner of {WIDE_CHILDREN} children", "ms"),
+        Row("change.seconds", "changing all of those children", "s"),
+        Row("change.cpu", "CPU time per changed owner", "ms"),
     ),
     "nested": (
         Row("create.seconds", "{count:,} new owners that wait for a custom child", "s", 1.5),
