@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 
 from rmctl.api.http.envelope import Submission
@@ -11,12 +12,14 @@ from rmctl.resources.records.workload import SINGLETON_ANNOTATION, TITLE_ANNOTAT
 from rmctl.store import listing, resources
 from rmctl.store.db.transaction import Tx
 
+NUMBER = re.compile(r"[0-9]{1,18}")
+
 
 def with_unseen_namesakes(tx: Tx, submission: Submission) -> Submission:
     """Add the newest of them to `after`, up to its limit. A malformed spec is left for validation to report."""
     annotations = dict(submission.annotations)
     seen = annotations.pop(SINGLETON_ANNOTATION, "")
-    if not seen.isdecimal():
+    if not NUMBER.fullmatch(seen):
         return submission
     match submission.spec.get("jobs"):
         case [dict() as entry]:
@@ -37,7 +40,7 @@ def _list_namesakes(tx: Tx, submission: Submission, seen: int) -> list[Bundle]:
     unseen = {}
     for ref in listing.list_refs(tx, "bundle"):
         number = ref.name.removeprefix(submission.prefix)
-        is_numbered = ref.name.startswith(submission.prefix) and number.isdecimal()
+        is_numbered = ref.name.startswith(submission.prefix) and NUMBER.fullmatch(number)
         if ref.project == submission.ref.project and is_numbered and int(number) > seen:
             unseen[int(number)] = resources.get(tx, ref)
     title = submission.annotations.get(TITLE_ANNOTATION)
