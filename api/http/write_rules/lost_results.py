@@ -14,12 +14,13 @@ from rmctl.store.db.transaction import Tx
 
 
 def warn_of_lost_results(tx: Tx, bundle: Bundle, lookups: Lookups) -> Iterator[str]:
-    """A volume keeps its instance running, and a pinned job launches none."""
+    """A service has no results, a volume keeps its instance running, and a pinned job launches none."""
     keep_seconds = bundle.spec.delete_after_seconds
     if keep_seconds is None or (pool := resources.by_name(tx, Pool, bundle.spec.pool)) is None:
         return
     warning = describe_lost_results(pool.document, keep_seconds)
-    if warning and not all(
-        job.spec.node or job.spec.volumes for job in expected_jobs(bundle.ref, bundle.spec, lookups)
-    ):
+    if warning is None:
+        return
+    specs = (job.spec for job in expected_jobs(bundle.ref, bundle.spec, lookups))
+    if any(spec.runs_to_completion and not (spec.node or spec.volumes) for spec in specs):
         yield warning

@@ -45,7 +45,8 @@ def start(fleet):
 )
 def test_apply_warns_if_an_idle_instance_would_not_last_as_long_as_the_bundle(fleet, tier, seconds, warns):
     fleet.apply("pool/local", {"tiers": [tier]})
-    result = ApiUser(fleet).apply(BUNDLE, a_bundle(a_job_entry("run"), deleteAfterSeconds=seconds))
+    entry = a_job_entry("run", runToCompletion=True)
+    result = ApiUser(fleet).apply(BUNDLE, a_bundle(entry, deleteAfterSeconds=seconds))
     assert [warning for warning in result.warnings if "idle" in warning] == ([LOST_RESULTS] if warns else [])
 
 
