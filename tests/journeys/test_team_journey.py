@@ -68,7 +68,7 @@ spec:
       candidateInstanceTypes: [{instanceType: small, totalCapacity: 1, totalCores: 1, memoryMiB: 1024}]
       machine: {image: debian-12, install: {url: server}}
 """
-# Each job needs a port, so a machine has room for one `web` and one `api`. The edge node runs only containers.
+# Each job needs a port, so a machine can run one `web` and one `api`. The edge node runs only containers.
 SHOP = """\
 apiVersion: rmctl/v1
 kind: bundle

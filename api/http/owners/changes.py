@@ -166,7 +166,7 @@ class _Attempt:
     def _track_dropped_fields(self) -> list[str]:
         """Report the stored fields that a change of the definition may have renamed, and return them.
 
-        A field that is removed without a successor is merely ignored, because no new default takes its place.
+        A field that is removed without a successor is merely ignored, because no new default replaces it.
         """
         owner, dropped = self.authority.owner, self.changes.traits.dropped_fields
         if not self.is_complete and not dropped:  # the definition may not have run at all

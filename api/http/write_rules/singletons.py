@@ -28,11 +28,13 @@ def with_unseen_namesakes(tx: Tx, submission: Submission) -> Submission:
             return submission
     if not isinstance(after, dict) or not isinstance(uids, dict):
         return submission
-    for bundle in _list_namesakes(tx, submission, int(seen))[: max(0, MAX_DEPENDENCIES - len(after))]:
-        after = {f"{bundle.name}/{bundle.spec.jobs[0].job_name}": "ended", **after}
-        uids = {bundle.name: bundle.uid, **uids}
-        entry = {**entry, "after": after, "afterUids": uids}
-    return replace(submission, annotations=annotations, spec={**submission.spec, "jobs": [entry]})
+    unseen = _list_namesakes(tx, submission, int(seen))[: max(0, MAX_DEPENDENCIES - len(after))]
+    if not unseen:
+        return replace(submission, annotations=annotations)
+    after = {f"{bundle.name}/{bundle.spec.jobs[0].job_name}": "ended" for bundle in unseen} | after
+    uids = {bundle.name: bundle.uid for bundle in unseen} | uids
+    jobs = [entry | {"after": after, "afterUids": uids}]
+    return replace(submission, annotations=annotations, spec={**submission.spec, "jobs": jobs})
 
 
 def _list_namesakes(tx: Tx, submission: Submission, seen: int) -> list[Bundle]:
