@@ -33,6 +33,7 @@ from tests.simulation.disruptions.drain_laws import DrainLaws
 from tests.simulation.disruptions.move_laws import MoveLaws
 from tests.simulation.health.health_laws import HealthLaws
 from tests.simulation.jobs.disconnect_laws import DisconnectPolicies
+from tests.simulation.model.agent import SUPERSEDED_GRACE_SECONDS, SimAgent
 from tests.simulation.model.machine import Process
 from tests.simulation.promises import FalseGreen, Harm, LimitPassed, RanTwice
 from tests.simulation.rollouts.rollout_laws import RolloutLaws
@@ -40,7 +41,6 @@ from tests.simulation.traffic.list_laws import ListLaws
 from tests.simulation.traffic.peer_laws import PeerLaws
 
 if TYPE_CHECKING:
-    from tests.simulation.model.agent import SimAgent
     from tests.simulation.world import World
 
 CHECK_SECONDS = 2.0
@@ -434,10 +434,10 @@ class Watcher:
                 suspects[RanTwice(f"{uid} keeps two instances, although their nodes are connected")] = now
         self._since = {key: self._since.get(key, now) for key in suspects}
         for harm, since in self._since.items():
-            if (
-                now - since > RECONNECT_GRACE_SECONDS + CHECK_SECONDS
-                and self._world.seconds_since_fault() > RECONNECT_GRACE_SECONDS + CHECK_SECONDS
-            ):
+            limit = RECONNECT_GRACE_SECONDS + CHECK_SECONDS
+            if isinstance(harm, LimitPassed):  # a deleted job has no successor, so it gets its whole grace period
+                limit += max(0.0, max(self._world.profile.stops) - SUPERSEDED_GRACE_SECONDS)
+            if min(now - since, self._world.seconds_since_fault()) > limit:
                 self._world.fail(harm)
 
     def _check_overdue(self) -> None:

@@ -296,8 +296,9 @@ class ElasticFleet:
         self._settle()
 
     def restart_agent(self, node: str, *, rejoin: bool = False, **inventory: Any) -> None:
-        agent, token = self.agents[node], f"rejoin-{node}" if rejoin else ""
+        agent = self.agents[node]
         agent.rejoins += rejoin
+        token = f"rejoin-{node}-{agent.rejoins}" if rejoin else ""
         self.disconnect(node)
         if rejoin:
             self.store.write(lambda tx: node_credentials.issue_join(tx, token, node, pool="local", ttl=60))

@@ -17,13 +17,15 @@ from rmctl.resources.validation import Invalid, parse
 from rmctl.store import events, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.specs import generations
-from rmctl.store.specs.undo_guards import Guard, GuardedResource
+from rmctl.store.specs.undo_guards import GuardedResource
 
 
-def take_back_claims(tx: Tx, guard: Guard, options: WriteOptions, caller: Caller, criteria: Sequence[str]) -> None:
+def take_back_claims(
+    tx: Tx, members: Sequence[GuardedResource], options: WriteOptions, caller: Caller, criteria: Sequence[str]
+) -> None:
     """Remove them from the new bundles, so that their former bundles can be reverted. Raises Problem."""
-    former = {claim for member in guard.members for claim in _list_former_claims(tx, member)}
-    for member in guard.members:
+    former = {claim for member in members for claim in _list_former_claims(tx, member)}
+    for member in members:
         live = None if member.changed or not former else resources.find(tx, member.ref)
         if not isinstance(live, Bundle) or not (moved := former & {claim for _, claim in live.spec.claims()}):
             continue

@@ -142,7 +142,7 @@ def _undo(tx: Tx, guard: Guard, undo: Undo, options: WriteOptions, criteria: Seq
     is_apply = guard.timeout_seconds is not None
     if is_apply:
         _check_is_cause(tx, guard, undo)
-        take_back_claims(tx, guard, replace(options, caller=caller), caller, criteria)
+        take_back_claims(tx, guard.members, replace(options, caller=caller), caller, criteria)
     requests = [
         UndoRequest(
             member.ref,

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from rmctl.controllers.kinds.job.core import exits
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.core.instances import InstanceId, Running
+from rmctl.controllers.kinds.job.core.instances import InstanceId, Running, start_of
 from rmctl.controllers.kinds.job.core.restart_policy import InstanceEnd
 from rmctl.controllers.kinds.job.gate import permits
 from rmctl.controllers.kinds.job.gate.permits import Deferred
@@ -79,6 +79,14 @@ def skip_restored_ids(builder: DecisionBuilder) -> DecisionBuilder:
     An agent acknowledges the start of an instance that it has already run, but does not run it again.
     """
     return builder.with_status(run_generation=builder.status.next_run_generation)
+
+
+def skip_withdrawn_id(builder: DecisionBuilder) -> DecisionBuilder:
+    """Give the desired instance, whose start is being withdrawn, another ID if that start remains on record."""
+    start = start_of(builder.view, builder.wanted)
+    if start is None or start.final or not start.attempts:
+        return builder
+    return builder.with_status(attempt=builder.status.next_attempt)
 
 
 def adopt(builder: DecisionBuilder, survivor: InstanceId) -> DecisionBuilder:

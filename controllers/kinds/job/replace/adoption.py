@@ -39,7 +39,7 @@ from rmctl.resources.kinds.job_fields.survivor import StartStamp, Survivor, Surv
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
-from rmctl.resources.records.effect import Effect, EffectRecord
+from rmctl.resources.records.effect import CANCELLED, Effect, EffectRecord
 from rmctl.resources.records.effect_kinds import START_JOB
 from rmctl.resources.records.event import Event
 from rmctl.resources.resource import ManagedResource
@@ -111,6 +111,8 @@ def _is_obsolete(builder: DecisionBuilder, row: Instance) -> bool:
 
 def _was_sent(start: EffectRecord) -> bool:
     """A deferred start's retry may be in flight. Only an exclusive one is deferred again while a survivor runs."""
+    if start.code == CANCELLED:
+        return False
     is_deferred = start.state == "pending" and start.error is not None and restore_strays.is_exclusive(start)
     return start.attempts > 0 and not is_deferred
 
@@ -233,7 +235,7 @@ def _wait(builder: DecisionBuilder, row: Instance, survivor: Survivor, obstacle:
             message += f" unless you {remedy}"
     # A start would run the job twice, and two jobs that have swapped places would wait for each other's capacity.
     if (obstacle == "NoFit" or "unsent" in builder.lives.values()) and not _list_recorded(builder):
-        builder = _vacate(builder)
+        builder = gate.skip_withdrawn_id(_vacate(builder))
     waiting = builder.transition(to_starting).with_status(
         survivor=updated(survivor, obstacle=obstacle, stops_at=stops_at)
     )

@@ -99,6 +99,36 @@ def test_a_job_that_has_moved_is_adopted_whichever_node_connects_first(fleet, tm
     assert fleet.is_running()
 
 
+def defer_start_behind_late_node(fleet, tmp_path, policy):
+    """The job has moved to b since the backup. Returns b's agent, which has yet to connect to the resumed server."""
+    apply(fleet, onDisconnect=policy)
+    fleet.join("b")
+    back_up(tmp_path)
+    fleet.write(lambda tx: drains.request(tx, "a", {}))
+    fleet.advance(10)
+    (late,) = restore_server(fleet, tmp_path, without="b")
+    fleet.advance(30, step=5)
+    assert "which has not connected since" in fleet.get(JOB).status.conditions[0].message
+    return late
+
+
+@pytest.mark.parametrize("policy", ["hold", "stop"])
+@pytest.mark.parametrize("fits_later", [True, False])
+def test_a_withdrawn_start_neither_displaces_a_survivor_nor_blocks_the_next_start(fleet, tmp_path, policy, fits_later):
+    late = defer_start_behind_late_node(fleet, tmp_path, policy)
+    (survivor,) = (instance.id for instance in late.instances.values() if instance.alive)
+    withdrawn = fleet.get(JOB).status.attempt
+    fleet.agents["b"] = late
+    fleet.restart_agent("b", rejoin=True, capacity_milli=100)
+    fleet.advance(4)
+    assert fleet.get(JOB).status.attempt > withdrawn  # a start under that ID would find itself already rejected
+    if fits_later:
+        fleet.restart_agent("b", rejoin=True, capacity_milli=2000)
+    fleet.advance(30, step=5)
+    assert fleet.is_running()
+    assert (fleet.get(JOB).status.instance_id == survivor) == fits_later
+
+
 def test_a_late_survivor_does_not_displace_its_replacement(fleet, tmp_path):
     apply(fleet)
     fleet.join("b")
