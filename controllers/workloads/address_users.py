@@ -42,8 +42,11 @@ def read_budget(owner: object, reader: Reader) -> Budget:
 
 
 def _follows_addresses(job: Job) -> bool:
-    """An instance counts once it has been ready. Moving another job is no fix for it, so a failing probe is ignored."""
-    if not job.status.peers or job.deleting or job.spec.runs_to_completion or not job.spec.active:
+    """An instance counts once it has been ready. Moving another job is no fix for it, so a failing probe is ignored.
+
+    So is a request to stop it, which waits for the protection too.
+    """
+    if not job.status.peers or job.deleting or job.spec.runs_to_completion:
         return False
     # A pending job has `readyAt` only if its instance is on a lost node, with which it may return.
     return job.status.phase in ("running", "pending") and job.status.ready_at is not None

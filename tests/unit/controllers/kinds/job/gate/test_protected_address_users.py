@@ -107,6 +107,17 @@ def test_a_migration_names_the_protected_job_and_proceeds_at_the_end_of_its_prot
     assert has_stop(fleet, db)
 
 
+@variants("kind", "migration", "drain", "volume move")
+def test_a_job_whose_stop_waits_for_its_protection_still_holds_the_move(fleet, kind):
+    db, _ = deploy(fleet, kind, seconds=40)
+    fleet.apply(LIVE, a_bundle(a_job_entry(env={"DB": ADDRESS}, count=0)))
+    assert waits_for(fleet, CLIENT) == "Protected"
+    request(fleet, kind)
+    assert not has_stop(fleet, db)
+    fleet.advance(60, step=5)
+    assert has_stop(fleet, db)
+
+
 def test_a_protected_job_in_the_same_bundle_counts_too(fleet):
     fleet.apply("bundle/db", a_bundle(a_job_entry("db"), a_job_entry(env={"DB": "${job.db.address}"})))
     protect(fleet, "job/db/primary/web")
