@@ -178,12 +178,14 @@ def deploy(old: OldClient) -> None:
 def start_merging(old: OldClient, code: GiteaRepository) -> None:
     """Leave one pull request merged, one updated and awaiting CI, one with a running repair, and one unapproved."""
     code.open()
-    code.open()
+    code.open(approved=False)  # until the first has merged, because either could reach the queue first
     code.open({"src/untidy": "text \n"})
     code.open(approved=False)
     code.run_ci()
     old.run("rmctl secret set forge token", code.token)
     old.apply("repository", "code", code.spec)
+    old.await_pulls(code, {1: "Merged", 2: "AwaitingApproval", 3: "Repairing", 4: "AwaitingApproval"}, runs_ci=False)
+    code.review(2)
     old.await_pulls(code, {1: "Merged", 2: "AwaitingChecks", 3: "Repairing", 4: "AwaitingApproval"}, runs_ci=False)
     until(old.read_instances, lambda instances: any("repair" in name for name in instances), timeout=TIMEOUT_SECONDS)
     assert (code.merged(), code.own_commits(2)) == ([1], ["Merge"])
