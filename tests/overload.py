@@ -141,8 +141,10 @@ CASES = (
 )
 """Cases with a memory bound come first, because the peak never falls. Successful applies come last, because the server
 keeps reconciling their jobs afterwards."""
-ABANDONED_PLANS = (with_routes(1, 64), with_routes(300, 1, hosts=True), *[bundles("a", 100, count=64)] * 2)
-"""The last two are valid, and would keep all of their user's threads busy."""
+OVERSIZED_PLANS = (with_routes(1, 64), with_routes(300, 1, hosts=True))
+VALID_PLANS = [bundles("a", 100, count=64)] * 2
+"""They would keep all of their user's threads busy. The faster the host, the more memory they take before the hangup,
+so the bound for rejections does not apply to them."""
 
 
 def main(words: list[str]) -> int:
@@ -169,9 +171,7 @@ def run(cases: list[Case]) -> Iterator[bool]:
             idle_mib = memory_mib(server.pid, "VmRSS")
             for case in cases:
                 body, headers = encode(case.body()), log_in(client, case.role)
-                if case.name == HANGUP:
-                    for abandoned in ABANDONED_PLANS:
-                        post(client, "plan", encode(abandoned()), headers, timeout_seconds=1)
+                valid_mib = abandon_plans(client, headers, server.pid) if case.name == HANGUP else 0
                 with WriteProbe(fleet, server.pid) as probe:
                     start, cpu_before = time.monotonic(), cpu_seconds(server.pid)
                     status = post(client, case.route, body, headers)
@@ -181,7 +181,7 @@ def run(cases: list[Case]) -> Iterator[bool]:
                 peak_mib = memory_mib(server.pid, "VmHWM")
                 max_wait = MAX_REJECTION_SECONDS if case.role else MAX_WAIT_SECONDS
                 misses = [
-                    *(cost_misses(cpu[case.name], peak_mib - idle_mib) if case.role else []),
+                    *(cost_misses(cpu[case.name], peak_mib - idle_mib - valid_mib) if case.role else []),
                     *([f"expected {case.status}"] if status != case.status else []),
                     *(["a write was blocked"] if probe.longest >= max_wait else []),
                     *(["costs more than a valid request"] if cpu[case.name] > cpu_limit else []),
@@ -200,6 +200,16 @@ def run(cases: list[Case]) -> Iterator[bool]:
                     f"{peak_mib - idle_mib} MiB",
                 )
                 yield report(case.name, cells, misses)
+
+
+def abandon_plans(client: httpx.Client, headers: dict[str, str], pid: int) -> int:
+    """Hang up on each plan after a second. Return the MiB that the valid ones have added to the peak."""
+    for plan in OVERSIZED_PLANS:
+        post(client, "plan", encode(plan()), headers, timeout_seconds=1)
+    before = memory_mib(pid, "VmHWM")
+    for plan in VALID_PLANS:
+        post(client, "plan", encode(plan()), headers, timeout_seconds=1)
+    return memory_mib(pid, "VmHWM") - before
 
 
 def validate_compose_file() -> bool:
