@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -15,6 +16,7 @@ from rmctl.cli.errors import CliError
 from rmctl.cli.output.terminal import print_info, safe
 
 PUSHED_DIGEST = re.compile(r" digest: (sha256:[0-9a-f]{64}) size: ")
+DAEMON_TIMEOUT_SECONDS = 10.0
 REPRODUCIBLE = {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1"}
 """An attestation has a timestamp, so every build would change the digest, and restart the service."""
 
@@ -33,7 +35,8 @@ class LocalEngine:
 
     @classmethod
     def find(cls) -> LocalEngine:
-        program = shutil.which("docker") or shutil.which("podman")
+        docker, podman = shutil.which("docker"), shutil.which("podman")
+        program = podman if docker and podman and _lacks_daemon(docker) else docker or podman
         if program is None:
             raise CliError("--build needs Docker or Podman on this computer, but neither is in PATH")
         return cls(program)
@@ -98,3 +101,13 @@ class LocalEngine:
         if process.returncode:
             raise EngineFailed(f"{self.name} exited with {process.returncode}")
         return "".join(lines)
+
+
+def _lacks_daemon(docker: str) -> bool:
+    """If the user has named a daemon, or it is merely slow, another engine is no substitute."""
+    if os.environ.get("DOCKER_HOST") or os.environ.get("DOCKER_CONTEXT"):
+        return False
+    with suppress(subprocess.TimeoutExpired):
+        result = subprocess.run([docker, "version"], capture_output=True, timeout=DAEMON_TIMEOUT_SECONDS, check=False)
+        return result.returncode != 0
+    return False

@@ -184,6 +184,21 @@ def test_a_changed_base_is_deployed_and_an_unchanged_one_restarts_nothing(laptop
 
 
 @ON_ENGINE
+@pytest.mark.skipif(bool(STORE), reason="it needs Podman")
+def test_podman_builds_if_docker_has_no_daemon_and_none_is_named(shop, laptop, monkeypatch, tmp_path):
+    docker = tmp_path / "programs" / "docker"
+    docker.write_text("#!/bin/sh\necho 'Cannot connect to the Docker daemon' >&2\nexit 1\n")
+    docker.chmod(0o755)
+    write_site("one")
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/missing.sock")
+    assert "docker exited with 1" in shop.rmctl(laptop.apply).err
+
+    monkeypatch.delenv("DOCKER_HOST")
+    laptop.deploy()
+    assert laptop.deployed_files("web") == {"page": "one"}
+
+
+@ON_ENGINE
 @pytest.mark.night
 def test_no_cache_builds_anew(laptop):
     write_site("one")
