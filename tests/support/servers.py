@@ -119,6 +119,7 @@ class Watch:
         self._servers = servers
         self._name = name
         self._seen: list[int] = []
+        self._latest: dict[str, int] = {}
         self._finished = threading.Event()
         threading.Thread(target=self._follow, daemon=True).start()
 
@@ -132,7 +133,14 @@ class Watch:
             ):
                 for event in map(json.loads, filter(None, stream.iter_lines()) if stream.is_success else ()):
                     if event["type"] in ("ADDED", "MODIFIED", "DELETED"):
-                        self._seen.append(int(event["object"]["metadata"]["resourceVersion"]))
+                        self._record(event["type"], event["object"]["metadata"])
+
+    def _record(self, type_: str, metadata: dict[str, str]) -> None:
+        """A job's latest revision is sent again when its node's agent loses or regains contact with every server."""
+        uid, revision = metadata["uid"], int(metadata["resourceVersion"])
+        if type_ != "MODIFIED" or self._latest.get(uid) != revision:
+            self._seen.append(revision)
+        self._latest[uid] = revision
 
     def finish(self) -> int:
         """Assert that every job revision was seen exactly once and in order, and return the count."""
@@ -140,7 +148,8 @@ class Watch:
         stored = [revision for (revision,) in rows]
         until(lambda: self._seen[-1:] >= stored[-1:])
         self._finished.set()
-        assert self._seen[: len(stored)] == stored, f"the watch on {self._name} differs from the change log"
+        for seen, logged in zip(self._seen, stored, strict=False):
+            assert seen == logged, f"the watch on {self._name} got revision {seen}, but the change log has {logged}"
         return len(stored)
 
 

@@ -174,6 +174,7 @@ def test_an_older_backup_does_not_pass_for_an_unreadable_last_one(site: Database
 
 @night
 @pytest.mark.needs("root")
+@pytest.mark.timeout(1500)  # since 0.17, restic retries a download for 15 minutes
 def test_downloads_that_are_cut_off_get_the_remedy_but_are_not_recorded_as_damage(site: DatabaseSite) -> None:
     deploy(site, {"/data": "pg"}, first="busybox head -c99999 /dev/urandom >/data/rows")
     protect(site, to=site.serve_storage("s3"), verify=PASSES)
