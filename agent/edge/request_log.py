@@ -120,10 +120,12 @@ class RequestCounter:
             counted_seconds=self._counted_seconds,
         )
 
-    def _responses_to_wire(self) -> Iterator[wire.InstanceResponses]:
-        for key in sorted({key for interval in self._recent for key in interval.responses} | self._waiting.keys()):
-            periods = [interval.responses[key] for interval in self._recent if key in interval.responses]
-            yield to_wire(key, periods, self._waiting.get(key, 0))
+    def _responses_to_wire(self) -> list[wire.InstanceResponses]:
+        periods: defaultdict[InstanceKey, list[ResponseCounts]] = defaultdict(list)
+        for interval in self._recent:
+            for key, counts in interval.responses.items():
+                periods[key].append(counts)
+        return to_wire(periods, self._waiting)
 
 
 def _counts_to_wire(counts: Mapping[tuple[str, str], RequestCounts]) -> Iterator[wire.RequestCounts]:

@@ -1,9 +1,9 @@
-"""Sorts one instance's logged requests into the counts by which its version is judged."""
+"""Sorts each instance's logged requests into the counts by which its version is judged."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Sequence
+from collections import Counter, defaultdict
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from rmctl.api.proto import agent_pb2 as wire
@@ -45,7 +45,22 @@ class ResponseCounts:
                 self.others += request.weight
 
 
-def to_wire(key: InstanceKey, periods: Sequence[ResponseCounts], waiting: int) -> wire.InstanceResponses:
+def to_wire(
+    periods: Mapping[InstanceKey, Sequence[ResponseCounts]], waiting: Mapping[InstanceKey, int]
+) -> list[wire.InstanceResponses]:
+    """A request that any instance of its route has served, such as the old version's, does not always fail."""
+    served: defaultdict[str, set[str]] = defaultdict(set)
+    for (route, _, _), counts in periods.items():
+        served[route].update(*(each.served for each in counts))
+    return [
+        _instance_to_wire(key, periods.get(key, ()), waiting.get(key, 0), served[key[0]])
+        for key in sorted({*periods, *waiting})
+    ]
+
+
+def _instance_to_wire(
+    key: InstanceKey, periods: Sequence[ResponseCounts], waiting: int, served: Container[str]
+) -> wire.InstanceResponses:
     route, lineup, instance = key
     errors = sum((period.errors for period in periods), Counter[str]())
     return wire.InstanceResponses(
@@ -58,12 +73,12 @@ def to_wire(key: InstanceKey, periods: Sequence[ResponseCounts], waiting: int) -
         slow=sum(period.slow for period in periods),
         late=sum(period.late for period in periods),
         others=sum(period.others for period in periods),
-        repeats=_count_repeats(errors, [period.served for period in periods]),
+        repeats=_count_repeats(errors, served),
     )
 
 
-def _count_repeats(errors: Counter[str], served: Sequence[set[str]]) -> int | None:
+def _count_repeats(errors: Counter[str], served: Container[str]) -> int | None:
     """Return None if the log does not name clients."""
     if any(text.startswith("- ") for text in errors):
         return None
-    return max((count for text, count in errors.items() if not any(text in texts for texts in served)), default=0)
+    return max((count for text, count in errors.items() if text not in served), default=0)

@@ -89,7 +89,7 @@ class EdgeTraffic:
                 waiting[key] += 1
         counted = {tag: now - at for tag, at in self._listed_at.items()}
         sample = wire.Requests(
-            by_instance=[to_wire(key, [counts[key]], waiting[key]) for key in dict.fromkeys((*counts, *waiting))],
+            by_instance=to_wire({key: [each] for key, each in counts.items()}, waiting),
             counts_instances=True,
             counted_seconds=counted,
             recent_seconds=min(max(counted.values(), default=0.0), WINDOW_SECONDS),

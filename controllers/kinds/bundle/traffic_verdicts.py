@@ -58,6 +58,11 @@ class _Comparison(NamedTuple):
         return Tally(self.new.requests, self.new.requests).is_clearly_worse_than(Tally(self.old.requests))
 
     @property
+    def is_alike(self) -> bool:
+        """Whether the new version did about as well as the old one. A later outage then explains errors better."""
+        return self.new.requests >= MIN_REQUESTS_FOR_MAJORITY and not self.new.has_higher_rate_than(self.old)
+
+    @property
     def certain(self) -> _Comparison:
         return _Comparison(self.new.certain, self.old.certain)
 
@@ -271,7 +276,7 @@ def _judge(
     overall = _Comparison(entry.tally(new), earlier)
     if any(tag in old for route in view.routes for tag in route.spec.instances.values()):
         overall = overall._replace(old=entry.tally(old))
-    elif not baseline.is_obsolete:
+    elif not baseline.is_obsolete and (overall.new.is_mostly_bad or not any(each.is_alike for each in comparisons)):
         comparisons.append(overall)
     if not is_watched and (previous.outcome != "Unwatched" or previous.is_worse or not overall.new.requests):
         return previous, baseline

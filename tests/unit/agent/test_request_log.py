@@ -196,7 +196,7 @@ def test_responses_are_counted_per_instance_and_lineup_unless_the_agent_is_old(t
     log.write(a_line(tag=":y:new", status=503, state="CH--") + a_line(job="", status=503))
     sample = counter.sample(tmp_path / "logs", START + 20)
     sample.by_instance.add(route_uid="shop", instance="impossible", requests=1, errors=2)
-    rows = [("x", "old", 3, 0), ("y", "new", 2, 1, 1, 0, 0, 1), ("y", "old", 1, 0, 0, 0, 0, 0, 1)]
+    rows = [("x", "old", 3, 0), ("y", "new", 2, 1, 1), ("y", "old", 1, 0, 0, 0, 0, 0, 1)]
     assert parse_edge_report(sample) == EdgeReport({"shop": [InstanceResponses(*row) for row in rows]}, seconds=20)
     sample.counts_instances = False
     assert parse_edge_report(sample) == EdgeReport({"shop": [InstanceResponses("", "", 6, 1)]}, False, seconds=20)
@@ -246,12 +246,13 @@ def test_a_request_fails_only_through_its_job(tmp_path, line, counts):
     [
         ([new(path="/a", status=500)] * 3 + [new(path="/b", status=500), new()], 3),
         ([new(status=500)] * 3 + [new()], 0),
+        ([a_line(tag=":w:old")] + [new(status=500)] * 3, 0),
     ],
-    ids=["one request always fails", "it sometimes succeeds"],
+    ids=["one request always fails", "it sometimes succeeds", "the old version has served it"],
 )
 def test_one_clients_repeats_are_counted_only_for_a_request_that_never_succeeds(tmp_path, lines, repeats):
-    (row,) = parse_edge_report(count(tmp_path, lines)).routes["shop"]
-    assert row.repeats == repeats
+    rows = parse_edge_report(count(tmp_path, lines)).routes["shop"]
+    assert [row.repeats for row in rows if row.instance == "new"] == [repeats]
 
 
 @pytest.mark.parametrize(("errors", "has_peer", "repeats"), [(10, False, 10), (30, False, 0), (10, True, 0)])

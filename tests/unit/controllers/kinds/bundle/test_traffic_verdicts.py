@@ -69,6 +69,16 @@ def test_a_lone_job_halts_only_if_it_is_watched(site, update, failing, outcome):
     assert site.rollout.traffic["web"].errors > 20
 
 
+@pytest.mark.parametrize(("outage", "outcome"), [(0.3, ("idle", "Inconclusive")), (1, ("stopped", "Worse"))])
+def test_a_version_that_did_as_well_as_its_peers_halts_later_only_if_most_requests_fail(site, outage, outcome):
+    site.start(3, WATCH)
+    site.run(60)
+    site.outage = lambda: outage if 1 not in site.versions else 0
+    site.release(0)
+    site.finish()
+    assert site.outcome == outcome
+
+
 def test_a_lone_job_is_not_blamed_for_the_errors_of_its_predecessor(site):
     site.start(1, WATCH, failing=1)
     site.release(1)
