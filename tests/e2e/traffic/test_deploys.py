@@ -227,6 +227,9 @@ def test_releases_that_answer_nothing_halt_at_the_first_of_three_jobs_and_are_un
         site.deploy(1, count=3, readiness=None)
         others = {job: lan.get(job)["status"]["instanceId"] for job in (f"{WEB}-2", f"{WEB}-3")}
 
+        def read_check_states():
+            return {check["state"] for check in lan.get(ROUTE)["spec"].get("checks", {}).values()}
+
         def visit(stop):
             while not stop.wait(0.2):
                 with suppress(OSError), closing(lan.connect(site.edges[0], HOST, 1)) as connection:
@@ -240,6 +243,8 @@ def test_releases_that_answer_nothing_halt_at_the_first_of_three_jobs_and_are_un
         ]
         with in_background(visit):
             for env, message in releases:
+                # A rollout waits for the edge only if the edge has reached the job before.
+                until(read_check_states, lambda states: states == {"Reached"})
                 result = site.try_release(env, count=3, readiness=None)
                 assert result.code == 8, result
                 assert message in result.err
