@@ -36,7 +36,9 @@ class LocalEngine:
     @classmethod
     def find(cls) -> LocalEngine:
         docker, podman = shutil.which("docker"), shutil.which("podman")
-        program = podman if docker and podman and _lacks_daemon(docker) else docker or podman
+        if docker and podman and _lacks_daemon(docker):
+            return cls(podman)
+        program = docker or podman
         if program is None:
             raise CliError("--build needs Docker or Podman on this computer, but neither is in PATH")
         return cls(program)

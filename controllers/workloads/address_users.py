@@ -44,7 +44,7 @@ def read_budget(owner: object, reader: Reader) -> Budget:
 def _follows_addresses(job: Job) -> bool:
     """An instance counts once it has been ready. Moving another job is no fix for it, so a failing probe is ignored.
 
-    So is a request to stop it, which waits for the protection too.
+    A job that is due to stop counts too, because it keeps serving until its protection ends.
     """
     if not job.status.peers or job.deleting or job.spec.runs_to_completion:
         return False

@@ -59,7 +59,7 @@ class _Comparison(NamedTuple):
 
     @property
     def is_alike(self) -> bool:
-        """Whether the new version did about as well as the old one. A later outage then explains errors better."""
+        """Whether the new version did about as well as the old one."""
         return self.new.requests >= MIN_REQUESTS_FOR_MAJORITY and not self.new.has_higher_rate_than(self.old)
 
     @property
@@ -276,7 +276,7 @@ def _judge(
     overall = _Comparison(entry.tally(new), earlier)
     if any(tag in old for route in view.routes for tag in route.spec.instances.values()):
         overall = overall._replace(old=entry.tally(old))
-    elif not baseline.is_obsolete and (overall.new.is_mostly_bad or not any(each.is_alike for each in comparisons)):
+    elif not (baseline.is_obsolete or _suggests_an_outage(overall.new, comparisons)):
         comparisons.append(overall)
     if not is_watched and (previous.outcome != "Unwatched" or previous.is_worse or not overall.new.requests):
         return previous, baseline
@@ -297,6 +297,11 @@ def _judge(
     if any(each.is_sufficient for each in comparisons):
         return overall.verdict("Inconclusive"), baseline
     return overall.verdict("TooFewRequests" if new else "NotRestarted"), baseline
+
+
+def _suggests_an_outage(new: Tally, concurrent: Sequence[_Comparison]) -> bool:
+    """A version that has matched the old jobs beside it is not blamed for a minority of later failures."""
+    return any(each.is_alike for each in concurrent) and not new.is_mostly_bad
 
 
 def _has_lost_answers(

@@ -111,7 +111,7 @@ def _is_obsolete(builder: DecisionBuilder, row: Instance) -> bool:
 
 def _was_sent(start: EffectRecord) -> bool:
     """A deferred start's retry may be in flight. Only an exclusive one is deferred again while a survivor runs."""
-    if start.code == CANCELLED:
+    if start.code == CANCELLED:  # it was withdrawn, and its node was found not to have it
         return False
     is_deferred = start.state == "pending" and start.error is not None and restore_strays.is_exclusive(start)
     return start.attempts > 0 and not is_deferred
