@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-import httpx
+import httpx2
 import psutil
 from grpc import aio
 
@@ -234,9 +234,9 @@ def _count_lost_nodes(directory: Path) -> int:
     return sum(condition.get("reason") == "Lost" for condition in ready)
 
 
-def _client(directory: Path) -> httpx.Client:
-    return httpx.Client(
-        transport=httpx.HTTPTransport(uds=f"{directory}/rmctl.sock"), base_url="http://rmctl", timeout=60
+def _client(directory: Path) -> httpx2.Client:
+    return httpx2.Client(
+        transport=httpx2.HTTPTransport(uds=f"{directory}/rmctl.sock"), base_url="http://rmctl", timeout=60
     )
 
 

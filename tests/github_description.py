@@ -24,7 +24,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import jsonschema
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
@@ -55,7 +55,7 @@ class Description:
                 node = node[key]
         return node
 
-    def find_operation(self, request: httpx.Request) -> tuple[str, Any]:
+    def find_operation(self, request: httpx2.Request) -> tuple[str, Any]:
         """Return the operation's name, and its description or None."""
         path = request.url.path.removeprefix("/api/v3")
         paths = self._document["paths"]
@@ -126,17 +126,17 @@ def main(arguments: Sequence[str]) -> int:
     operations: set[str] = set()
     problems: set[str] = set()
 
-    async def validate(response: httpx.Response) -> None:
+    async def validate(response: httpx2.Response) -> None:
         if not response.request.url.path.startswith(UNDESCRIBED_PATHS):
             await response.aread()
             name, operation = description.find_operation(response.request)
             operations.add(name)
             problems.update(f"{name}: {text}" for text in find_mismatches(description, operation, response))
 
-    fake = httpx.ASGITransport(a_fake().app())
+    fake = httpx2.ASGITransport(a_fake().app())
     problems.update(asyncio.run(call_everything("the fake", transport=fake, event_hooks={"response": [validate]})))
     for name, with_nulls in (("required fields", False), ("nulls", True)):
-        transport = httpx.MockTransport(partial(respond_minimally, description, with_nulls))
+        transport = httpx2.MockTransport(partial(respond_minimally, description, with_nulls))
         problems.update(asyncio.run(call_everything(name, transport=transport)))
     print(*sorted(problems), f"{len(operations)} operations, {len(problems)} mismatches", sep="\n")
     return 1 if problems else 0
@@ -173,7 +173,7 @@ def a_fake() -> fake_github.FakeGitHub:
     return fake
 
 
-def find_mismatches(description: Description, operation: Any, response: httpx.Response) -> Iterator[str]:
+def find_mismatches(description: Description, operation: Any, response: httpx2.Response) -> Iterator[str]:
     if operation is None:
         yield "no such operation"
         return
@@ -191,14 +191,14 @@ def find_mismatches(description: Description, operation: Any, response: httpx.Re
         yield from description.mismatches(response.json(), schema, "response", is_complete=False)
 
 
-def respond_minimally(description: Description, with_nulls: bool, request: httpx.Request) -> httpx.Response:
+def respond_minimally(description: Description, with_nulls: bool, request: httpx2.Request) -> httpx2.Response:
     _, operation = description.find_operation(request)
     if operation is None:
-        return httpx.Response(404, json={"message": "Not Found"})
+        return httpx2.Response(404, json={"message": "Not Found"})
     code, documented = next(iter(operation["responses"].items()))
     if schema := description.find_body_schema(documented):
-        return httpx.Response(int(code), json=description.smallest(schema, with_nulls=with_nulls))
-    return httpx.Response(int(code), headers={"location": f"{SITE}/_forge/logs/1"})
+        return httpx2.Response(int(code), json=description.smallest(schema, with_nulls=with_nulls))
+    return httpx2.Response(int(code), headers={"location": f"{SITE}/_forge/logs/1"})
 
 
 async def call_everything(server: str, **options: Any) -> list[str]:
@@ -226,7 +226,7 @@ async def call_everything(server: str, **options: Any) -> list[str]:
     public = {name for name in vars(GitHubForge) if not name.startswith("_")}
     errors = [f"GitHubForge.{name} is not called" for name in public - forge_calls.keys()]
     github._response_cache.clear()
-    async with httpx.AsyncClient(**options) as http:
+    async with httpx2.AsyncClient(**options) as http:
         forge = GitHubForge(http, SITE, REPOSITORY, "a-token")
         calls = [
             partial(log_in_as_app, http, SITE, REPOSITORY, AppKey("1", key.decode())),

@@ -22,7 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-import httpx
+import httpx2
 
 from rmctl.api.http.middleware import PROXY
 from tests.support.builders import a_bundle, a_job_entry
@@ -202,7 +202,7 @@ def run(cases: list[Case]) -> Iterator[bool]:
                 yield report(case.name, cells, misses)
 
 
-def abandon_plans(client: httpx.Client, headers: dict[str, str], pid: int) -> int:
+def abandon_plans(client: httpx2.Client, headers: dict[str, str], pid: int) -> int:
     """Hang up on each plan after a second. Return the MiB that the valid ones have added to the peak."""
     for plan in OVERSIZED_PLANS:
         post(client, "plan", encode(plan()), headers, timeout_seconds=1)
@@ -262,7 +262,7 @@ def encode(content: Any) -> bytes:
     return json.dumps({"documents": content} if isinstance(content, list) else content, separators=(",", ":")).encode()
 
 
-def log_in(client: httpx.Client, role: str) -> dict[str, str]:
+def log_in(client: httpx2.Client, role: str) -> dict[str, str]:
     """Return the headers of a user who is limited to one project. On the socket, only proxied requests use tokens."""
     if not role:
         return {}
@@ -272,12 +272,12 @@ def log_in(client: httpx.Client, role: str) -> dict[str, str]:
     return headers
 
 
-def connect(fleet: Fleet) -> httpx.Client:
-    transport = httpx.HTTPTransport(uds=str(fleet.directory / "rmctl.sock"), verify=False)
-    return httpx.Client(transport=transport, base_url="http://rmctl", timeout=120)
+def connect(fleet: Fleet) -> httpx2.Client:
+    transport = httpx2.HTTPTransport(uds=str(fleet.directory / "rmctl.sock"), verify=False)
+    return httpx2.Client(transport=transport, base_url="http://rmctl", timeout=120)
 
 
-def start_witness(client: httpx.Client) -> object:
+def start_witness(client: httpx2.Client) -> object:
     """Starts a job that its agent will stop if heartbeats go unanswered."""
     job = a_job_entry("main", command=["sleep", "10000"], onDisconnect="stop", requirements={"requiredCapacity": 0.1})
     document = a_document(name="witness", spec=a_bundle(job, pool="default"))
@@ -286,17 +286,17 @@ def start_witness(client: httpx.Client) -> object:
     return attempt_of(client)
 
 
-def attempt_of(client: httpx.Client) -> object:
+def attempt_of(client: httpx2.Client) -> object:
     status = client.get(WITNESS).json()["status"]
     return status["phase"], status.get("attempt"), status.get("pid")
 
 
-def post(client: httpx.Client, route: str, body: bytes, headers: dict[str, str], timeout_seconds: float = 120) -> int:
+def post(client: httpx2.Client, route: str, body: bytes, headers: dict[str, str], timeout_seconds: float = 120) -> int:
     """Returns the response's status code, or 0 if there was no response."""
     headers = headers | {"Content-Type": "application/json"}
     try:
         return client.post(f"{API}/{route}", content=body, headers=headers, timeout=timeout_seconds).status_code
-    except httpx.TransportError:
+    except httpx2.TransportError:
         return 0
 
 
@@ -341,7 +341,7 @@ class WriteProbe:
                 patch = {"metadata": {"labels": {"probe": str(time.monotonic_ns())}}}
                 try:
                     client.patch(f"{API}/bundles/witness", json=patch, headers=headers).raise_for_status()
-                except httpx.HTTPError:
+                except httpx2.HTTPError:
                     self.failed = True
                 waited = time.monotonic() - start
                 if waited > self.longest:

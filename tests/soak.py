@@ -20,7 +20,7 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
-import httpx
+import httpx2
 import psutil
 
 from rmctl.api.proto import agent_pb2 as wire
@@ -169,10 +169,10 @@ async def churn(fleet: Fleet, options: argparse.Namespace, meter: Meter, script:
     """Create bundles, and delete each once it completes. A tranche ends when all are gone. Raises Stalled."""
     entry = a_job_entry(command=["sh", "-c", script], requirements={"requiredCapacity": 0.1})
     spec = a_bundle(entry, pool="default")
-    transport = httpx.AsyncHTTPTransport(uds=str(fleet.directory / "rmctl.sock"))
+    transport = httpx2.AsyncHTTPTransport(uds=str(fleet.directory / "rmctl.sock"))
     created = gone = 0
     with closing(sqlite3.connect(f"{(fleet.directory / 'state.db').as_uri()}?mode=ro", uri=True)) as database:
-        async with httpx.AsyncClient(transport=transport, timeout=STALL_SECONDS) as client:
+        async with httpx2.AsyncClient(transport=transport, timeout=STALL_SECONDS) as client:
             for number in range(1, options.tranches + 1):
                 first, last, progress_at = created, options.jobs * number // options.tranches, time.monotonic()
                 while gone < last:

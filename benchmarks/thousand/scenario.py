@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from random import Random
 
-import httpx
+import httpx2
 
 from benchmarks.served import TIMEOUT_SECONDS, ServerUnderTest, document, served
 from benchmarks.thousand.machines import NODE_VCPU, Machine, StartLog
@@ -61,14 +61,14 @@ async def run(nodes: int, seconds: float, disconnect: Document | None = None) ->
     log = StartLog()
     machines = [Machine(number, log) for number in range(nodes)]
     async with served(nodes, NODE_VCPU, disconnect, custom=machines) as server:
-        transport = httpx.AsyncHTTPTransport(uds=str(server.fleet.directory / "rmctl.sock"))
-        async with httpx.AsyncClient(transport=transport, base_url="http://rmctl", timeout=TIMEOUT_SECONDS) as client:
+        transport = httpx2.AsyncHTTPTransport(uds=str(server.fleet.directory / "rmctl.sock"))
+        async with httpx2.AsyncClient(transport=transport, base_url="http://rmctl", timeout=TIMEOUT_SECONDS) as client:
             return await Scenario(server, client, machines, log).run(seconds)
 
 
 class Scenario:
     def __init__(
-        self, server: ServerUnderTest, client: httpx.AsyncClient, machines: list[Machine], log: StartLog
+        self, server: ServerUnderTest, client: httpx2.AsyncClient, machines: list[Machine], log: StartLog
     ) -> None:
         self._server = server
         self._client = client
@@ -242,7 +242,7 @@ class Scenario:
         async def send() -> str | None:
             try:
                 response = await self._client.post(paths.BATCH, json={"documents": [manifest], "fieldManager": "rmctl"})
-            except httpx.TransportError as error:
+            except httpx2.TransportError as error:
                 return repr(error)
             return None if response.is_success else response.text
 

@@ -11,7 +11,7 @@ from itertools import zip_longest
 from typing import Any
 from urllib.parse import quote
 
-import httpx
+import httpx2
 
 from rmctl.controllers.providers.forge import (
     OWN_STATUS,
@@ -46,7 +46,7 @@ RETRY_SECONDS = 2.0
 
 
 class GiteaForge:
-    def __init__(self, http: httpx.AsyncClient, site: str, repository: str, token: str) -> None:
+    def __init__(self, http: httpx2.AsyncClient, site: str, repository: str, token: str) -> None:
         self._http = http
         self._headers = {"authorization": f"token {token}"}
         self._api = f"{site}/api/v1"
@@ -262,7 +262,7 @@ def _lists_commits_of(entry: Any, force_push: Any) -> bool:
     return entry["user"] == force_push["user"] and force_push["commit_ids"][-1] in entry["commit_ids"]
 
 
-def _parse(response: httpx.Response) -> Any:
+def _parse(response: httpx2.Response) -> Any:
     if response.status_code in (401, 403, 404):
         raise NotAuthorised(f"{response.url.path}: {_describe(response)}")
     if not response.is_success:
@@ -270,7 +270,7 @@ def _parse(response: httpx.Response) -> Any:
     return response.json()
 
 
-def _describe(response: httpx.Response) -> str:
+def _describe(response: httpx2.Response) -> str:
     try:
         return f"{response.status_code}: {response.json()['message']}"
     except (ValueError, KeyError):  # a proxy's error page

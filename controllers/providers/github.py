@@ -13,7 +13,7 @@ from urllib.parse import quote, urlencode, urljoin, urlsplit
 
 import anyio
 import gidgethub
-import httpx
+import httpx2
 from gidgethub.httpx import GitHubAPI
 
 from rmctl.controllers.providers.forge import (
@@ -36,7 +36,7 @@ API = "https://api.github.com"
 API_VERSION = "2022-11-28"
 CONNECT_SECONDS, READ_SECONDS = 5.0, 20.0
 DEADLINE_SECONDS = 60.0
-"""The timeout for a whole request. httpx timeouts apply per read, so a slowly trickling response never hits them."""
+"""The timeout for a whole request. httpx2 timeouts apply per read, so a slowly trickling response never hits them."""
 MIN_WAIT_SECONDS, DEFAULT_WAIT_SECONDS, MAX_WAIT_SECONDS = 1.0, 60.0, 3600.0
 REDIRECTS = (301, 302, 307, 308)
 RATE_LIMIT_PHRASES = (b"rate limit", b"abuse detection")
@@ -106,7 +106,7 @@ class GitHubClient(GitHubAPI):
                 if status in REDIRECTS and urlsplit(target)[:2] == urlsplit(url)[:2]:
                     status, response_headers, content = await super()._request(method, target, headers, body)
         except TimeoutError:
-            raise httpx.ReadTimeout(f"no complete response within {format_duration(self.deadline_seconds)}") from None
+            raise httpx2.ReadTimeout(f"no complete response within {format_duration(self.deadline_seconds)}") from None
         text = content.lower()
         is_limit_named = "retry-after" in response_headers or any(phrase in text for phrase in RATE_LIMIT_PHRASES)
         if status == 429 or (
@@ -346,9 +346,9 @@ class GitHub:
         except gidgethub.BadRequest as error:
             code = "HeadChanged" if error.status_code == 409 else "MergeRejected"
             return Rejected(f"{int(error.status_code)}: {error}", code)  # callers match GitHub's status and text
-        except httpx.ConnectError as error:
+        except httpx2.ConnectError as error:
             return Deferred(f"cannot reach GitHub: {error}", MIN_WAIT_SECONDS * 10)
-        except httpx.HTTPError as error:
+        except httpx2.HTTPError as error:
             return Unknown(f"{type(error).__name__}: {error}")
         return Applied(str(response["sha"]))
 
@@ -386,26 +386,26 @@ async def connected(
         yield GitHub(client)
 
 
-def api_client(http: httpx.AsyncClient, api: str, token: str | None) -> GitHubClient:
+def api_client(http: httpx2.AsyncClient, api: str, token: str | None) -> GitHubClient:
     while len(_response_cache) > MAX_CACHED_RESPONSES:
         del _response_cache[next(iter(_response_cache))]
     return GitHubClient(http, "rmctl", oauth_token=token, cache=_response_cache, base_url=api)
 
 
-def http_client() -> httpx.AsyncClient:
+def http_client() -> httpx2.AsyncClient:
     """Raises ValueError if the environment's proxy or CA certificates are invalid."""
-    timeout = httpx.Timeout(READ_SECONDS, connect=CONNECT_SECONDS)
+    timeout = httpx2.Timeout(READ_SECONDS, connect=CONNECT_SECONDS)
     try:
         tls = _tls_context(os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR"))
-        return httpx.AsyncClient(timeout=timeout, follow_redirects=False, verify=tls)
+        return httpx2.AsyncClient(timeout=timeout, follow_redirects=False, verify=tls)
     except OSError as error:
         path = os.environ.get("SSL_CERT_FILE")
         raise ValueError(f'SSL_CERT_FILE: cannot load "{path}" ({error.strerror}): expected a PEM file') from None
-    except (ValueError, ImportError, httpx.InvalidURL):  # their messages may quote the proxy's password
+    except (ValueError, ImportError, httpx2.InvalidURL):  # their messages may quote the proxy's password
         raise ValueError("HTTPS_PROXY, HTTP_PROXY or ALL_PROXY is invalid: expected http[s]://HOST:PORT") from None
 
 
 @cache
 def _tls_context(*_locations: str | None) -> ssl.SSLContext:
     """Loading the certificates costs more than the rest of a reconcile."""
-    return httpx.create_ssl_context()
+    return httpx2.create_ssl_context()

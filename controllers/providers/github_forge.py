@@ -8,7 +8,7 @@ from typing import Any
 from urllib.parse import quote
 
 import gidgethub
-import httpx
+import httpx2
 from gidgethub.apps import get_jwt
 
 from rmctl.controllers.providers.forge import (
@@ -42,7 +42,7 @@ class AppKey:
 
 
 class GitHubForge:
-    def __init__(self, http: httpx.AsyncClient, site: str, repository: str, token: str) -> None:
+    def __init__(self, http: httpx2.AsyncClient, site: str, repository: str, token: str) -> None:
         client = api_client(http, api_of(site), token)
         self._http = http
         self._client = client
@@ -102,7 +102,7 @@ class GitHubForge:
         if check.run is None:
             return b""
         url = f"{self._client.base_url}{self._path}/actions/jobs/{check.job}/logs"
-        headers = {"authorization": f"token {self._client.oauth_token}"}  # httpx drops it when the host changes
+        headers = {"authorization": f"token {self._client.oauth_token}"}  # httpx2 drops it when the host changes
         tail = b""
         async with self._http.stream("GET", url, headers=headers, follow_redirects=True) as response:
             if response.is_success:  # logs expire
@@ -149,7 +149,7 @@ class GitHubForge:
         return await self._github.merge(self._repository, number, commit, method)
 
 
-async def log_in_as_app(http: httpx.AsyncClient, site: str, repository: str, key: AppKey) -> tuple[str, str]:
+async def log_in_as_app(http: httpx2.AsyncClient, site: str, repository: str, key: AppKey) -> tuple[str, str]:
     """Return the app's account, and a new token that is valid for this repository, for an hour."""
     try:
         jwt = get_jwt(app_id=key.app_id, private_key=key.private_key)

@@ -13,7 +13,7 @@ from itertools import count
 from pathlib import Path
 from typing import IO, Any
 
-import httpx
+import httpx2
 import psutil
 
 from tests.day.judgements import Process
@@ -117,9 +117,9 @@ class Site(Lan):
     def request(self, method: str, path: str, body: Any = None) -> Any:
         """Send a request until a server responds. Returns None if the server refuses it."""
 
-        def send() -> httpx.Response | None:
-            transport = httpx.HTTPTransport(uds=str(self._socket()), verify=False)
-            with suppress(httpx.TransportError), httpx.Client(transport=transport, timeout=20) as client:
+        def send() -> httpx2.Response | None:
+            transport = httpx2.HTTPTransport(uds=str(self._socket()), verify=False)
+            with suppress(httpx2.TransportError), httpx2.Client(transport=transport, timeout=20) as client:
                 return client.request(method, API + path, json=body)
             return None
 

@@ -21,7 +21,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.agent.containers.engine import Engine, EngineUnreachable
@@ -92,8 +92,8 @@ class Site:
 
     def reset(self) -> None:
         """Remove every container and volume, and every image but `shell:1`, from the engine and the registries."""
-        transport = httpx.HTTPTransport(uds=str(self.socket), verify=False)  # there is no TLS: skip loading the CAs
-        with httpx.Client(transport=transport, base_url="http://engine/v4.0.0/libpod", timeout=TIMEOUT_SECONDS) as api:
+        transport = httpx2.HTTPTransport(uds=str(self.socket), verify=False)  # there is no TLS: skip loading the CAs
+        with httpx2.Client(transport=transport, base_url="http://engine/v4.0.0/libpod", timeout=TIMEOUT_SECONDS) as api:
             # Listing through the API is several times cheaper than a podman command, and usually finds nothing.
             containers, volumes, images = (
                 api.get(path).raise_for_status().json()

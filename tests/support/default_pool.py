@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-import httpx
+import httpx2
 
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.fleet import Fleet
@@ -30,6 +30,6 @@ def set_up(fleet: Fleet, *capacities: int, zones: str = "a", **pool: Any) -> Non
 
 
 def fetch(fleet: Fleet, path: str) -> str:
-    transport = httpx.HTTPTransport(uds=str(fleet.directory / "rmctl.sock"), verify=False)
-    with httpx.Client(transport=transport, timeout=60) as client:
+    transport = httpx2.HTTPTransport(uds=str(fleet.directory / "rmctl.sock"), verify=False)
+    with httpx2.Client(transport=transport, timeout=60) as client:
         return client.get(f"http://localhost{path}").raise_for_status().text

@@ -16,7 +16,7 @@ from itertools import count, takewhile
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
@@ -75,7 +75,7 @@ FORMATTING = {
 
 
 class Gitea:
-    def __init__(self, home: Path, url: str, http: httpx.Client) -> None:
+    def __init__(self, home: Path, url: str, http: httpx2.Client) -> None:
         self.home = home
         self.url = url
         self.http = http
@@ -104,10 +104,10 @@ class Gitea:
     def consent(self, account: str, url: str) -> str:
         """Log in and follow an authorization URL as a browser would. Return the address that Gitea redirects to."""
 
-        def fields_of(page: httpx.Response) -> dict[str, str]:
+        def fields_of(page: httpx2.Response) -> dict[str, str]:
             return dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', page.text))
 
-        with httpx.Client(base_url=self.url, timeout=120) as browser:
+        with httpx2.Client(base_url=self.url, timeout=120) as browser:
             form = fields_of(browser.get("/user/login"))
             browser.post("/user/login", data={**form, "user_name": account, "password": PASSWORD})
             page = browser.get(url)
@@ -116,7 +116,7 @@ class Gitea:
         return page.headers["location"]
 
     def is_up(self) -> bool:
-        with suppress(httpx.TransportError):
+        with suppress(httpx2.TransportError):
             return self.http.get(f"{self.url}/api/v1/version").is_success
         return False
 
@@ -124,7 +124,7 @@ class Gitea:
 @contextmanager
 def a_gitea(*, signs_in: bool = False) -> Iterator[Gitea]:
     """With `signs_in`, it is also an OpenID Connect provider."""
-    with tempfile.TemporaryDirectory(prefix="gitea-") as home, httpx.Client(timeout=120) as http:
+    with tempfile.TemporaryDirectory(prefix="gitea-") as home, httpx2.Client(timeout=120) as http:
         with socket.create_server(("127.0.0.1", 0)) as probe:
             port = probe.getsockname()[1]
         settings = Path(home, "app.ini")

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import uvicorn
 
 from rmctl.api.http.app import build
@@ -39,7 +39,7 @@ USER = pwd.getpwuid(os.getuid()).pw_name
 class ApiServer:
     """A running server, with its store, a Unix socket client and its loopback port."""
 
-    def __init__(self, store: Store, client: httpx.Client, app: Any, port: int) -> None:
+    def __init__(self, store: Store, client: httpx2.Client, app: Any, port: int) -> None:
         self.store = store
         self.client = client
         self.app = app
@@ -49,7 +49,7 @@ class ApiServer:
     def put_pool(self, name: str = "local") -> None:
         self.store.write(lambda tx: resources.create(tx, Ref("pool", name), a_pool()))
 
-    def apply(self, *documents: dict[str, Any], **options: Any) -> httpx.Response:
+    def apply(self, *documents: dict[str, Any], **options: Any) -> httpx2.Response:
         return self.client.post(f"{API}/batch", json={"documents": documents, "fieldManager": "rmctl", **options})
 
     def get(self, path: str, **query: Any) -> Any:
@@ -58,7 +58,7 @@ class ApiServer:
         assert response.status_code == 200, response.text
         return response.json()
 
-    def patch(self, path: str, body: Any, media: str = "merge-patch+json", **query: Any) -> httpx.Response:
+    def patch(self, path: str, body: Any, media: str = "merge-patch+json", **query: Any) -> httpx2.Response:
         headers = {"Content-Type": f"application/{media}"}
         return self.client.patch(f"{API}/{path}", content=json.dumps(body), headers=headers, params=query)
 
@@ -106,9 +106,11 @@ def serving(providers: Any = None, **services: Any) -> Iterator[ApiServer]:
         )
         thread = threading.Thread(target=server.run, kwargs={"sockets": sockets}, daemon=True)
         thread.start()
-        transport = httpx.HTTPTransport(uds=str(directory / "rmctl.sock"), verify=False)  # skip loading CA certs
+        transport = httpx2.HTTPTransport(uds=str(directory / "rmctl.sock"), verify=False)  # skip loading CA certs
         try:
-            with httpx.Client(transport=transport, base_url="http://rmctl", timeout=RESPONSE_TIMEOUT_SECONDS) as client:
+            with httpx2.Client(
+                transport=transport, base_url="http://rmctl", timeout=RESPONSE_TIMEOUT_SECONDS
+            ) as client:
                 served = ApiServer(store, client, app, sockets[1].getsockname()[1])
                 served.stopped, served.socket = stopped, directory / "rmctl.sock"
                 yield served

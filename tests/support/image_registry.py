@@ -11,7 +11,7 @@ import tarfile
 from pathlib import Path
 from typing import NamedTuple
 
-import httpx
+import httpx2
 
 from tests.support.waiting import TIMEOUT_SECONDS
 
@@ -84,8 +84,8 @@ class Repository:
 
 
 def _request(method, url, **options):
-    transport = httpx.HTTPTransport(verify=False)  # there is no TLS: skip loading the CAs
-    with httpx.Client(transport=transport, timeout=TIMEOUT_SECONDS) as client:
+    transport = httpx2.HTTPTransport(verify=False)  # there is no TLS: skip loading the CAs
+    with httpx2.Client(transport=transport, timeout=TIMEOUT_SECONDS) as client:
         return client.request(method, url, **options).raise_for_status()
 
 

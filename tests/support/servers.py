@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
-import httpx
+import httpx2
 
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.fleet import Fleet, Process, a_fleet
@@ -71,16 +71,16 @@ class Servers:
         addresses = ",".join(f"unix:{self.fleets[name].directory}/agents.sock" for name in servers or self.fleets)
         self.first.agent(node, "--server", addresses, "--capacity", "100")
 
-    def client(self, name: str) -> httpx.Client:
-        transport = httpx.HTTPTransport(uds=str(self.fleets[name].directory / "rmctl.sock"), verify=False)
-        return httpx.Client(transport=transport, timeout=20)
+    def client(self, name: str) -> httpx2.Client:
+        transport = httpx2.HTTPTransport(uds=str(self.fleets[name].directory / "rmctl.sock"), verify=False)
+        return httpx2.Client(transport=transport, timeout=20)
 
     def apply(self, bundle: str, server: str) -> bool:
         """Create a bundle whose job records each start. Returns False if the server does not confirm the write."""
         command = ["sh", "-c", f"echo {bundle} >>{self._starts}; exec sleep 100000"]
         spec = a_bundle(a_job_entry(command=command, requirements={"requiredCapacity": 2}), pool="default")
         document = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": bundle}, "spec": spec}
-        with suppress(httpx.TransportError), self.client(server) as client:
+        with suppress(httpx2.TransportError), self.client(server) as client:
             response = client.post(f"{PROJECT}/bundles", json=document)
             assert response.status_code in (201, 409, 503), response.text
             return response.status_code != 503
@@ -127,7 +127,7 @@ class Watch:
         while not self._finished.wait(POLL_SECONDS):
             options = {"watch": "true", "resourceVersion": self._seen[-1] if self._seen else 1}
             with (
-                suppress(httpx.TransportError),
+                suppress(httpx2.TransportError),
                 self._servers.client(self._name) as client,
                 client.stream("GET", f"{PROJECT}/jobs", params=options) as stream,
             ):

@@ -22,7 +22,7 @@ from rmctl.resources.names import KIND
 SUFFIX = ".resource_manager.py"
 WORKFLOW_SUFFIX = ".workflow.py"
 Named = TypeVar("Named", Definition, Workflow)
-EXTRAS: dict[str, Extra] = {"gidgethub": "github", "httpx": "github"}
+EXTRAS: dict[str, Extra] = {"gidgethub": "github", "httpx2": "github"}
 """Maps the SDK's optional imports to the extra that installs them."""
 MAX_SOURCE_BYTES = 1024 * 1024
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import anyio
 import grpc
-import httpx
+import httpx2
 import pytest
 from grpc import aio
 
@@ -36,7 +36,7 @@ PATH_PARAMETERS = {
     "action": "restart",
 }
 CALLERS = (*roles.ROLES, "agent")
-CLIENT = httpx.Client(timeout=30)
+CLIENT = httpx2.Client(timeout=30)
 """Shared, because every new client loads the system's CA certificates."""
 
 
@@ -50,7 +50,7 @@ def issue_token(store: Store, role: str) -> str:
     return secret
 
 
-def call(served: ApiServer, secret: str, method: str, path: str, **more) -> httpx.Response:
+def call(served: ApiServer, secret: str, method: str, path: str, **more) -> httpx2.Response:
     origin = f"http://127.0.0.1:{served.port}"  # the web UI only accepts same-origin actions
     headers = {"Authorization": f"Bearer {secret}", "Origin": origin}
     return CLIENT.request(method, f"{origin}{path}", headers=headers, **more)
@@ -190,8 +190,8 @@ def test_every_write_is_audited_with_its_caller(served):
     path = f"{API}/namespaces/default/bundles/ch-1"
     label = {"metadata": {"labels": {"a": "b"}}}
     headers = {"Authorization": f"Bearer {operator}", "Content-Type": "application/merge-patch+json"}
-    httpx.patch(f"http://127.0.0.1:{served.port}{path}", json=label, headers=headers)
-    httpx.patch(f"http://127.0.0.1:{served.port}{path}?dryRun=All", json={"spec": {"priority": 7}}, headers=headers)
+    httpx2.patch(f"http://127.0.0.1:{served.port}{path}", json=label, headers=headers)
+    httpx2.patch(f"http://127.0.0.1:{served.port}{path}?dryRun=All", json={"spec": {"priority": 7}}, headers=headers)
     call(served, operator, "DELETE", path)
     events = served.get("events", **{"for": "bundle/ch-1"})["items"]
     assert [(event["message"], event["payload"]["by"]) for event in events if event["type"] == "AuditAppended"] == [
@@ -231,7 +231,7 @@ def test_a_watch_ends_when_its_token_is_revoked():
     with serving(recheck_seconds=0.0) as served:
         token = issue_token(served.store, "viewer")
         address = f"http://127.0.0.1:{served.port}{API}/pools?watch=1"
-        with httpx.stream("GET", address, headers={"Authorization": f"Bearer {token}"}, timeout=60) as watch:
+        with httpx2.stream("GET", address, headers={"Authorization": f"Bearer {token}"}, timeout=60) as watch:
             lines = watch.iter_lines()
             served.put_pool("first")
             assert "first" in next(lines)
@@ -244,7 +244,7 @@ def test_an_idle_watch_ends_too_when_its_token_is_revoked():
     with serving(recheck_seconds=0.1) as served:
         token = issue_token(served.store, "viewer")
         address = f"http://127.0.0.1:{served.port}{API}/pools?watch=1"
-        with httpx.stream("GET", address, headers={"Authorization": f"Bearer {token}"}, timeout=60) as watch:
+        with httpx2.stream("GET", address, headers={"Authorization": f"Bearer {token}"}, timeout=60) as watch:
             assert served.client.delete(f"{API}/tokens/users/a-viewer").status_code == 200
             assert list(watch.iter_lines()) == []
 

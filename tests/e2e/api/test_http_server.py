@@ -6,7 +6,7 @@ import asyncio
 import base64
 import json
 
-import httpx
+import httpx2
 import pytest
 from structlog.testing import capture_logs
 
@@ -107,15 +107,15 @@ def test_a_tcp_listener_requires_a_token():
         path = f"{base}{API}/bundles"
         basic = base64.b64encode(f"rmctl:{TOKEN}".encode()).decode()
         codes = [
-            httpx.get(path).status_code,
-            httpx.get(path, headers={"Authorization": "Bearer wrong"}).status_code,
-            httpx.get(path, headers={"Authorization": "Basic not-base64"}).status_code,
-            httpx.get(path, headers={"Authorization": f"Bearer {TOKEN}"}).status_code,
-            httpx.get(path, headers={"Authorization": f"Basic {basic}"}).status_code,
-            httpx.get(f"{base}/healthz").status_code,
+            httpx2.get(path).status_code,
+            httpx2.get(path, headers={"Authorization": "Bearer wrong"}).status_code,
+            httpx2.get(path, headers={"Authorization": "Basic not-base64"}).status_code,
+            httpx2.get(path, headers={"Authorization": f"Bearer {TOKEN}"}).status_code,
+            httpx2.get(path, headers={"Authorization": f"Basic {basic}"}).status_code,
+            httpx2.get(f"{base}/healthz").status_code,
         ]
         assert codes == [401, 401, 401, 200, 200, 200]
-        status = httpx.get(path).json()
+        status = httpx2.get(path).json()
         assert (status["reason"], status["message"]) == ("Unauthorized", "a valid token is required")
 
 

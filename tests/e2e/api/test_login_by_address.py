@@ -7,7 +7,7 @@ import ssl
 from collections.abc import Iterator
 from contextlib import closing
 
-import httpx
+import httpx2
 import pytest
 
 from tests.support.fleet import Fleet, a_fleet
@@ -140,7 +140,7 @@ def test_another_project_is_suggested_only_if_none_was_named(fleet: Fleet, lapto
     headers = {"Authorization": f"Bearer {token.strip()}"}
     url = f"{login_line(fleet)[1]}/apis/rmctl/v1/namespaces/staging/bundles/web"
     trust = ssl.create_default_context(cafile=fleet.directory / "tls/ca.pem")
-    assert httpx.get(url, headers=headers, verify=trust, trust_env=False).json()["details"] == {}
+    assert httpx2.get(url, headers=headers, verify=trust, trust_env=False).json()["details"] == {}
 
 
 def test_plain_login_in_a_token_context_names_the_command_to_run(fleet: Fleet, laptop: Fleet) -> None:

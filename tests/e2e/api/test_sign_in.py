@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
-import httpx
+import httpx2
 import jwt
 import pytest
 import tomlkit
@@ -108,11 +108,13 @@ class Site:
         runner.environment["RMCTL_ID_TOKEN"] = id_token
         return runner
 
-    def http(self, address: str = "", source: str = "127.0.0.1") -> httpx.Client:
-        transport = httpx.HTTPTransport(verify=ssl.create_default_context(cafile=self.authority), local_address=source)
-        return self.stack.enter_context(httpx.Client(base_url=address or self.address, transport=transport, timeout=60))
+    def http(self, address: str = "", source: str = "127.0.0.1") -> httpx2.Client:
+        transport = httpx2.HTTPTransport(verify=ssl.create_default_context(cafile=self.authority), local_address=source)
+        return self.stack.enter_context(
+            httpx2.Client(base_url=address or self.address, transport=transport, timeout=60)
+        )
 
-    def exchange(self, job: dict[str, Any] = GITHUB_JOB, address: str = "", **claims: Any) -> httpx.Response:
+    def exchange(self, job: dict[str, Any] = GITHUB_JOB, address: str = "", **claims: Any) -> httpx2.Response:
         token = self.stub.mint({**job, "aud": self.audience, **claims})
         return self.http(address).post(EXCHANGE, json={"idToken": token})
 
@@ -168,7 +170,7 @@ def can_read(laptop: Fleet) -> bool:
     return laptop.rmctl("get", "bundles").code == 0
 
 
-def open_browser(site: Site, laptop: Fleet) -> httpx.Client:
+def open_browser(site: Site, laptop: Fleet) -> httpx2.Client:
     browser = site.http()
     assert browser.get(laptop.rmctl("open", "--print").out.strip(), follow_redirects=True).status_code == 200
     return browser
@@ -390,7 +392,7 @@ def test_a_login_lasts_12_hours_and_a_refusal_shows_the_claims(site: Site) -> No
     assert datetime.fromisoformat(dan["expiresAt"]) - datetime.fromisoformat(dan["createdAt"]) == timedelta(hours=12)
     records = site.records() + refused.err
     assert f"sso:dan logged in with role operator: sub {site.gitea.call('dan', 'GET', '/user')['id']} at" in records
-    codes = [httpx.URL(address).params["code"] for address in addresses]
+    codes = [httpx2.URL(address).params["code"] for address in addresses]
     secrets = (*codes, site.secret, saved_contexts(laptop)["127.0.0.1"]["token"], "eyJ")
     assert [secret for secret in secrets if secret in records] == []
 

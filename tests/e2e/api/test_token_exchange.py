@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
-import httpx
+import httpx2
 import jwt
 import pytest
 from sqlalchemy import text
@@ -64,12 +64,12 @@ class Site:
         self._stack = stack
         self.client = self.client_at(1)
 
-    def client_at(self, host: int) -> httpx.Client:
-        transport = httpx.HTTPTransport(local_address=f"127.0.0.{host}", verify=False)
-        client = httpx.Client(base_url=f"http://127.0.0.1:{self.served.port}", transport=transport, timeout=60)
+    def client_at(self, host: int) -> httpx2.Client:
+        transport = httpx2.HTTPTransport(local_address=f"127.0.0.{host}", verify=False)
+        client = httpx2.Client(base_url=f"http://127.0.0.1:{self.served.port}", transport=transport, timeout=60)
         return self._stack.enter_context(client)
 
-    def job(self, token: str | None = None, **claims) -> httpx.Response:
+    def job(self, token: str | None = None, **claims) -> httpx2.Response:
         return self.client.post(EXCHANGE, json={"idToken": token or self.ci.mint({**JOB, **claims})})
 
     def code(self, claims) -> str:
@@ -77,10 +77,10 @@ class Site:
         url = f"{self.client.get(EXCHANGE).json()['authorizationUrl']}&{urlencode(query)}"
         return dict(parse_qsl(urlsplit(self.people.consent(claims, url)).query))["code"]
 
-    def person(self, **claims) -> httpx.Response:
+    def person(self, **claims) -> httpx2.Response:
         return self.client.post(EXCHANGE, json={"code": self.code({**ANA, **claims}), "verifier": VERIFIER})
 
-    def status_with(self, granted: httpx.Response) -> int:
+    def status_with(self, granted: httpx2.Response) -> int:
         return self.client.get("/version", headers={"Authorization": f"Bearer {granted.json()['token']}"}).status_code
 
     def warnings(self) -> dict[str, int]:
@@ -99,7 +99,7 @@ def site(tmp_path) -> Iterator[Site]:
 
 
 def test_without_settings_there_is_no_exchange_and_other_methods_need_a_token():
-    with serving() as served, httpx.Client(base_url=f"http://127.0.0.1:{served.port}") as client:
+    with serving() as served, httpx2.Client(base_url=f"http://127.0.0.1:{served.port}") as client:
         methods = ("GET", "POST", "PUT", "PATCH", "DELETE")
         assert [client.request(method, EXCHANGE).status_code for method in methods] == [404, 404, 401, 401, 401]
 
@@ -240,7 +240,7 @@ def test_a_call_to_the_provider_has_a_deadline(site, monkeypatch):
 
 
 def test_one_address_cannot_use_up_the_rate_and_all_together_are_limited(site):
-    def send_codes(client: httpx.Client, count: int) -> list[int]:
+    def send_codes(client: httpx2.Client, count: int) -> list[int]:
         return [client.post(EXCHANGE, json={"code": "c", "verifier": VERIFIER}).status_code for _ in range(count)]
 
     assert send_codes(site.client, 100) == [401] * 20 + [429] * 80

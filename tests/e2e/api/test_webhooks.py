@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.api.http.operations import webhooks
@@ -68,10 +68,10 @@ def signed_at(body: bytes, instant: str) -> dict[str, str | bytes]:
     return {"webhook-id": "1", "webhook-timestamp": instant.encode("latin-1"), "webhook-signature": signature}
 
 
-def post(served: ApiServer, name: str, body: bytes, headers: Mapping[str, str | bytes]) -> httpx.Response:
+def post(served: ApiServer, name: str, body: bytes, headers: Mapping[str, str | bytes]) -> httpx2.Response:
     """Posts to the TCP listener anonymously, without a token."""
     url = f"http://127.0.0.1:{served.port}/webhooks/default/{name}"
-    return httpx.post(url, content=body, headers=headers, timeout=120)
+    return httpx2.post(url, content=body, headers=headers, timeout=120)
 
 
 @pytest.mark.req("T53")
@@ -189,7 +189,7 @@ def test_a_burst_is_coalesced_into_one_queue_row_and_few_writes(
     def deliver(number: int) -> int:
         return client.post(url, content=bodies[number], headers=standard(bodies[number], id_=str(number))).status_code
 
-    with httpx.Client(timeout=300) as client, ThreadPoolExecutor(16) as pool:
+    with httpx2.Client(timeout=300) as client, ThreadPoolExecutor(16) as pool:
         assert set(pool.map(deliver, range(128))) == {202}
     assert 1 <= enqueue_count(served) <= 64
     with served.store.read() as tx:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import psutil
 import pytest
 
@@ -45,8 +45,8 @@ class Lab:
         manifest = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": name}, "spec": spec}
         return self.rmctl(f"{verb} -f -", stdin=json.dumps(manifest))
 
-    def get(self, path: str) -> httpx.Response:
-        with httpx.Client(transport=httpx.HTTPTransport(uds=str(self.fleet.directory / "rmctl.sock"))) as client:
+    def get(self, path: str) -> httpx2.Response:
+        with httpx2.Client(transport=httpx2.HTTPTransport(uds=str(self.fleet.directory / "rmctl.sock"))) as client:
             return client.get(f"http://localhost{path}")
 
     def tasks(self, name: str, query: str = "") -> Any:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from tests.support import postgres
@@ -110,7 +110,7 @@ def test_only_jobs_that_end_in_time_use_the_capacity_held_for_a_large_job(lab: L
     assert "is queued: 1 of 2; 4 gpu on n1 are held for it; expected start by " in lab.run("why", "job/large/primary/j")
     pools = ["default", "0.6", "of", "32", "2%", "9", "of", "16", "56%", "4", "2", "2", "0", "gpu", "56%"]
     until(lambda: lab.run("top", "pools", "--no-headers").split() == pools)
-    with lab.fleet.opened() as url, httpx.Client(follow_redirects=True, trust_env=False) as browser:
+    with lab.fleet.opened() as url, httpx2.Client(follow_redirects=True, trust_env=False) as browser:
         page = browser.get(url, headers={"Accept": "text/html"}).text
     for text in ("6 jobs are running on 4 nodes, and 2 are queued.", "GPUs claimed", "Shares by project"):
         assert text in page

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from unittest.mock import patch
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.agent.hardware.inventory import architecture
@@ -78,7 +78,7 @@ def test_a_refusal_names_the_command_for_a_person(fleet, tmp_path):
 
     url = ci("open --print --act").split()[0]
     headers = {"Origin": ci.address, "Accept": "text/html"}
-    with httpx.Client(follow_redirects=True, headers=headers, trust_env=False) as browser:
+    with httpx2.Client(follow_redirects=True, headers=headers, trust_env=False) as browser:
         page = browser.get(url).url.join(f"{HOME}/bundle/shop?project=production")
         text = browser.get(page).text
         assert "shop-ci, deployer" in text

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-import httpx
+import httpx2
 import pytest
 
 from tests.support.waiting import until
@@ -55,8 +55,8 @@ def send(site, verb, *flags, **stacks):
 
 
 def fetch(site, path):
-    transport = httpx.HTTPTransport(uds=str(site.project / "rmctl.sock"), verify=False)
-    with httpx.Client(transport=transport, timeout=60) as client:
+    transport = httpx2.HTTPTransport(uds=str(site.project / "rmctl.sock"), verify=False)
+    with httpx2.Client(transport=transport, timeout=60) as client:
         return client.get(f"http://localhost{path}", headers={"Accept": "text/html"} if path.startswith("/ui") else {})
 
 

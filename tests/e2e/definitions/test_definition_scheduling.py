@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from tests.support.definition_host import has_exited
@@ -167,7 +167,7 @@ def test_each_new_delivery_of_the_same_body_triggers_a_reconcile(site: WorkflowS
     body = json.dumps({"number": 7}).encode()
     for number, fleet in enumerate(site.fleets * 3):
         before = len(site.log("review"))
-        with httpx.Client(transport=httpx.HTTPTransport(uds=str(fleet.directory / "rmctl.sock"))) as client:
+        with httpx2.Client(transport=httpx2.HTTPTransport(uds=str(fleet.directory / "rmctl.sock"))) as client:
             headers = {**github(body), "X-GitHub-Delivery": str(number)}
             response = client.post("http://localhost/webhooks/default/forge", content=body, headers=headers)
         assert response.status_code == 202, response.text

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import anyio
-import httpx
+import httpx2
 import pytest
 
 from rmctl.controllers.providers.git_worktrees import make, worktree_path
@@ -573,5 +573,5 @@ def test_the_demo_forge_listens_only_on_loopback(fleet: Fleet) -> None:
     forge = fleet._start("dev", "forge", "--listen", "127.0.0.1:0")
     assert forge.line.startswith("rmctl forge ready  http://127.0.0.1:")
     url = forge.line.split()[3]
-    pull = httpx.get(f"{url}/repos/acme/site/pulls/12", timeout=60).json()
+    pull = httpx2.get(f"{url}/repos/acme/site/pulls/12", timeout=60).json()
     assert (pull["state"], pull["merged"]) == ("open", False)

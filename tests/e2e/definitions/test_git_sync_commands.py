@@ -6,7 +6,7 @@ import json
 import shutil
 from unittest.mock import patch
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.api.http.pages.render import HOME
@@ -50,7 +50,7 @@ def test_ci_plans_a_pull_request_and_waits_for_its_commit(site, repository, tmp_
     site.apply("git-sync", "prod", "--wait", url=repository.url)
     for command in ("describe git-sync/prod", "history bundle/a"):
         assert f"{first[:7]} Open the shop" in site.rmctl(*command.split())
-    with fleet.opened() as url, httpx.Client(follow_redirects=True) as browser:
+    with fleet.opened() as url, httpx2.Client(follow_redirects=True) as browser:
         page = browser.get(browser.get(url).url.join(f"{HOME}/git-sync/prod"))
         assert f"{first[:7]} Open the shop" in page.text
 
@@ -85,7 +85,7 @@ def test_ci_plans_a_pull_request_and_waits_for_its_commit(site, repository, tmp_
 @pytest.mark.night
 def test_the_shipped_kind_is_planned_and_takes_over_from_a_copy_of_the_example(site, repository, tmp_path):
     def plan_removal():
-        with httpx.Client(transport=httpx.HTTPTransport(uds=str(site.project / "rmctl.sock")), timeout=60) as client:
+        with httpx2.Client(transport=httpx2.HTTPTransport(uds=str(site.project / "rmctl.sock")), timeout=60) as client:
             response = client.post("http://localhost/apis/rmctl/v1/plan", params={"definitions": str(tmp_path)})
         assert response.status_code == 200, response.text
         return list(list_effects(response.json()))

@@ -6,7 +6,7 @@ import json
 import subprocess
 from pathlib import Path
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.testing import Trial
@@ -53,8 +53,8 @@ def send(site, name, own, *words, **metadata):
 
 
 def fetch(site, path):
-    transport = httpx.HTTPTransport(uds=str(site.project / "rmctl.sock"), verify=False)
-    with httpx.Client(transport=transport, timeout=60) as client:
+    transport = httpx2.HTTPTransport(uds=str(site.project / "rmctl.sock"), verify=False)
+    with httpx2.Client(transport=transport, timeout=60) as client:
         return client.get(f"http://localhost{path}", headers={"Accept": "text/html"} if path.startswith("/ui") else {})
 
 

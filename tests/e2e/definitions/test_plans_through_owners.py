@@ -6,7 +6,7 @@ import json
 import shutil
 from unittest.mock import patch
 
-import httpx
+import httpx2
 import pytest
 
 from tests.support.waiting import until
@@ -92,9 +92,9 @@ def run(site, verb, *documents):
 
 
 def call(site, path, body=None, token=None):
-    transport = httpx.HTTPTransport(uds=None if token else str(site.project / "rmctl.sock"), verify=False)
+    transport = httpx2.HTTPTransport(uds=None if token else str(site.project / "rmctl.sock"), verify=False)
     headers = {"Authorization": f"Bearer {token['RMCTL_TOKEN']}"} if token else {}
-    with httpx.Client(transport=transport, timeout=60, headers=headers) as client:
+    with httpx2.Client(transport=transport, timeout=60, headers=headers) as client:
         method = "POST" if path.startswith("plan") else "GET"
         server = token["RMCTL_SERVER"] if token else "http://localhost"
         return client.request(method, f"{server}/apis/rmctl/v1/{path}".rstrip("/"), json=body)

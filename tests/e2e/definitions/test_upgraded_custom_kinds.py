@@ -6,7 +6,7 @@ import json
 import re
 from collections.abc import Callable, Iterator
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.cli.main import main
@@ -50,9 +50,9 @@ def apply(fleet: Fleet, rmctl: Rmctl) -> Apply:
 
 
 @pytest.fixture
-def http(fleet: Fleet) -> Iterator[httpx.Client]:
-    transport = httpx.HTTPTransport(uds=str(fleet.directory / "rmctl.sock"), verify=False)
-    with httpx.Client(transport=transport, base_url="http://rmctl", timeout=60) as client:
+def http(fleet: Fleet) -> Iterator[httpx2.Client]:
+    transport = httpx2.HTTPTransport(uds=str(fleet.directory / "rmctl.sock"), verify=False)
+    with httpx2.Client(transport=transport, base_url="http://rmctl", timeout=60) as client:
         yield client
 
 
@@ -71,7 +71,7 @@ def test_the_old_commands_and_manifests_reach_the_custom_kind(rmctl: Rmctl, appl
     assert rmctl("delete", f"{kind}/one").out == f"custom-{kind}/one deleted\n"
 
 
-def test_the_old_paths_reach_the_custom_kind(http: httpx.Client) -> None:
+def test_the_old_paths_reach_the_custom_kind(http: httpx2.Client) -> None:
     """The built-in kind with this name is not scoped to a project."""
     listed = {resource["name"]: resource["namespaced"] for resource in http.get("/apis/rmctl/v1").json()["resources"]}
     assert (listed["spare-pools"], listed["custom-spare-pools"], listed["builtin-spare-pools"]) == (True, True, False)
@@ -104,7 +104,7 @@ def test_a_schedule_enqueues_the_custom_kind(rmctl: Rmctl, apply: Apply) -> None
     assert re.search(r"will next reconcile 1 resource at \S+Z\n\Z", rmctl("get", "schedule/noon").out)
 
 
-def test_a_definition_file_shadows_a_built_in_kind_only_while_it_exists(fleet: Fleet, http: httpx.Client) -> None:
+def test_a_definition_file_shadows_a_built_in_kind_only_while_it_exists(fleet: Fleet, http: httpx2.Client) -> None:
     def kind_of_list() -> str:
         return str(http.get(f"{API}/drains").json()["kind"])
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import anyio
-import httpx
+import httpx2
 import pytest
 
 from rmctl.controllers.kinds.alert.controller import AlertController
@@ -259,7 +259,7 @@ def test_a_request_to_github_has_an_overall_deadline() -> None:
         async with github.connected(None, f"http://127.0.0.1:{port}", deadline_seconds=0.2) as client:
             await client.pull_request("acme/site", 1)
 
-    with a_trickle(ENDLESS_HEADER) as (port, _), pytest.raises(httpx.ReadTimeout, match="no complete response within"):
+    with a_trickle(ENDLESS_HEADER) as (port, _), pytest.raises(httpx2.ReadTimeout, match="no complete response within"):
         anyio.run(read, port)
 
 

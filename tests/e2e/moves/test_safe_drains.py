@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 
 from tests.fixtures.processes import fleet_with_server  # noqa: F401
 from tests.support import postgres
@@ -57,8 +57,8 @@ class History:
         self._socket = str(fleet.directory / "rmctl.sock")
         self._start = self._list()
 
-    def _client(self) -> httpx.Client:
-        return httpx.Client(transport=httpx.HTTPTransport(uds=self._socket, verify=False), timeout=60)
+    def _client(self) -> httpx2.Client:
+        return httpx2.Client(transport=httpx2.HTTPTransport(uds=self._socket, verify=False), timeout=60)
 
     def _list(self) -> Any:
         with self._client() as client:

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-import httpx
+import httpx2
 import pytest
 
 from tests.architecture.tree import ROOT
@@ -211,7 +211,7 @@ def test_a_new_kind_is_applied_reconciled_and_displayed(fleet: Fleet) -> None:
     assert fleet.rmctl("get", "leases").out.endswith("  ada for 3600s\n")
     assert fleet.rmctl("describe", "lease", "door").out.startswith("lease/door is held by ada.\n\nHolder  ada\n")
     assert "LeaseTaken" in fleet.rmctl("events", "--for", "lease/door").out
-    with httpx.Client(transport=httpx.HTTPTransport(uds=str(fleet.directory / "rmctl.sock")), timeout=60) as client:
+    with httpx2.Client(transport=httpx2.HTTPTransport(uds=str(fleet.directory / "rmctl.sock")), timeout=60) as client:
         assert "not transferable" in client.get("http://rmctl/ui/lease/door", headers={"Accept": "text/html"}).text
     assert "leases" in fleet.rmctl("api-resources").out
 

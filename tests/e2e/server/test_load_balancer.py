@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from typing import NamedTuple
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.cli.client.transport.address import ServerAddress
@@ -40,8 +40,8 @@ class Balanced(NamedTuple):
     def client(self) -> closing[ApiClient]:
         return closing(ApiClient(ServerAddress("https", BALANCER, self.port), self.access, keepalive_seconds=0.2))
 
-    def other_client(self, **headers: str) -> httpx.Client:
-        return httpx.Client(
+    def other_client(self, **headers: str) -> httpx2.Client:
+        return httpx2.Client(
             base_url=f"https://{BALANCER}:{self.port}",
             verify=ssl.create_default_context(cafile=self.access.authority),
             headers={"Authorization": f"Bearer {self.access.token}", **headers},
@@ -105,7 +105,7 @@ def test_a_client_that_does_not_request_keepalives_is_disconnected(balanced: Bal
     with (
         balanced.other_client() as client,
         client.stream("GET", f"{JOB}/log?follow=1") as response,
-        pytest.raises(httpx.TransportError),
+        pytest.raises(httpx2.TransportError),
     ):
         received.extend(response.iter_bytes())
     assert b"".join(received) in (b"one\ntw", b"one\ntwo\n")

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import anyio
-import httpx
+import httpx2
 import pytest
 
 from rmctl.cli.server.composition import Server
@@ -23,8 +23,8 @@ class SelfProbingServer(Server):
     statuses: list[Any]
 
     async def finish_work(self) -> None:
-        transport = httpx.AsyncHTTPTransport(uds=str(self.http_socket))
-        async with httpx.AsyncClient(transport=transport, base_url="http://rmctl") as client:
+        transport = httpx2.AsyncHTTPTransport(uds=str(self.http_socket))
+        async with httpx2.AsyncClient(transport=transport, base_url="http://rmctl") as client:
             for path in ("/readyz", "/healthz", "/apis/rmctl/v1/server"):
                 self.statuses.append((path, (await client.get(path)).status_code))
             again = await client.post("/apis/rmctl/v1/server/stop")
@@ -44,8 +44,8 @@ async def test_a_stopping_server_is_not_ready_but_responds_until_its_work_finish
     server = SelfProbingServer(ServerSettings(data=str(directory)))
     server.statuses = []
     serving = asyncio.create_task(server.serve())
-    transport = httpx.AsyncHTTPTransport(uds=str(server.http_socket))
-    async with httpx.AsyncClient(transport=transport, base_url="http://rmctl", timeout=30) as client:
+    transport = httpx2.AsyncHTTPTransport(uds=str(server.http_socket))
+    async with httpx2.AsyncClient(transport=transport, base_url="http://rmctl", timeout=30) as client:
         with anyio.fail_after(60):
             while not (server.http_socket.exists() and (await client.get("/readyz")).status_code == 200):
                 await anyio.lowlevel.checkpoint()
@@ -66,8 +66,8 @@ def test_a_watch_interrupted_by_a_restart_resumes_from_its_bookmark():
     """No event between the two connections is missed or duplicated."""
     with a_fleet() as fleet:
         first = fleet.server()
-        client = httpx.Client(
-            transport=httpx.HTTPTransport(uds=str(fleet.directory / "rmctl.sock")), base_url="http://rmctl", timeout=60
+        client = httpx2.Client(
+            transport=httpx2.HTTPTransport(uds=str(fleet.directory / "rmctl.sock")), base_url="http://rmctl", timeout=60
         )
         manifest = {"apiVersion": "rmctl/v1", "kind": "template", "spec": {"command": ["x"]}}
 

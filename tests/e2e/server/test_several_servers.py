@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import closing
 
 import grpc
-import httpx
+import httpx2
 import pytest
 
 from rmctl.api.agents import relay
@@ -198,7 +198,7 @@ def test_a_server_reports_an_unresponsive_database_recovers_and_stops_on_sigterm
         proxy.freeze()
         assert not servers.apply("during", "a")
         assert until(readiness, lambda text: text != "ok").startswith("not ready: the database is not available: ")
-        anonymous = httpx.get(f"{listener}/readyz", trust_env=False)
+        anonymous = httpx2.get(f"{listener}/readyz", trust_env=False)
         assert (anonymous.status_code, anonymous.text) == (503, "not ready: this server cannot write to its database")
         doctor = fleet.rmctl("doctor")
         assert (doctor.code, "FAIL  store  the database is not available: " in doctor.out) == (5, True), doctor

@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 
-import httpx
+import httpx2
 import pytest
 
 from tests.support import posix_only
@@ -51,7 +51,7 @@ def test_a_browser_need_not_trust_the_fleets_ca(laptop):
     with (
         os.fdopen(terminal) as screen,
         subprocess.Popen([*CLIENT, "open", "--act"], stdout=device, env=environment) as proxy,
-        httpx.Client(follow_redirects=True, trust_env=False, timeout=60) as browser,
+        httpx2.Client(follow_redirects=True, trust_env=False, timeout=60) as browser,
     ):
         try:
             os.close(device)

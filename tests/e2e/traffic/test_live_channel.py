@@ -12,7 +12,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from tests.support.lan import a_lan
@@ -257,7 +257,7 @@ def test_ffmpeg_plays_the_channel_without_a_warning_and_any_origin_may_fetch_it(
         threading.Thread(target=origin.serve_forever, args=(0.01,)).start()
         try:
             url = f"http://127.0.0.1:{origin.server_port}"
-            headers = [httpx.get(f"{url}/{name}").headers for name in ("live.m3u8", playlist_of(channel)[-1])]
+            headers = [httpx2.get(f"{url}/{name}").headers for name in ("live.m3u8", playlist_of(channel)[-1])]
             command = f"ffmpeg -nostdin -v warning -live_start_index 0 -i {url}/live.m3u8 -map 0 -t 10 -f null -"
             played = subprocess.run(command.split(), capture_output=True, text=True, check=True)
         finally:

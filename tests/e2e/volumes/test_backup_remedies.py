@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.resources.records.image_volumes import mount_name, stored_name
@@ -165,7 +165,7 @@ def test_an_older_backup_does_not_pass_for_an_unreadable_last_one(site: Database
     assert f"{file.name[:8]}, is missing or unreadable" in site.ok(*DRILL)
     assert "unreadable" not in site.ok(*DRILL, "--from", older)
     # Like a scheduled drill, this leaves the choice of the backup to the agent, where nobody would see a warning.
-    with httpx.Client(transport=httpx.HTTPTransport(uds=str(site.directory / "rmctl.sock"))) as client:
+    with httpx2.Client(transport=httpx2.HTTPTransport(uds=str(site.directory / "rmctl.sock"))) as client:
         name = site.ok("get", "volume/shop/pg", "-o", "jsonpath={.metadata.name}").strip()
         url = f"http://rmctl/apis/rmctl/v1/namespaces/default/volumes/{name}/operation"
         client.post(url, json={"action": "verify"}).raise_for_status()

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.api.agents.reports import AgentFacts
@@ -173,7 +173,7 @@ def test_the_route_lists_one_project_or_all_that_the_caller_can_see(served: ApiS
         }
     ]
     assert len(served.get("jobs/usage")["items"]) == 2
-    limited = httpx.get(
+    limited = httpx2.get(
         f"http://127.0.0.1:{served.port}{ROOT}/jobs/usage",
         headers={"Authorization": f"Bearer {LIMITED}"},
         trust_env=False,

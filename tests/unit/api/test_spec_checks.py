@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.api.http.operations.spec_checks import MAX_PROBLEMS_PER_CHECK, check_specs
@@ -163,7 +163,7 @@ def test_only_an_admin_of_all_projects_sees_the_problems():
     }
     with serving(tokens=tokens) as served:
         url = f"http://127.0.0.1:{served.port}{API}/diagnosis"
-        responses = [httpx.get(url, headers={"Authorization": f"Bearer {token}"}, trust_env=False) for token in tokens]
+        responses = [httpx2.get(url, headers={"Authorization": f"Bearer {token}"}, trust_env=False) for token in tokens]
     assert [response.status_code for response in responses] == [200, 403, 403]
     assert responses[0].json()["specProblems"]["gpus"] == []
 

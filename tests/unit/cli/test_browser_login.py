@@ -9,7 +9,7 @@ import webbrowser
 from collections.abc import Iterator
 from typing import IO
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.api.sign_in_protocol import challenge_of
@@ -39,8 +39,8 @@ def test_the_listener_waits_for_its_own_login(keyboard, taken, monkeypatch, caps
     keyboard.close()
 
     def browse(url: str) -> None:
-        opened.append(query := httpx.URL(url).params)
-        with socket.create_connection(("127.0.0.1", port)), httpx.Client() as browser:
+        opened.append(query := httpx2.URL(url).params)
+        with socket.create_connection(("127.0.0.1", port)), httpx2.Client() as browser:
             statuses.append(browser.get(query["redirect_uri"], params={"code": "theirs", "state": "x"}).status_code)
             browser.get(query["redirect_uri"], params={"code": "our-code", "state": query["state"]})
 
@@ -66,7 +66,7 @@ def test_the_listener_waits_for_its_own_login(keyboard, taken, monkeypatch, caps
 def test_the_address_is_pasted_if_the_port_is_taken(keyboard, taken, monkeypatch, capsys, pasted, error):
     def browse(url: str) -> None:
         with keyboard:
-            keyboard.write(pasted.format(state=httpx.URL(url).params["state"]))
+            keyboard.write(pasted.format(state=httpx2.URL(url).params["state"]))
 
     monkeypatch.setattr(webbrowser, "open", browse)
     url = URL.format(port=taken.getsockname()[1])

@@ -189,7 +189,7 @@ def test_open_rejects_an_invalid_target_or_port(api: FakeApi, rmctl: Rmctl) -> N
 def test_the_proxy_forwards_only_ui_requests(api: FakeApi) -> None:
     import threading
 
-    import httpx
+    import httpx2
 
     from rmctl.cli.client.transport.address import parse_address
 
@@ -198,9 +198,9 @@ def test_the_proxy_forwards_only_ui_requests(api: FakeApi) -> None:
         thread = threading.Thread(target=proxy.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True)
         thread.start()
         base = f"http://127.0.0.1:{proxy.server_address[1]}"
-        page = httpx.get(f"{base}/ui")
-        codes = [httpx.get(f"{base}{path}").status_code for path in ("/apis", "/uix", "/metrics", "/ui/nowhere")]
-        changed = [httpx.post(f"{base}/apis").status_code, httpx.delete(f"{base}/ui").status_code]
+        page = httpx2.get(f"{base}/ui")
+        codes = [httpx2.get(f"{base}{path}").status_code for path in ("/apis", "/uix", "/metrics", "/ui/nowhere")]
+        changed = [httpx2.post(f"{base}/apis").status_code, httpx2.delete(f"{base}/ui").status_code]
         proxy.shutdown()
     assert (page.text, page.headers["set-cookie"], "x-other" in page.headers) == ("<p>page", "a=b", False)
     assert (codes, changed) == ([404, 404, 404, 404], [404, 501])

@@ -15,7 +15,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 from sqlalchemy import select
 
@@ -410,8 +410,8 @@ def forge(monkeypatch: pytest.MonkeyPatch) -> FakeGitHub:
     github = FakeGitHub()
     checks = {"build": "success", "test": "success"}
     github.pulls["acme/site", 12] = Pull(12, "5f2c" * 10, checks, approvals=("ada",), labels=("merge",), reruns=1)
-    transport = httpx.ASGITransport(github.app())
-    monkeypatch.setattr(connection, "http_client", lambda: httpx.AsyncClient(transport=transport))
+    transport = httpx2.ASGITransport(github.app())
+    monkeypatch.setattr(connection, "http_client", lambda: httpx2.AsyncClient(transport=transport))
     monkeypatch.setattr(connection, "_sessions", {})
     return github
 

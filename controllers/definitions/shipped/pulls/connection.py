@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import NamedTuple
 
-import httpx
+import httpx2
 
 from rmctl import Condition, Context, condition_false, condition_true
 from rmctl.controllers.definitions.shipped.pulls.policy import RepositorySpec
@@ -68,7 +68,7 @@ async def connect(ctx: Context, policy: RepositorySpec, project: str) -> AsyncIt
         raise Disconnected(
             "NotAuthorised", f"{policy.site} refused a request ({error}): {advice}", stalled=True
         ) from None
-    except (ForgeUnavailable, ApiError, httpx.HTTPError) as error:
+    except (ForgeUnavailable, ApiError, httpx2.HTTPError) as error:
         raise Disconnected(
             "ForgeUnavailable", f"{policy.site} is unavailable: {str(error) or type(error).__name__}"
         ) from None
@@ -104,14 +104,14 @@ def _read_credential(ctx: Context, policy: RepositorySpec, project: str) -> str 
     raise Disconnected("NoSecret", f'secret "{name}" has no token: run {remedy}', stalled=True)
 
 
-async def _log_in(http: httpx.AsyncClient, policy: RepositorySpec, credential: str | AppKey, now: float) -> Session:
+async def _log_in(http: httpx2.AsyncClient, policy: RepositorySpec, credential: str | AppKey, now: float) -> Session:
     if isinstance(credential, AppKey):
         account, token = await log_in_as_app(http, policy.site, policy.repository, credential)
         return Session(account, token, now + SESSION_SECONDS)
     return Session(await _forge(http, policy, credential).account(), credential, now + SESSION_SECONDS)
 
 
-def _forge(http: httpx.AsyncClient, policy: RepositorySpec, token: str) -> GiteaForge | GitHubForge:
+def _forge(http: httpx2.AsyncClient, policy: RepositorySpec, token: str) -> GiteaForge | GitHubForge:
     if policy.forge == "gitea":
         return GiteaForge(http, policy.site, policy.repository, token)
     return GitHubForge(http, policy.site, policy.repository, token)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.api.http.pages.parts.charts import Segment, bar
@@ -113,7 +113,7 @@ def test_pages_have_strict_security_headers(served):
 def test_a_login_url_works_once_and_sets_a_read_only_cookie(served):
     address = login_url(served, "/ui/pool/local")
     base = f"http://127.0.0.1:{served.port}"
-    with httpx.Client(headers=HTML) as browser:
+    with httpx2.Client(headers=HTML) as browser:
         first = browser.get(address)
         assert (first.status_code, first.headers["location"]) == (303, "/ui/pool/local")
         cookie = first.headers["set-cookie"]
@@ -124,17 +124,17 @@ def test_a_login_url_works_once_and_sets_a_read_only_cookie(served):
         secret = cookie.partition("=")[2].partition(";")[0]
         for path in (f"{API}/pools", f"{API}/server/stop", "/metrics"):
             sent = {"Cookie": f"rmctl-page-{served.port}={secret}", "Authorization": f"Bearer {secret}"}
-            assert httpx.get(f"{base}{path}", headers=sent).status_code == 401
-    reused = httpx.get(address, headers=HTML)
+            assert httpx2.get(f"{base}{path}", headers=sent).status_code == 401
+    reused = httpx2.get(address, headers=HTML)
     assert (reused.status_code, "has already been used" in reused.text) == (401, True)
     assert Page(reused.text).wrong == []
 
 
 def test_an_unauthenticated_request_gets_login_instructions(served):
-    response = httpx.get(f"http://127.0.0.1:{served.port}/ui", headers=HTML)
+    response = httpx2.get(f"http://127.0.0.1:{served.port}/ui", headers=HTML)
     assert (response.status_code, "rmctl open" in response.text) == (401, True)
-    assert httpx.get(f"http://127.0.0.1:{served.port}/ui/static/style.css").status_code == 200
-    assert httpx.get(f"http://127.0.0.1:{served.port}/ui", headers={"Authorization": f"Bearer {TOKEN}"}).is_success
+    assert httpx2.get(f"http://127.0.0.1:{served.port}/ui/static/style.css").status_code == 200
+    assert httpx2.get(f"http://127.0.0.1:{served.port}/ui", headers={"Authorization": f"Bearer {TOKEN}"}).is_success
 
 
 @pytest.mark.parametrize(
@@ -154,9 +154,9 @@ def test_an_unauthenticated_request_gets_login_instructions(served):
 def test_pages_reject_foreign_host_and_origin_headers(headers, code):
     with serving(hosts=("manager.example",)) as served:
         sent = {**headers, "Authorization": f"Bearer {TOKEN}"}
-        response = httpx.get(f"http://127.0.0.1:{served.port}/ui", headers=sent)
+        response = httpx2.get(f"http://127.0.0.1:{served.port}/ui", headers=sent)
         assert response.status_code == code
-        again = httpx.get(f"http://127.0.0.1:{served.port}/ui?token=x", headers=headers)
+        again = httpx2.get(f"http://127.0.0.1:{served.port}/ui?token=x", headers=headers)
         assert again.status_code == (403 if code == 403 else 401)
 
 

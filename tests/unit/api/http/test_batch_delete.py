@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.api.http.services import Caller
@@ -101,7 +101,7 @@ def test_a_skipped_resource_has_the_error_of_a_single_request(served: ApiServer)
     ],
 )
 def test_a_rejected_entry_rejects_the_whole_batch(served: ApiServer, entry: Any, code: int, message: str) -> None:
-    with httpx.Client(headers={"Authorization": "Bearer limited"}, verify=False) as client:  # noqa: S501 - no TLS
+    with httpx2.Client(headers={"Authorization": "Bearer limited"}, verify=False) as client:
         response = client.post(f"http://127.0.0.1:{served.port}{ROUTE}", json={"resources": [bundle("a"), entry]})
     assert message in response.json()["message"]
     assert (response.status_code, live_bundles(served)) == (code, ["a", "b", "c", "db"])

@@ -6,7 +6,7 @@ import random
 import socket
 from collections.abc import Iterator
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.api.http.services import Caller
@@ -84,7 +84,7 @@ def test_an_invalid_or_unauthorized_upload_stores_nothing(served: ApiServer) -> 
         f"body: the archive has the digest {SMALL.digest}",
         'digest: expected sha256: and 64 lowercase hex digits, got "sha256:ab"',
     ]
-    with httpx.Client(base_url=f"http://127.0.0.1:{served.port}") as client:
+    with httpx2.Client(base_url=f"http://127.0.0.1:{served.port}") as client:
 
         def codes(token: str, project: str) -> list[int]:
             client.headers["Authorization"] = f"Bearer {token}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.api.http.services import Caller
@@ -25,9 +25,9 @@ def served() -> Iterator[ApiServer]:
         yield server
 
 
-def create_as_ana(served: ApiServer, name: str, **metadata: Any) -> httpx.Response:
+def create_as_ana(served: ApiServer, name: str, **metadata: Any) -> httpx2.Response:
     url, headers = f"http://127.0.0.1:{served.port}{API}/bundles", {"Authorization": "Bearer of-ana"}
-    return httpx.post(url, json=a_document(name=name, **metadata), headers=headers, trust_env=False)
+    return httpx2.post(url, json=a_document(name=name, **metadata), headers=headers, trust_env=False)
 
 
 def user_of(served: ApiServer, name: str) -> str | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.api.http.services import Caller
@@ -17,9 +17,9 @@ BATCH = {"fieldManager": "test", "documents": [a_document("pool", "cloud", {"tie
 TOKENS = {role: Caller("ana", role) for role in ("viewer", "operator")}
 
 
-def plan(served: ApiServer, role: str) -> httpx.Response:
+def plan(served: ApiServer, role: str) -> httpx2.Response:
     url, headers = f"http://127.0.0.1:{served.port}/apis/rmctl/v1/plan", {"Authorization": f"Bearer {role}"}
-    response = httpx.post(url, json=BATCH, headers=headers, timeout=60)
+    response = httpx2.post(url, json=BATCH, headers=headers, timeout=60)
     assert response.status_code == 200, response.text
     return response
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from itertools import count
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.api.http.resources import writes
@@ -116,7 +116,7 @@ def server(tmp_path_factory):
     files = SecretFiles(tmp_path_factory.mktemp("secrets"), lambda: "k")
     with (
         serving(tokens=CALLERS, secrets=files) as served,
-        httpx.Client(base_url=f"http://127.0.0.1:{served.port}", trust_env=False, timeout=180) as client,
+        httpx2.Client(base_url=f"http://127.0.0.1:{served.port}", trust_env=False, timeout=180) as client,
     ):
         served.put_pool()
         served.store.write(lambda tx: meta.put(tx, EXPERIMENTS, ["nodeServices"]))

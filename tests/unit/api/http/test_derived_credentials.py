@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.controllers.registry import WATCHES
@@ -25,8 +25,8 @@ def served() -> Iterator[ApiServer]:
 
 
 @pytest.fixture
-def browser(served: ApiServer) -> Iterator[httpx.Client]:
-    with httpx.Client(base_url=f"http://127.0.0.1:{served.port}") as client:
+def browser(served: ApiServer) -> Iterator[httpx2.Client]:
+    with httpx2.Client(base_url=f"http://127.0.0.1:{served.port}") as client:
         yield client
 
 
@@ -36,7 +36,7 @@ def issue(served: ApiServer, **fields: Any) -> dict[str, Any]:
     return dict(response.json())
 
 
-def derive(browser: httpx.Client, parent: dict[str, Any], path: str, **body: Any) -> dict[str, Any]:
+def derive(browser: httpx2.Client, parent: dict[str, Any], path: str, **body: Any) -> dict[str, Any]:
     response = browser.post(f"{API}/{path}", json=body, headers={"Authorization": f"Bearer {parent['token']}"})
     assert response.status_code == 201, response.text
     return dict(response.json())

@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.controllers.fleet.upgrades.volume_upgrade import create_existing_volumes
@@ -101,7 +101,7 @@ class Site:
         assert warnings(response) == response.json()["warnings"]
         return response.json()
 
-    def plan(self, entry: dict[str, Any]) -> httpx.Response:
+    def plan(self, entry: dict[str, Any]) -> httpx2.Response:
         body = {"documents": [a_document("bundle", "w", a_bundle(entry))], "fieldManager": "rmctl"}
         return self.client.post(f"{API}/plan", json=body)
 
@@ -115,11 +115,11 @@ class Site:
         assert [text for text in warnings(patched) if not text.startswith(("restarts:", "ends:"))] == texts
         return texts
 
-    def migrate(self, job: str, **spec: Any) -> httpx.Response:
+    def migrate(self, job: str, **spec: Any) -> httpx2.Response:
         return self.client.post(f"{PROJECT}/migrations", json=a_document("migration", "0a1b2c3d", {"job": job, **spec}))
 
 
-def warnings(response: httpx.Response) -> list[str]:
+def warnings(response: httpx2.Response) -> list[str]:
     assert response.is_success, response.text
     return [text.removeprefix('299 - "').removesuffix('"') for text in response.headers.get_list("Warning")]
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.api.http.access import roles
@@ -59,14 +59,14 @@ def fill(tx: Tx) -> None:
 
 
 @pytest.fixture(scope="module")
-def ana(served: ApiServer) -> Iterator[httpx.Client]:
+def ana(served: ApiServer) -> Iterator[httpx2.Client]:
     with connect(served, "limited") as client:
         yield client
 
 
-def connect(served: ApiServer, token: str) -> httpx.Client:
+def connect(served: ApiServer, token: str) -> httpx2.Client:
     base = f"http://127.0.0.1:{served.port}"
-    return httpx.Client(base_url=base, headers={"Authorization": f"Bearer {token}", "Origin": base})
+    return httpx2.Client(base_url=base, headers={"Authorization": f"Bearer {token}", "Origin": base})
 
 
 def requests(served: ApiServer, project: str, kinds: Any = KINDS) -> list[tuple[str, str, str]]:

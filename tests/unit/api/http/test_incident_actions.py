@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from itertools import product
 from typing import NamedTuple
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.api.http.operations.switching import request_switch
@@ -42,7 +42,7 @@ def texts(pattern: str, page: str) -> list[str]:
 
 
 class User:
-    def __init__(self, scene: IncidentScene, client: httpx.Client) -> None:
+    def __init__(self, scene: IncidentScene, client: httpx2.Client) -> None:
         self.scene, self.client = scene, client
 
     def read(self, path: str) -> str:
@@ -72,7 +72,7 @@ class User:
 @contextmanager
 def signed_in(scene: IncidentScene, token: str) -> Iterator[User]:
     headers = {"Authorization": f"Bearer {token}", "Accept": "text/html", "Origin": scene.home.removesuffix("/ui")}
-    with httpx.Client(base_url=scene.home, headers=headers, verify=False) as client:  # noqa: S501 - plain HTTP
+    with httpx2.Client(base_url=scene.home, headers=headers, verify=False) as client:
         yield User(scene, client)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.api.http.services import Caller, Members
@@ -48,10 +48,10 @@ def fleet(tmp_path, clouds):
 
 
 class Reader:
-    def __init__(self, client: httpx.Client, capsys: pytest.CaptureFixture[str]) -> None:
+    def __init__(self, client: httpx2.Client, capsys: pytest.CaptureFixture[str]) -> None:
         self.client, self._capsys = client, capsys
 
-    def get(self, path: str, who: str = "admin", accept: str = "application/json", **query: str) -> httpx.Response:
+    def get(self, path: str, who: str = "admin", accept: str = "application/json", **query: str) -> httpx2.Response:
         response = self.client.get(path, headers={"Authorization": f"Bearer {who}", "Accept": accept}, params=query)
         assert response.status_code == 200, response.text
         return response
@@ -83,7 +83,7 @@ def reading(capsys, monkeypatch):
     def serve(fleet: TrafficFleet) -> Iterator[Reader]:
         with (
             serving(store=fleet.store, now=lambda: fleet.clock.time, tokens=CALLERS, members=MEMBERS) as served,
-            httpx.Client(base_url=f"http://127.0.0.1:{served.port}", trust_env=False) as client,
+            httpx2.Client(base_url=f"http://127.0.0.1:{served.port}", trust_env=False) as client,
         ):
             yield Reader(client, capsys)
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.api.http.access import projects
@@ -51,11 +51,11 @@ class Lab(NamedTuple):
         headers = {"Authorization": f"Bearer {who}"}
         return (
             self.url
-            + httpx.post(f"{self.url}{API}/tokens/pages", json={}, headers=headers, trust_env=False).json()["path"]
+            + httpx2.post(f"{self.url}{API}/tokens/pages", json={}, headers=headers, trust_env=False).json()["path"]
         )
 
     def page(self, who: str, path: str) -> str:
-        with httpx.Client(headers={"Accept": "text/html"}, follow_redirects=True, trust_env=False) as client:
+        with httpx2.Client(headers={"Accept": "text/html"}, follow_redirects=True, trust_env=False) as client:
             client.get(self.sign_in(who)).raise_for_status()
             return client.get(self.url + path).raise_for_status().text
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.api.http.explain.visibility import for_limited_caller, visible_row
@@ -64,9 +64,9 @@ def served() -> Iterator[ApiServer]:
 
 
 @pytest.fixture(scope="module")
-def ana(served: ApiServer) -> Iterator[httpx.Client]:
+def ana(served: ApiServer) -> Iterator[httpx2.Client]:
     headers = {"Authorization": "Bearer limited", "Accept": "text/html"}
-    with httpx.Client(base_url=f"http://127.0.0.1:{served.port}", headers=headers) as client:
+    with httpx2.Client(base_url=f"http://127.0.0.1:{served.port}", headers=headers) as client:
         yield client
 
 
@@ -174,7 +174,7 @@ def test_applying_a_bundle_whose_deletion_is_blocked_returns_the_cause_and_a_hin
         assert (status["code"], status["details"]["hint"]) == (409, hint)
 
 
-def test_only_an_unlimited_token_may_ask_about_losses(rmctl: Callable[..., CliResult], ana: httpx.Client) -> None:
+def test_only_an_unlimited_token_may_ask_about_losses(rmctl: Callable[..., CliResult], ana: httpx2.Client) -> None:
     result = rmctl("limited", "plan", "--lose", "node/n1")
     assert (result.code != 0, "plan the loss of nodes" in result.err) == (True, True), result
     assert ana.get(f"{API}/survival").status_code == 403

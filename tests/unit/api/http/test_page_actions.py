@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.api.http.pages import session
@@ -38,11 +38,11 @@ def served() -> Iterator[ApiServer]:
 
 
 @contextmanager
-def browse(served: ApiServer, user: str = "of-an-operator", **options: Any) -> Iterator[httpx.Client]:
+def browse(served: ApiServer, user: str = "of-an-operator", **options: Any) -> Iterator[httpx2.Client]:
     """A browser with its own session."""
     base = f"http://127.0.0.1:{served.port}"
-    issued = httpx.post(f"{base}{API}/tokens/pages", json=options, headers={"Authorization": f"Bearer {user}"})
-    with httpx.Client(base_url=base, headers={"Accept": "text/html", "Origin": base}) as client:
+    issued = httpx2.post(f"{base}{API}/tokens/pages", json=options, headers={"Authorization": f"Bearer {user}"})
+    with httpx2.Client(base_url=base, headers={"Accept": "text/html", "Origin": base}) as client:
         assert client.get(f"/ui?token={issued.json()['token']}").status_code == 303
         yield client
 
@@ -85,7 +85,7 @@ def test_forged_and_cross_origin_forms_are_rejected_without_effect(served):
             ben.post(PAGE, data=own_form, headers={"Origin": "http://elsewhere.invalid"}),
             ben.post(PAGE, data=own_form, headers={"Origin": "null"}),
             ben.post(PAGE, data=own_form, headers={"Sec-Fetch-Site": "cross-site"}),
-            httpx.post(str(ben.base_url.join(PAGE)), data=own_form, cookies=dict(ben.cookies)),
+            httpx2.post(str(ben.base_url.join(PAGE)), data=own_form, cookies=dict(ben.cookies)),
         ]
         assert [response.status_code for response in cross_origin] == [403] * 4
         assert ben.post(PAGE, json=own_form).status_code == 415

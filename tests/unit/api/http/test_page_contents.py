@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
 
-import httpx
+import httpx2
 import psutil
 import pytest
 
@@ -193,7 +193,7 @@ def test_a_not_modified_response_is_at_most_300_bytes(scene):
 
 
 def test_accepted_connections_set_tcp_nodelay(scene):
-    with httpx.Client() as client:
+    with httpx2.Client() as client:
         client.get(f"{scene.home}/static/icon.svg")
         (connection,) = (
             conn for conn in psutil.Process().net_connections() if conn.raddr and conn.laddr.port == scene.served.port

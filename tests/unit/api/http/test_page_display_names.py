@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from urllib.parse import quote
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.api.http.pages.display_names import canonical_page_path
@@ -72,7 +72,7 @@ def test_the_page_opens_under_the_name_in_its_heading(scene, path, name):
 
 def test_a_read_only_session_can_use_a_display_name_but_still_cannot_act(scene):
     job = f"{scene.home}/job/{LONG}/primary/encode"
-    with httpx.Client(follow_redirects=True, trust_env=False) as browser:
+    with httpx2.Client(follow_redirects=True, trust_env=False) as browser:
         anonymous = browser.get(f"{job}?project=blue")
         browser.get(scene.login())
         page, action = (browser.get(f"{job}{suffix}?project=blue") for suffix in ("", "/restart"))

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import count
 
-import httpx
+import httpx2
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -84,7 +84,7 @@ def a_lab(directory, *, members=True) -> Iterator[Lab]:
         served = stack.enter_context(serving(tokens=CALLERS, secrets=SecretFiles(directory, lambda: "k"), **services))
         assert served.apply(a_document("pool", "local", a_pool(queue=QUEUE)), a_document("pool", "free")).is_success
         base = f"http://127.0.0.1:{served.port}"
-        client = stack.enter_context(httpx.Client(base_url=base, headers={"Origin": base}, trust_env=False))
+        client = stack.enter_context(httpx2.Client(base_url=base, headers={"Origin": base}, trust_env=False))
         yield Lab(served, client, group)
 
 

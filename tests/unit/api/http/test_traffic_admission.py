@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from functools import partial
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.api.http.services import Caller
@@ -217,7 +217,7 @@ def test_an_error_page_must_be_valid_unicode(server):
 @pytest.mark.parametrize(("kind", "spec"), [("edge", {"nodes": ""}), ("address", {"ip": "192.0.2.12"})])
 def test_a_limited_token_cannot_change_the_edge_or_an_address(server, kind, spec):
     url, body = f"http://127.0.0.1:{server.port}{API}/batch", {"documents": [a_document(kind, "edge", spec)]}
-    response = httpx.post(url, json=body, headers={"Authorization": "Bearer limited"}, trust_env=False)
+    response = httpx2.post(url, json=body, headers={"Authorization": "Bearer limited"}, trust_env=False)
     assert response.status_code == 403
 
 
@@ -225,7 +225,7 @@ def test_a_limited_token_cannot_enter_a_proxy(server):
     proxy = a_job(name="rmctl-edge.primary.a", bundle="rmctl-edge", jobName="a", proxy="http")
     server.store.write(lambda tx: resources.create(tx, proxy.ref, proxy.document))
     url = f"http://127.0.0.1:{server.port}{API}/jobs/{proxy.name}/exec"
-    response = httpx.post(url, json={"command": ["ls"]}, headers={"Authorization": "Bearer limited"}, trust_env=False)
+    response = httpx2.post(url, json={"command": ["ls"]}, headers={"Authorization": "Bearer limited"}, trust_env=False)
     assert (response.status_code, "belongs to the edge" in response.text) == (403, True)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-import httpx
+import httpx2
 import pytest
 
 from rmctl.api.http.services import Caller
@@ -65,6 +65,6 @@ def test_a_request_is_checked_before_anything_is_stored(
 ) -> None:
     before = server.get("volumes")["items"]
     url = f"http://127.0.0.1:{server.port}{API}/volumes/{path}"
-    response = httpx.post(url, json=body, headers={"Authorization": f"Bearer {caller}"}, trust_env=False)
+    response = httpx2.post(url, json=body, headers={"Authorization": f"Bearer {caller}"}, trust_env=False)
     assert (response.status_code, text in response.text) == (code, True), response.text
     assert server.get("volumes")["items"] == before
