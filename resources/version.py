@@ -3,7 +3,9 @@
 It must change whenever the database schema or the agent protocol does. See `tests/architecture/test_releases.py`.
 """
 
-VERSION = "0.7.0"
+VERSION = "0.8.0"
+MIN_VERSION = "0.7.0"
+"""The oldest agent, client or server that this version works with. Stored data has no such floor."""
 
 
 def is_older(version: str, other: str) -> bool:
