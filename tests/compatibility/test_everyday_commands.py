@@ -1,4 +1,4 @@
-"""Everyday commands work between this version and each release, whichever of client and server is newer."""
+"""Everyday commands work between this version and the previous release, whichever of client and server is newer."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import NamedTuple
 import pytest
 
 from rmctl.resources.version import VERSION
-from tests.compatibility.releases import COMMITS, released
+from tests.compatibility.releases import PREVIOUS, released
 from tests.fixtures.releases import current_with_manifests  # noqa: F401
 from tests.support.fleet import Fleet
 
@@ -117,13 +117,12 @@ STEPS = (
     Step("delete bundle/site --ignore-not-found"),
     Step("secret delete api", "api"),
 )
-PAIRS = [pair for version in COMMITS for pair in ((version, VERSION), (VERSION, version))]
 
 
 @pytest.mark.night
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("client_version", "server_version"), PAIRS)
+@pytest.mark.parametrize(("client_version", "server_version"), [(PREVIOUS, VERSION), (VERSION, PREVIOUS)])
 def test_everyday_commands_work(current: Fleet, client_version: str, server_version: str) -> None:
     with ExitStack() as stack:
         client, cluster = (

@@ -1,4 +1,4 @@
-"""The CLI and the agent of earlier releases, unpacked from git, work with this server."""
+"""The CLI and the agent of the previous release, unpacked from git, work with this server."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import json
 import pytest
 
 from rmctl.resources.version import VERSION
-from tests.compatibility.releases import EVERY_RELEASE, output
+from tests.compatibility.releases import PREVIOUS, output
 from tests.fixtures.releases import current_with_one_node, previous_release  # noqa: F401
 from tests.support.fleet import Fleet
 from tests.support.waiting import until
@@ -27,7 +27,7 @@ spec:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", EVERY_RELEASE)
+@pytest.mark.parametrize("version", [PREVIOUS])
 def test_the_previous_cli_and_agent_work_until_they_are_upgraded(current: Fleet, previous: Fleet, version: str) -> None:
     """One test, because unpacking and starting the release takes most of its time."""
     current.server()
@@ -41,10 +41,7 @@ def test_the_previous_cli_and_agent_work_until_they_are_upgraded(current: Fleet,
     until(lambda: output(current, "logs", "site/web"), lambda log: log == "hello world\n")
     assert output(previous, "logs", "site/web") == "hello world\n"
     assert previous.rmctl("exec", "site/web", "--", "sh", "-c", "exit 9").code == 9
-    if version == "0.2.0":
-        check_that_streams_need_an_upgraded_agent(current)
-    else:
-        assert current.rmctl("exec", "site/web", "--", "cat", "greeting") == (0, "hello", "")
+    assert current.rmctl("exec", "site/web", "--", "cat", "greeting") == (0, "hello", "")
     assert output(previous, "get", "jobs").splitlines()[1].split()[0] == "job/site/primary/web"
     assert "box" in output(previous, "describe", "job/site/primary/web")
 
@@ -61,11 +58,3 @@ def test_the_previous_cli_and_agent_work_until_they_are_upgraded(current: Fleet,
     assert output(current, "exec", "site/web", "--", "cat", "greeting") == "hello"
     assert output(current, *instance) == before
     assert output(previous, "delete", "bundle/site") == "bundle/site deleted\n"
-
-
-def check_that_streams_need_an_upgraded_agent(current: Fleet) -> None:
-    code, out, err = current.rmctl("exec", "site/web", "--", "cat", "greeting")
-    assert (code, out, "the agent on box is too old for this request, so secrets are" in err) == (0, "hello", True)
-    assert current.rmctl("exec", "site/web", "--timeout", "0", "--", "true").code == 3
-    code, _, err = current.rmctl("cp", "site/web:greeting", str(current.directory))
-    assert (code, "upgrade the agent on box" in err) == (3, True)

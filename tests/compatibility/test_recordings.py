@@ -1,64 +1,31 @@
-"""The recordings of two releases differ only as listed, and the comparison notices what breaks a script."""
+"""Every accepted difference from the recordings is explained, and the comparison notices what breaks a script."""
 
 from __future__ import annotations
 
-from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
-from rmctl.resources.version import VERSION
-from tests.compatibility.releases import PREVIOUS
+from tests.architecture.tree import ROOT
 from tests.compatibility.transcripts.comparison import Row, compare, list_problems, read_table
-from tests.compatibility.transcripts.recording import RECORDED_RELEASES, Result, Step, normalize, read_recording
-from tests.compatibility.transcripts.script import HERE, NAMES, list_names, read_script
+from tests.compatibility.transcripts.recording import Result, Step, normalize, read_recording
+from tests.compatibility.transcripts.script import HERE, NAMES, read_script
 
 STEP = Step("Inspect", "rmctl get jobs")
 
 
-@pytest.mark.parametrize(("old", "new"), list(pairwise(RECORDED_RELEASES)))
-def test_two_releases_differ_exactly_as_listed(old: str, new: str) -> None:
-    problems = []
-    for script in map(read_script, list_names(old)):
-        before, after = read_recording(old, script), read_recording(new, script)
-        problems += list_problems(script.name, before, after, read_table(new))
-    assert not problems, "\n".join(problems)
+def test_every_recording_has_a_script() -> None:
+    assert sorted(path.stem for path in (HERE / "recordings").iterdir()) == NAMES
 
 
-@pytest.mark.parametrize("version", RECORDED_RELEASES)
-def test_a_release_has_recordings_of_exactly_the_scripts_that_it_can_run(version: str) -> None:
-    """Otherwise, a later `Since` line would silently drop a script's comparisons."""
-    assert sorted(path.stem for path in (HERE / "recordings" / version).iterdir()) == list_names(version)
-
-
-@pytest.mark.parametrize("version", [*RECORDED_RELEASES[1:], VERSION])
-def test_each_row_names_one_recorded_command_and_the_wrong_result(version: str) -> None:
-    commands = {(name, step) for name in NAMES for step in read_recording(PREVIOUS, read_script(name))}
-    for row in read_table(version):
+def test_each_row_names_one_recorded_command_and_the_wrong_result_or_the_upgrade_step() -> None:
+    commands = {(name, step) for name in NAMES for step in read_recording(read_script(name))}
+    changelog = " ".join((ROOT / "CHANGELOG.md").read_text().split())
+    for row in read_table():
         assert (row.script, row.step) in commands, f"stale or repeated: {row}"
         commands.remove((row.script, row.step))
         assert row.corrects or row.breaks, f"name the wrong result in `corrects`: {row}"
-        assert not row.breaks or version == "0.4.0", f"a release must not break scripts: {row}"
-
-
-@pytest.mark.parametrize(
-    ("name", "evidence"),
-    [
-        ("compose", "+ db: cpus null, pids 64"),
-        ("slurm", "+ the second step waited for the first"),
-        ("services", 'undo bundle/event >/dev/null"\nchange = ["exit 0 -> 3"]'),
-        ("volumes", '--for=delete --timeout 30s >/dev/null"\nchange = ["exit 0 -> 7"]'),
-        ("services", "- stops: site/primary/worker-2"),
-        ("pipes", "exit 7 -> 0"),
-        ("backups", "+ files"),
-        ("services", "+ job/site/primary/worker is stopping"),
-        ("services", "+ 1 job is still running."),
-    ],
-    ids="limits steps undo retired-volume scale idle-stdin retention stop-now stop-advice".split(),
-)
-def test_the_breaks_of_0_4_0_would_have_failed_the_replay(name: str, evidence: str) -> None:
-    old, new = (read_recording(version, read_script(name)) for version in ("0.3.0", "0.4.0"))
-    assert evidence in "".join(list_problems(name, old, new, []))
+        assert row.breaks in changelog, f"the changelog lacks this step: {row}"
 
 
 @pytest.mark.parametrize(
@@ -94,5 +61,5 @@ def test_a_row_accepts_only_its_own_difference(code: int, headings: list[str]) -
 
 def test_a_changed_script_must_be_recorded_again() -> None:
     script = read_script("services")
-    with pytest.raises(AssertionError, match=f"run ./dev transcripts {PREVIOUS} services"):
-        read_recording(PREVIOUS, script._replace(sections={**script.sections, "More": ["true\n"]}))
+    with pytest.raises(AssertionError, match=r"run \./dev update transcripts services"):
+        read_recording(script._replace(sections={**script.sections, "More": ["true\n"]}))

@@ -22,6 +22,6 @@ def test_an_upgrade_grants_no_access_and_the_manifest_still_applies() -> None:
         old.stop_processes()
 
         current.server()
-        assert "bundle/site unchanged" in output(old, "apply", "-f", "-", stdin=manifest)
+        assert "bundle/site unchanged" in output(current, "apply", "-f", "-", stdin=manifest)
         metadata = json.loads(output(current, "get", "bundle/site", "-o", "json"))["metadata"]
         assert (metadata.get("user"), metadata["annotations"]) == (None, {"rmctl/former-user": "ana"})

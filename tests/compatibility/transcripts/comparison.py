@@ -1,4 +1,4 @@
-"""Finds the differences between two transcripts, and checks them against the tables in `differences`."""
+"""Finds the differences between two transcripts, and checks them against the table in `differences.toml`."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ Differences = dict[Step, list[str]]
 
 
 class Row(NamedTuple):
-    """An accepted difference from the preceding release. It accepts exactly the lines in `change`.
+    """An accepted difference from the previous release. It accepts exactly the lines in `change`.
 
-    `corrects` names the wrong result. Only the rows of 0.4.0, which preceded this test, may have `breaks` instead.
+    `corrects` names the wrong result. A deliberate break has `breaks` instead, which quotes its step in the changelog.
     """
 
     script: str
@@ -32,9 +32,8 @@ class Row(NamedTuple):
         return Step(self.section, self.command)
 
 
-def read_table(version: str) -> list[Row]:
-    path = HERE / "differences" / f"{version}.toml"
-    table = tomllib.loads(path.read_text()) if path.exists() else {}
+def read_table() -> list[Row]:
+    table = tomllib.loads((HERE / "differences.toml").read_text())
     return [Row(script, **row) for script, rows in table.items() for row in rows]
 
 

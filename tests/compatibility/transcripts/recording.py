@@ -8,11 +8,9 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rmctl.resources.version import is_older
-from tests.compatibility.releases import COMMITS
-from tests.compatibility.transcripts.script import FIRST_RECORDED_RELEASE, HERE, Script
+from tests.compatibility.releases import COMMITS, PREVIOUS
+from tests.compatibility.transcripts.script import HERE, Script
 
-RECORDED_RELEASES = [version for version in COMMITS if not is_older(version, FIRST_RECORDED_RELEASE)]
 TIME = re.compile(r"\b20\d\d-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z")
 """The scripts' own dates are after 2099, so they are compared."""
 VOLATILE_FIELDS = (
@@ -41,11 +39,11 @@ class Result(NamedTuple):
 Transcript = dict[Step, Result]
 
 
-def read_recording(version: str, script: Script) -> Transcript:
-    path = _path(version, script)
+def read_recording(script: Script) -> Transcript:
+    path = _path(script)
     text = path.read_text() if path.exists() else ""
-    is_current = text.startswith(_header(version, script))
-    assert is_current, f"{script.name}.sh is new or has changed: run ./dev transcripts {version} {script.name}"
+    is_current = text.startswith(_header(script))
+    assert is_current, f"{script.name}.sh is new or has changed: run ./dev update transcripts {script.name}"
     transcript = {}
     for section, body in re.findall(r"^## (.+)\n((?:.+\n)*)", text, re.MULTILINE):
         for command, out, code in re.findall(r"\$ (.+)\n((?:\|.*\n)*)(?:exit (\d+)\n)?", body):
@@ -53,8 +51,8 @@ def read_recording(version: str, script: Script) -> Transcript:
     return transcript
 
 
-def write_recording(version: str, script: Script, transcript: Transcript) -> Path:
-    lines = [_header(version, script)]
+def write_recording(script: Script, transcript: Transcript) -> Path:
+    lines = [_header(script)]
     for section, steps in groupby(transcript, lambda step: step.section):
         lines += ["", f"## {section}"]
         for step in steps:
@@ -62,7 +60,7 @@ def write_recording(version: str, script: Script, transcript: Transcript) -> Pat
             lines += [f"$ {step.command}", *(f"| {line}" if line else "|" for line in out.splitlines())]
             if code:
                 lines.append(f"exit {code}")
-    path = _path(version, script)
+    path = _path(script)
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text("\n".join(lines) + "\n")
     return path
@@ -86,12 +84,13 @@ def find_json(out: str) -> dict[str, Any] | list[Any] | None:
     return document if isinstance(document, dict | list) else None
 
 
-def _path(version: str, script: Script) -> Path:
-    return HERE / "recordings" / version / f"{script.name}.txt"
+def _path(script: Script) -> Path:
+    return HERE / "recordings" / f"{script.name}.txt"
 
 
-def _header(version: str, script: Script) -> str:
-    return f"# {script.name}.sh ({script.digest}) on {version} ({COMMITS[version]}). Written by ./dev transcripts."
+def _header(script: Script) -> str:
+    release = f"{PREVIOUS} ({COMMITS[PREVIOUS]})"
+    return f"# {script.name}.sh ({script.digest}) on {release}. Written by ./dev update transcripts."
 
 
 def _mask(value: Any, path: str = "") -> Any:

@@ -1,5 +1,4 @@
 # A member books the node's only GPU. `member` runs rmctl with the token of the account `daemon`.
-# Since 0.6.0
 
 ## Deploy
 cat >~/bin/member <<'SH'

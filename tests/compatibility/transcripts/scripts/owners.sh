@@ -1,5 +1,4 @@
 # Uses a custom kind that owns bundles and a secret. The directory `owners` is the project's `.rm`.
-# Since 0.6.0
 
 ## Deploy
 cat >site.yaml <<'YAML'

@@ -1,5 +1,4 @@
 # A repository finds a pull request on the emulator of GitHub, reruns its failed check, and merges it once approved.
-# Since 0.6.0
 
 ## Deploy
 # A child must not contain the value of GITHUB_API_URL, so the URL names the emulator differently.
