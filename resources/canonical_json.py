@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable, Mapping, Sequence
-from json import encoder
+from collections.abc import Mapping
 from typing import Any
 
 Document = dict[str, Any]
@@ -20,20 +19,7 @@ _CONTAINERS = (dict, list, tuple, Mapping)
 _encoder = json.JSONEncoder(
     sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False, check_circular=False
 )
-
-
-def _build_encoder() -> Callable[[object, int], Sequence[str]]:
-    """Build the C encoder once. `JSONEncoder.encode` would construct a new one on every call."""
-    make_encoder: Any = getattr(encoder, "c_make_encoder", None)
-    if make_encoder is None:
-        return lambda value, _level: (_encoder.encode(value),)
-    encode: Callable[[object, int], Sequence[str]] = make_encoder(
-        None, _encoder.default, encoder.encode_basestring, None, ":", ",", True, False, False
-    )
-    return encode
-
-
-_encode = _build_encoder()
+"""Stored digests depend on its output. orjson would write `1e-7` for `1e-07`."""
 
 
 def canonical(value: object) -> str:
@@ -42,7 +28,7 @@ def canonical(value: object) -> str:
     Raises ValueError for anything that JSON cannot represent: NaN, infinities, other types, or circular references.
     """
     try:
-        return "".join(_encode(value, 0))
+        return _encoder.encode(value)
     except (TypeError, RecursionError) as error:
         raise ValueError(str(error)) from error
 
