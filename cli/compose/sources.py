@@ -12,7 +12,6 @@ from rmctl.cli.compose.findings import KeyPath, Location
 from rmctl.cli.compose.nodes import Mapping
 from rmctl.cli.compose.report import ConversionReport
 from rmctl.cli.compose.yaml_nodes import SURROGATE, parse_documents
-from rmctl.resources.documents.text import UTF16_MARKS
 
 MAX_FILE_BYTES = 1024 * 1024
 MISSING = (errno.ENOENT, errno.ENOTDIR, errno.EISDIR)
@@ -61,12 +60,10 @@ class Sources:
         if len(content) > MAX_FILE_BYTES:
             self.report.error(location, (), f"the file is larger than {MAX_FILE_BYTES // 1024 // 1024} MiB")
             return None
-        text = _decode(content)
-        if text is None or "\0" in text[:4]:
-            self.report.error(
-                location, (), "the file is neither UTF-8 nor UTF-16 with a byte order mark; save it as UTF-8"
-            )
+        if b"\0" in content[:4]:  # UTF-16, which the lenient decoding below would let pass
+            self.report.error(location, (), "the file is not UTF-8 text; save it as UTF-8")
             return None
+        text = content.decode("utf-8-sig", errors="surrogateescape")
         return text.replace("\r\n", "\n") if "\n" in text else text.replace("\r", "\n")
 
     def documents(self, path: Path, reference: Reference | None = None) -> list[Mapping] | None:
@@ -95,12 +92,3 @@ class Sources:
             except OSError as problem:
                 self._contents[path] = problem
         return self._contents[path]
-
-
-def _decode(content: bytes) -> str | None:
-    if not content.startswith(UTF16_MARKS):
-        return content.decode("utf-8-sig", errors="surrogateescape")
-    try:
-        return content.decode("utf-16")
-    except UnicodeDecodeError:
-        return None

@@ -16,7 +16,7 @@ from rmctl.cli.compose.conversion import bundle_name, convert, load_findings
 from rmctl.cli.compose.findings import ComposeFinding, Location, error, merge_warnings
 from rmctl.cli.compose.result import Conversion
 from rmctl.cli.errors import BadManifest, ManifestProblem, RejectedField
-from rmctl.cli.manifests.compose_detection import DEFAULT_NAMES, find_unnamed_override, is_compose, read_project
+from rmctl.cli.manifests.compose_detection import DEFAULT_NAMES, find_unnamed_override, read_project
 from rmctl.cli.manifests.compose_options import ComposeOptions
 from rmctl.cli.manifests.file_inlining import BadFile, inline_files
 from rmctl.cli.manifests.files import PIPE_DIRECTORIES, STDIN, ManifestSource, read_file, sources
@@ -45,7 +45,7 @@ def read_compose(names: Sequence[str], options: ComposeOptions) -> Conversion:
         if is_directory:
             project = read_listed_files(Path(name), options) or read_project(Path(name))
         else:
-            project = list(sources([name], allow_utf16=is_compose))
+            project = list(sources([name]))
         if not project:
             raise BadManifest([ManifestProblem(safe(name), f"this directory has no {DEFAULT_NAMES[0]}")])
         files += project
@@ -67,7 +67,7 @@ def read_listed_files(directory: Path, options: ComposeOptions) -> list[Manifest
         raise BadManifest(
             [ManifestProblem(safe(str(directory)), f"{problem}; name each file with -f, and pass --env-file")]
         )
-    return list(sources(list(map(str, paths)), allow_utf16=is_compose))
+    return list(sources(list(map(str, paths))))
 
 
 def compose_manifest(files: Sequence[ManifestSource], options: ComposeOptions) -> Manifest:

@@ -37,7 +37,7 @@ def read_project(directory: Path) -> list[ManifestSource]:
     path = next((directory / name for name in DEFAULT_NAMES if (directory / name).is_file()), None)
     if path is None:
         return []
-    project = list(sources([str(path), *map(str, filter(None, [find_override(path)]))], allow_utf16=is_compose))
+    project = list(sources([str(path), *map(str, filter(None, [find_override(path)]))]))
     return project if is_compose(project[0]) else []
 
 

@@ -117,7 +117,7 @@ def _sources(
             print_info(f"{name} is a compose project; reading only {' and '.join(source.name for source in project)}")
             yield from ((source, True) for source in project)
         else:
-            files = sources([name], recursive=recursive, allow_utf16=is_compose)
+            files = sources([name], recursive=recursive)
             yield from ((source, not is_directory) for source in files)
 
 

@@ -6,15 +6,14 @@ import errno
 import os
 import stat
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 from rmctl.cli import messages
 from rmctl.cli.errors import BadManifest, ManifestProblem
 from rmctl.cli.output.terminal import safe
-from rmctl.resources.documents.text import UTF16_MARKS, NotUtf8, decode
+from rmctl.resources.documents.text import NotUtf8, decode
 
 MAX_BYTES = 16 * 1024 * 1024
 SUFFIXES = (".json", ".yaml", ".yml")
@@ -50,33 +49,25 @@ class EmptyDirectory(BadManifest):
     """A directory of a checkout is missing, or has no file that is named like a manifest."""
 
 
-SourceFilter = Callable[[ManifestSource], bool]
-
-
-def sources(
-    names: list[str], *, recursive: bool = False, allow_utf16: SourceFilter | None = None
-) -> Iterator[ManifestSource]:
-    """Yield the text of each file. A directory's files are read in name order. Raises BadManifest.
-
-    Files must be UTF-8, except those that `allow_utf16` accepts.
-    """
+def sources(names: list[str], *, recursive: bool = False) -> Iterator[ManifestSource]:
+    """Yield the text of each file. A directory's files are read in name order. Raises BadManifest."""
     for name in names:
         if name == "-":
-            yield _decode(STDIN, _read_stdin(), allow_utf16)
+            yield _decode(STDIN, _read_stdin())
         elif "://" in name.split("/./")[0] and not Path(name).exists():
             raise _file_error(name, messages.REMOTE)
         elif Path(name).is_dir():
-            yield from _read_directory(Path(name), recursive, allow_utf16)
+            yield from _read_directory(Path(name), recursive)
         else:
-            yield _decode(name, read_file(name), allow_utf16)
+            yield _decode(name, read_file(name))
 
 
-def _read_directory(directory: Path, recursive: bool, allow_utf16: SourceFilter | None) -> Iterator[ManifestSource]:
+def _read_directory(directory: Path, recursive: bool) -> Iterator[ManifestSource]:
     files = [path for path in _list_candidates(directory, recursive=recursive) if path.is_file()]
     if not files:
         raise _file_error(str(directory), messages.DIRECTORY)
     for path in files:
-        yield _decode(str(path), read_file(str(path)), allow_utf16)
+        yield _decode(str(path), read_file(str(path)))
 
 
 def checkout_sources(checkout: Path, directory: str) -> Iterator[ManifestSource]:
@@ -95,7 +86,7 @@ def checkout_sources(checkout: Path, directory: str) -> Iterator[ManifestSource]
             data = read_file(str(path))
         except BadManifest as error:
             raise _file_error(name, error.problems[0].message) from None
-        yield _decode(name, data, None)._replace(checkout=checkout)
+        yield _decode(name, data)._replace(checkout=checkout)
 
 
 def is_in_checkout(path: Path, checkout: Path) -> bool:
@@ -155,11 +146,7 @@ def _read_limited(name: str, descriptor: int) -> bytes:
     raise _file_error(name, messages.TOO_LARGE.format(limit=MAX_BYTES, mib=MAX_BYTES // 1024 // 1024))
 
 
-def _decode(name: str, data: bytes, allow_utf16: SourceFilter | None) -> ManifestSource:
-    if allow_utf16 is not None and data.startswith(UTF16_MARKS):
-        with suppress(UnicodeDecodeError):
-            if allow_utf16(source := ManifestSource(name, data.decode("utf-16"))):
-                return source
+def _decode(name: str, data: bytes) -> ManifestSource:
     try:
         text = decode(data)
     except NotUtf8 as error:

@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping
 from rmctl.cli.errors import BadManifest, CliError, ManifestProblem
 from rmctl.cli.slurm.options import Option, located
 from rmctl.cli.slurm.table.sbatch import SBATCH
-from rmctl.resources.documents.text import ODD_SPACE, name_space
 
 MAGIC = "#SBATCH"
 OTHER_SCHEDULERS = ("#PBS", "#BSUB", "#SLURM ")
@@ -21,6 +20,8 @@ VARIABLES = RENAMED_VARIABLES | {
     for name in """ACCOUNT CONSTRAINT CPUS_PER_GPU ERROR EXCLUSIVE EXPORT GPUS GPUS_PER_NODE GPUS_PER_TASK GRES JOB_NAME
     MEM_PER_CPU MEM_PER_GPU NO_REQUEUE OPEN_MODE OUTPUT PARTITION QOS REQUEUE SIGNAL WCKEY""".split()
 }
+ODD_SPACE = re.compile("[\u00a0\u2000-\u200b\u202f\u205f\u3000]")
+"""Characters that look like a space. A directive would silently take one as part of an option's value."""
 
 
 def decode_script(data: bytes, file: str) -> str:
@@ -72,7 +73,7 @@ def read_directives(script: str, file: str) -> list[Option]:
         elif re.match(rf"{MAGIC}\s*-", text, re.IGNORECASE) or line.startswith(OTHER_SCHEDULERS):
             cause = f"a directive must start with {MAGIC}, in the first column"
             if ODD_SPACE.match(line):
-                cause = f"the line starts with {name_space(line[0])}"
+                cause = f"the line starts with {_name_space(line[0])}"
         if cause:
             SBATCH.warn(located(file, number, f"{text}: ignored, because {cause}"))
     if problems:
@@ -85,7 +86,14 @@ def _describe_odd_space(text: str) -> str:
     space = ODD_SPACE.search(re.sub(QUOTED, "", text).partition("#")[0])
     if space is None:
         return ""
-    return f"{name_space(space[0])} is part of the word, and separates nothing; use a regular space, or quote the value"
+    name = _name_space(space[0])
+    return f"{name} is part of the word, and separates nothing; use a regular space, or quote the value"
+
+
+def _name_space(character: str) -> str:
+    if character == "\u00a0":
+        return "a no-break space (U+00A0)"
+    return f"a special space (U+{ord(character):04X})"
 
 
 def _parse_directive(text: str, file: str, line: int) -> list[Option]:

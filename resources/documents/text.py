@@ -2,15 +2,9 @@
 
 from __future__ import annotations
 
-import re
 from bisect import bisect_right
 from collections.abc import Sequence
 from typing import Any, NamedTuple
-
-BYTE_ORDER_MARK = b"\xef\xbb\xbf"
-UTF16_MARKS = (b"\xff\xfe", b"\xfe\xff")
-ODD_SPACE = re.compile("[\u00a0\u2000-\u200b\u202f\u205f\u3000]")
-"""Characters that look like a space, and that come with text from web pages and word processors."""
 
 
 class NotUtf8(Exception):
@@ -92,20 +86,12 @@ class Parsed(NamedTuple):
 
 def decode(data: bytes) -> str:
     """Decode UTF-8, dropping any byte order mark. Raises NotUtf8."""
-    data = data.removeprefix(BYTE_ORDER_MARK)
-    if data[:2] in UTF16_MARKS or b"\0" in data[:4]:
-        raise NotUtf8("not UTF-8 (it looks like UTF-16)" if b"\0" in data[:8] else "invalid UTF-8 at byte 0")
+    if b"\0" in data[:4]:  # ASCII text in UTF-16 is valid UTF-8, but no document begins this way
+        raise NotUtf8("not UTF-8 (it looks like UTF-16)")
     try:
-        return data.decode()
+        return data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
         raise NotUtf8(f"invalid UTF-8 at byte {error.start}") from None
-
-
-def name_space(character: str) -> str:
-    """Name a character that ODD_SPACE matches."""
-    if character == "\u00a0":
-        return "a no-break space (U+00A0)"
-    return f"a special space (U+{ord(character):04X})"
 
 
 def single_document(documents: Sequence[Parsed]) -> Any:

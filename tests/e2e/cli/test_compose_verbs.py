@@ -146,10 +146,12 @@ def test_values_stay_in_the_callers_projects_and_out_of_the_database(
 
 
 @pytest.mark.parametrize("name", ["compose.yaml", "."])
-def test_a_compose_file_may_be_utf_16(shop: Shop, name: str) -> None:
+def test_a_compose_file_in_utf_16_is_refused(shop: Shop, name: str) -> None:
     Path("compose.yaml").write_text(COMPOSE, encoding="utf-16", newline="\r\n")
-    assert shop.rmctl(f"apply -f {name} -o name")[:2] == (0, "bundle/shop\n")
-    assert shop.rmctl(f"convert {name}").code == 0
+    for command in (f"apply -f {name}", f"convert {name}"):
+        result = shop.rmctl(command)
+        assert result.code == 2
+        assert "compose.yaml: not UTF-8 (it looks like UTF-16)" in result.err
 
 
 def test_a_viewer_cannot_send_secret_values_with_a_plan(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:

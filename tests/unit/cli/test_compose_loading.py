@@ -233,9 +233,10 @@ def test_no_message_quotes_a_value_from_an_env_file(text: str) -> None:
     [
         ({"compose.yaml": b"a:\n\tb: 1\n"}, "compose.yaml:2: tabs are not allowed here: indent YAML with spaces"),
         ({"compose.yaml": b"a: 1\nb: \xe9\n"}, "compose.yaml:2: the line is not UTF-8 text; save the file as UTF-8"),
+        ({"compose.yaml": APP.encode("utf-16-le")}, "compose.yaml: the file is not UTF-8 text; save it as UTF-8"),
         (
-            {"compose.yaml": APP.encode("utf-16-le")},
-            "compose.yaml: the file is neither UTF-8 nor UTF-16 with a byte order mark; save it as UTF-8",
+            {"compose.yaml": APP.encode(), ".env": "A=1".encode("utf-16")},
+            ".env: the file is not UTF-8 text; save it as UTF-8",
         ),
         ({"compose.yaml": b"PASSWORD=a\n"}, 'compose.yaml: expected a mapping with the key "services"'),
         (

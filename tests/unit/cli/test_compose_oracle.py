@@ -17,8 +17,6 @@ SAVED_AS: dict[str, Callable[[str], bytes]] = {
     "CRLF": lambda text: text.replace("\n", "\r\n").encode(),
     "CR": lambda text: text.replace("\n", "\r").encode(),
     "BOM": lambda text: text.encode("utf-8-sig"),
-    "UTF-16LE": lambda text: ("\ufeff" + text.replace("\n", "\r\n")).encode("utf-16-le"),
-    "UTF-16BE": lambda text: ("\ufeff" + text).encode("utf-16-be"),
     "no final newline": lambda text: text.removesuffix("\n").encode(),
     "comments and blank lines": lambda text: f"# größe\n\n{text}\n\n# end".encode(),
 }

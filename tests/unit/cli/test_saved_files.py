@@ -13,7 +13,6 @@ from rmctl.cli.slurm.directives import read_directives
 from rmctl.resources.validation import Invalid
 
 SETTINGS = 'data = "/srv/a\u00a0b"\nlogLevel = "debug"\n'
-NOT_A_SPACE = "a no-break space (U+00A0) is not whitespace in TOML: use a regular space"
 
 
 def settings(tmp_path, data):
@@ -30,18 +29,11 @@ def test_a_settings_file_may_have_a_byte_order_mark(tmp_path, newline):
 @pytest.mark.parametrize(
     ("data", "problem"),
     [
-        ('data = "a"\nlogLevel\u00a0= "debug"'.encode(), f"{NOT_A_SPACE} (at line 2, column 9)"),
-        ('data = "a"\u00a0\n'.encode(), f"{NOT_A_SPACE} (at line 1, column 11)"),
-        (
-            'data =\u2003"a"'.encode(),
-            "a special space (U+2003) is not whitespace in TOML: use a regular space (at line 1, column 7)",
-        ),
-        (f"```toml\n{SETTINGS}```\n".encode(), "remove the Markdown code fences (```) (at line 1, column 1)"),
         (SETTINGS.encode("utf-16"), "not UTF-8 (it looks like UTF-16)"),
         ('data = "\u00a0" x'.encode(), "Expected newline or end of document after a statement (at line 1, column 12)"),
     ],
 )
-def test_a_stray_character_in_a_settings_file_is_named(tmp_path, data, problem):
+def test_an_unreadable_settings_file_gets_the_cause(tmp_path, data, problem):
     with pytest.raises(Invalid) as invalid:
         settings(tmp_path, data)
     assert [error.message for error in invalid.value.errors] == [problem]

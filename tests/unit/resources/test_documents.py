@@ -42,7 +42,7 @@ REJECTIONS = [
     (BOTH, '{"a": "\\ud800"}', "1:7: a: invalid Unicode"),
     (BOTH, f'{{"a": [{DEEP}]}}', "1:70: nested more than 64 levels deep"),
     (("json",), '{"a": NaN}', "1:7: a: NaN is not valid JSON"),
-    (("json",), '{"a": 1_000}', '1:7: a: "1_000" is not a number'),
+    (("json",), '{"a": 1_000}', "1:8: invalid JSON: expecting ',' delimiter"),
     (("json",), '{"a": 1} ---\n{}', "1:10: unexpected data after the document; separate documents with a --- line"),
     (("yaml",), "a: .nan", "1:4: a: NaN cannot be represented in JSON"),
     (("yaml",), "a: -.INF", "1:4: a: -Infinity cannot be represented in JSON"),
