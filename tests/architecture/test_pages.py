@@ -26,8 +26,8 @@ READMES = [ROOT / "benchmarks" / "README.md", ROOT / "examples" / "README.md"]
 ALL_PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *READMES])
 NOT_RUN = ("index", "settings", "install", "concepts", "scope", "coming-from", "cloud")
 """These pages teach no task, except for `cloud`, whose example needs a cloud account."""
-SETTINGS_ELSEWHERE = {"killAt": "internals/testing", "passWorkers": "reference/older-versions"}
-"""The pages of the settings that users have no reason to set: a test hook, and an obsolete setting."""
+SETTINGS_ELSEWHERE = {"killAt": "internals/testing"}
+"""The pages of the settings that users have no reason to set."""
 LINK = re.compile(r"\]\(([^)#\s]+)(?:#[^)]*)?\)")
 SECTION_LINK = re.compile(r"\]\(([^):#\s]*)#([^)]+)\)")
 HEADING = re.compile(r"^#+ (.+)", re.MULTILINE)
