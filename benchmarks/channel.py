@@ -1,6 +1,8 @@
 """Counts the frames that a viewer of the example's live channel loses, and prints the table of docs/live-channel.md.
 
-Usage: ./dev frames [EVENT=COUNT]...    Requires root and `./dev setup`. Exits 1 if video or audio is lost or repeated.
+Usage: ./dev bench frames [EVENT=COUNT]...
+
+Requires root and `./dev setup`. Exits 1 if video or audio is lost or repeated.
 """
 
 from __future__ import annotations

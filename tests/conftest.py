@@ -122,7 +122,7 @@ def golden(request: pytest.FixtureRequest) -> Callable[[str, str], None]:
         if update:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(text, encoding="utf-8")
-        assert path.exists(), f"golden file {name} not found: run `./dev golden` to create it"
+        assert path.exists(), f"golden file {name} not found: run `./dev update golden` to create it"
         assert text == path.read_text(encoding="utf-8")
 
     return compare

@@ -1,4 +1,4 @@
-"""`./dev overload`: oversized requests against a real server under a 2 GB memory cap.
+"""`./dev suite overload`: oversized requests against a real server under a 2 GB memory cap.
 
 Each request must return its expected status, no concurrent write may wait for 2 seconds, and a job that stops on
 disconnect must keep its process. The cases of a user who is limited to one project have tighter bounds.

@@ -1,7 +1,7 @@
 """Runs many short jobs through a real server, and checks that nothing is lost, repeated or leaked.
 
-    ./dev soak agent --jobs 10000     one real agent, which is killed with SIGKILL every 30 seconds
-    ./dev soak server --jobs 20000    simulated agents; measures the server's memory
+    ./dev suite soak agent --jobs 10000     one real agent, which is killed with SIGKILL every 30 seconds
+    ./dev suite soak server --jobs 20000    simulated agents; measures the server's memory
 
 Prints a line per tranche, and exits 1 on a violation.
 """
@@ -100,7 +100,7 @@ class Completing(Worker):
 
 def main(words: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
-        prog="./dev soak", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+        prog="./dev suite soak", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("subject", choices=("agent", "server"))
     parser.add_argument("--jobs", type=int, default=10_000)

@@ -1,4 +1,4 @@
-"""`./dev streams [CHECK]...`: checks streams into jobs at full size, and exits with 1 if a check fails."""
+"""`./dev suite streams [CHECK]...`: checks streams into jobs at full size, and exits with 1 if a check fails."""
 
 from __future__ import annotations
 
@@ -229,7 +229,7 @@ CHECKS: dict[str, Callable[[], str]] = {
 
 def main(names: list[str]) -> int:
     if not set(names) <= set(CHECKS):
-        print(f"usage: ./dev streams [{'|'.join(CHECKS)}]...", file=sys.stderr)
+        print(f"usage: ./dev suite streams [{'|'.join(CHECKS)}]...", file=sys.stderr)
         return 64
     failed = False
     for name in names or CHECKS:

@@ -1,4 +1,4 @@
-"""Regenerates the README's screenshot of the demo's overview. Run it with `./dev screenshot`; needs Chromium."""
+"""Regenerates the README's screenshot of the demo's overview. Run it with `./dev update screenshot`; needs Chromium."""
 
 from __future__ import annotations
 

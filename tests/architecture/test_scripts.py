@@ -33,7 +33,10 @@ def test_scripts_are_executable(script: str) -> None:
     assert os.access(ROOT / script, os.X_OK)
 
 
-@pytest.mark.parametrize("arguments", [[], ["frobnicate"], ["--help"]])
+@pytest.mark.parametrize(
+    "arguments",
+    [[], ["frobnicate"], ["--help"], ["overload"], ["suite"], ["suite", "conftest"], ["update"], ["update", "x"]],
+)
 def test_an_unknown_command_prints_usage(arguments: list[str]) -> None:
     result = subprocess.run([str(ROOT / "dev"), *arguments], capture_output=True, text=True, check=False)
     assert (result.returncode, result.stdout) == (64, "")

@@ -1,7 +1,7 @@
 """Checks every compose project below a directory against `docker-compose config`, and converts it.
 
-    ./dev compose DIRECTORY
-    ./dev compose --record
+    ./dev suite compose DIRECTORY
+    ./dev suite compose --record
 
 A project is the files in a `.env`'s COMPOSE_FILE, or a file with a standard name and its override, or else each YAML
 file with `services`. Exits with 1 if the loader and compose disagree; a refusal to convert is only printed.
@@ -32,7 +32,7 @@ DIFFERS = "differs from compose"
 
 def main(arguments: list[str]) -> int:
     if len(arguments) != 1:
-        sys.exit("usage: ./dev compose DIRECTORY|--record")
+        sys.exit("usage: ./dev suite compose DIRECTORY|--record")
     program = shutil.which("docker-compose")
     if program is None:
         sys.exit("docker-compose not found: install version 5 or newer, and add it to PATH")

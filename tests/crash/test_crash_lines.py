@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 @pytest.mark.req("T30", "T37")
 @pytest.mark.timeout(900)  # half a minute of CPU time, on cores that it shares with other tests
 def test_a_server_killed_at_any_point_recovers_without_loss_or_duplication() -> None:
-    """Tests every 24th write. `./dev crash` and `./dev night` test all of them."""
+    """Tests every 24th write. `./dev suite crash` and `./dev night` test all of them."""
     result = run_crash_tests("24", "3", "--coarse")
     assert result.returncode == 0, result.stdout + result.stderr
 

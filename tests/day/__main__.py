@@ -1,4 +1,4 @@
-"""Runs one real fleet under random actions and faults: `./dev day [MINUTES [SEED]] [--postgres] [--steady]`."""
+"""Runs one real fleet under random actions and faults: `./dev suite day [MINUTES [SEED]] [--postgres] [--steady]`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.traffic_clients import in_background
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="./dev day", description=__doc__.partition(":")[0])
+    parser = argparse.ArgumentParser(prog="./dev suite day", description=__doc__.partition(":")[0])
     parser.add_argument("minutes", metavar="MINUTES", nargs="?", type=float, default=10, help="default: 10")
     parser.add_argument("seed", metavar="SEED", nargs="?", type=int, default=time.time_ns() % 1_000_000_007)
     parser.add_argument("--postgres", action="store_true", help="run two servers on a temporary PostgreSQL")
@@ -32,7 +32,7 @@ def main() -> int:
         parser.error(f"MINUTES must be greater than 0, not {options.minutes:g}")
     needed = (*PROGRAMS, "postgres") if options.postgres else PROGRAMS
     if missing := [name for name in needed if not is_available(name)]:
-        print(f"./dev day needs {', '.join(missing)}: run `./dev setup`, and then this, as root", file=sys.stderr)
+        print(f"./dev suite day needs {', '.join(missing)}: run `./dev setup`, and then this, as root", file=sys.stderr)
         return 69
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the fleet is stopped
     directory = Path(tempfile.mkdtemp(prefix="rmctl-day-"))

@@ -19,7 +19,7 @@ from tests.simulation.quiet import log_nothing
 
 
 def main(arguments: Sequence[str]) -> int:
-    parser = argparse.ArgumentParser("./dev explore", description=__doc__)
+    parser = argparse.ArgumentParser("./dev suite explore", description=__doc__)
     parser.add_argument("fleets", nargs="*", metavar="FLEET", help=f"{', '.join(FLEETS)} [default: all]")
     parser.add_argument("--depth", type=int, default=2, help="the number of events per history [default: 2]")
     parser.add_argument("--events", nargs="+", choices=EVENTS, metavar="EVENT", help="events instead of the fleet's")
@@ -67,7 +67,7 @@ def print_breaches(fleet: str, findings: Findings) -> None:
     for promise, shortest in by_promise.items():
         print(f"  BROKEN: {promise}")
         for history, evidence in shortest.items():
-            print(f"    ./dev explore {fleet} --replay {' '.join(history)}    # {evidence}")
+            print(f"    ./dev suite explore {fleet} --replay {' '.join(history)}    # {evidence}")
 
 
 def _is_subsequence(shorter: History, history: History) -> bool:

@@ -52,7 +52,7 @@ def test_a_broken_promise_is_reported_with_a_command_that_replays_it():
     assert search.returncode == 1
     _, promise, command, *_ = search.stdout.splitlines()
     assert promise == "  BROKEN: A protected job never starts."
-    arguments, evidence = command.removeprefix("    ./dev explore ").split("    # ")
+    arguments, evidence = command.removeprefix("    ./dev suite explore ").split("    # ")
     assert arguments == "pinned --replay protect0 crash0"
     replay = explore(arguments, A_FALSE_PROMISE)
     assert replay.returncode == 1

@@ -1,6 +1,6 @@
 """Fuzzes our parsers with atheris.
 
-    ./dev fuzz [TARGET] [SECONDS]
+    ./dev suite fuzz [TARGET] [SECONDS]
 
 Without a target, all targets run in turn, for ten minutes each by default. The corpus is stored in .fuzz/TARGET, and
 a failing input is saved next to it: add that input to tests/fuzz/test_targets.py. Exits with 1 if a target fails.
@@ -27,11 +27,11 @@ def main(arguments: list[str]) -> int:
     try:
         import atheris
     except ImportError:
-        sys.exit("atheris is not installed: run `./dev fuzz`, or install the dependency group `fuzz`")
+        sys.exit("atheris is not installed: run `./dev suite fuzz`, or install the dependency group `fuzz`")
     with atheris.instrument_imports(include=["rmctl"]):
         from tests.fuzz.targets import TARGETS
     if len(arguments) > 1 or not set(arguments) <= set(TARGETS) or not seconds:
-        sys.exit(f"usage: ./dev fuzz [{'|'.join(TARGETS)}] [SECONDS]")
+        sys.exit(f"usage: ./dev suite fuzz [{'|'.join(TARGETS)}] [SECONDS]")
     if not arguments:  # libFuzzer exits the process, so each target needs its own
         command = [sys.executable, "-m", "tests.fuzz"]
         failed = [name for name in TARGETS if subprocess.call([*command, name, str(seconds)])]

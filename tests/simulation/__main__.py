@@ -54,7 +54,7 @@ def list_untaken_actions(plan: Plan, tally: Tally) -> list[str]:
 
 
 def read_plan() -> Plan:
-    parser = argparse.ArgumentParser(prog="./dev sim", description="Simulate a fleet.")
+    parser = argparse.ArgumentParser(prog="./dev suite simulation", description="Simulate a fleet.")
     parser.add_argument("seconds", nargs="?", type=float, default=60.0, metavar="SECONDS")
     parser.add_argument("first", nargs="?", type=int, default=time.time_ns() % 1_000_000_007, metavar="SEED")
     parser.add_argument(

@@ -15,7 +15,7 @@ CHEAP = (
     "drain_closes_late", "prospective_uncounted", "exit_code_before_cause", "stop_without_permit", "halt_ignored",
     "timeout_steers_nothing", "idle_instance_kept", "notices_not_polled",
 )  # fmt: skip
-"""Defects that take only a few seeds to find. `./dev defects` runs them all."""
+"""Defects that take only a few seeds to find. `./dev suite defects` runs them all."""
 PROMISED = {
     "attempt_not_in_key", "batch_survivor_acked", "effect_after_call", "fence_from_receive_time", "finalizer_early",
     "gen_not_in_key", "ignore_pending_on_delete", "lost_view_update", "no_grace",

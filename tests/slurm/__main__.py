@@ -16,7 +16,7 @@ SYSTEMS = {"slurm": reference.record, "rmctl": subject.record}
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser("./dev slurm", description=__doc__)
+    parser = argparse.ArgumentParser("./dev suite slurm", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="CASE", help=f"default: all, and the check `{manuals.NAME}`")
     parser.add_argument("--cases", type=Path, action="append", metavar="FILE", help="only the cases in this file")
     parser.add_argument("--show", choices=SYSTEMS, help="print one system's output instead of comparing")

@@ -1,4 +1,4 @@
-# The cases of `./dev slurm`. Each runs as ana in an empty directory, and must print the same on Slurm and on rmctl.
+# The cases of `./dev suite slurm`. Each runs as ana in an empty directory, and must print the same on Slurm and rmctl.
 # Standard error is compared only where a case redirects it.
 export LC_ALL=C
 

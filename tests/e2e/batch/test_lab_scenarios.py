@@ -1,6 +1,6 @@
 """Two members share two owner nodes through the Slurm commands, submitit and Snakemake.
 
-`./dev lab` runs the scenarios at full size, with `RMCTL_WHOLE=1`.
+With `RMCTL_WHOLE=1`, the scenarios run at full size.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The README's and the Quickstart's transcripts are real; `./dev golden` updates those that come from the demo."""
+"""The README's and the Quickstart's transcripts are real; `./dev update golden` updates those from the demo."""
 
 from __future__ import annotations
 

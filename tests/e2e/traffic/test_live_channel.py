@@ -1,4 +1,4 @@
-"""The example's live channel with a real ffmpeg and a real edge. `./dev frames` runs more events, and times them."""
+"""The example's live channel with a real ffmpeg and a real edge. `./dev bench frames` times more events."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Failover, addresses and routes with the real HAProxy, nginx, keepalived and pebble, in network namespaces.
 
-`./dev traffic` runs them all. The time limits are checked by `./dev bench traffic`.
+The time limits are checked by `./dev bench traffic`.
 """
 
 from __future__ import annotations
