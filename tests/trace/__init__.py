@@ -1,1 +1,1 @@
-"""Compares the decisions that the controllers make in two commits."""
+"""Compares the controllers' decisions, the HTTP responses and the commands' output of two commits."""

@@ -1,4 +1,4 @@
-"""Compares the decisions of two commits: `python -m tests.trace OLD [NEW]`."""
+"""Compares the behavior of two commits: `python -m tests.trace OLD [NEW]`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from tests.trace.statements import report_coverage
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(
         prog="./dev trace",
-        description="Compare the decisions of two commits. Exits 1 if they differ, and 2 if a recording fails.",
+        description="Compare two commits' decisions, HTTP responses and command output. "
+        "Exits 1 if they differ, and 2 if a recording fails.",
     )
     mode = parser.add_mutually_exclusive_group(required=True)
     mode.add_argument("old", nargs="?", metavar="OLD", help="a commit")
@@ -56,7 +57,7 @@ def compare(old_revision: str, new_revision: str | None, cases: Sequence[str]) -
             print(f"renamed: {before} to {after}")
         for test in sorted(set(new.namelist()) - set(old.namelist())):
             print(f"new, so not compared: {test}")
-    print(difference or f"all {comparison.equal_decisions} decisions are identical")
+    print(difference or f"all {comparison.equal_results} results are identical")
     if has_failed_case(new_path):
         raise RecordingFailed(f"a case failed in {new_label}")
     return difference is None

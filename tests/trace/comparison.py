@@ -1,4 +1,4 @@
-"""Finds and describes the first decision in which two recordings differ."""
+"""Finds and describes the first result in which two recordings differ."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Comparison:
         self._old, self._new = old, new
         self._shared_classes = _list_classes(old) & _list_classes(new)
         self.renames: dict[str, str] = {}
-        self.equal_decisions = 0
+        self.equal_results = 0
 
     def find_difference(self) -> str | None:
         if missing := sorted(set(self._old.namelist()) - set(self._new.namelist())):
@@ -36,17 +36,17 @@ class Comparison:
         for test in self._old.namelist():
             pairs = zip_longest(self._old.read(test).splitlines(), self._new.read(test).splitlines())
             for number, (old, new) in enumerate(pairs, 1):
-                if old != new and (details := self._compare_decisions(old, new)):
-                    return "\n  ".join([f"{test}: decision {number} differs", *details])
-                self.equal_decisions += 1
+                if old != new and (details := self._compare_results(old, new)):
+                    return "\n  ".join([f"{test}: result {number} differs", *details])
+                self.equal_results += 1
         return None
 
-    def _compare_decisions(self, old_line: bytes | None, new_line: bytes | None) -> list[str]:
+    def _compare_results(self, old_line: bytes | None, new_line: bytes | None) -> list[str]:
         old, new = json.loads(old_line or "null"), json.loads(new_line or "null")
-        if _describe_reconcile(old) != _describe_reconcile(new):
-            return [f"old: {_describe_reconcile(old)}", f"new: {_describe_reconcile(new)}"]
-        details = list(self._compare_values("", old["decision"], new["decision"]))
-        return [_describe_reconcile(old), *details] if details else []
+        if _describe_subject(old) != _describe_subject(new):
+            return [f"old: {_describe_subject(old)}", f"new: {_describe_subject(new)}"]
+        details = list(self._compare_values("", old["result"], new["result"]))
+        return [_describe_subject(old), *details] if details else []
 
     def _compare_values(self, path: str, old: Any, new: Any) -> Iterator[str]:
         if isinstance(old, dict) and isinstance(new, dict) and self._match_classes(old, new):
@@ -69,8 +69,10 @@ def _list_classes(recording: ZipFile) -> set[str]:
     return {name for test in recording.namelist() for name in CLASS_NAME.findall(recording.read(test).decode())}
 
 
-def _describe_reconcile(record: dict[str, Any] | None) -> str:
-    return "no further decision" if record is None else f"{record['resource']} at {record['now']}"
+def _describe_subject(record: dict[str, Any] | None) -> str:
+    if record is None:
+        return "no further result"
+    return record["subject"] if record["now"] is None else f"{record['subject']} at {record['now']}"
 
 
 def _show(value: Any) -> str:

@@ -1,4 +1,4 @@
-"""Encodes a decision as one line of JSON that is the same in every process."""
+"""Encodes a decision, a response or a command's result as one line of JSON that is the same in every process."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ CLASS_KEY = "@class"
 """Changes such as `Block` and `Unblock` differ only in their class."""
 
 
-def encode(resource: str, now: float, decision: object) -> str:
-    return json.dumps({"resource": resource, "now": now, "decision": decision}, default=_to_json, sort_keys=True)
+def encode(subject: str, now: float | None, result: object) -> str:
+    """`subject` is a resource, a request or a command line. Only a decision has a time."""
+    return json.dumps({"subject": subject, "now": now, "result": result}, default=_to_json, sort_keys=True)
 
 
 def _to_json(value: Any) -> Any:

@@ -17,7 +17,15 @@ from zipfile import ZipFile
 PACKAGE = Path(__file__).resolve().parent
 ROOT = PACKAGE.parents[1]
 CACHE = ROOT / ".trace_cache"
-RECORDER_FILES = ("recordings.py", "recorder.py", "encoding.py", "seeds.py")
+RECORDER_FILES = (
+    "recordings.py",
+    "recorder.py",
+    "encoding.py",
+    "outputs.py",
+    "output_tests.txt",
+    "seeds.py",
+    "test_tour.py",
+)
 
 
 class RecordingFailed(Exception):
@@ -74,6 +82,7 @@ def record(directory: Path, cases: Sequence[str], wrapper: Sequence[str] = ()) -
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("RM", "PYTEST_"))}
     environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
     environment["PYTHONHASHSEED"] = "0"  # some tests iterate over sets
+    environment["TZ"] = "UTC"
     # -S leaves out the editable installation, through which a commit could import modules from the working tree.
     environment["PYTHONPATH"] = sysconfig.get_path("purelib")
     command = [sys.executable, "-S", *wrapper, "-m", "tests.trace.recorder", str(output), *cases]

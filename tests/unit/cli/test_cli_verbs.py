@@ -521,6 +521,7 @@ def test_wait_supports_conditions_jsonpath_and_deletion(api: FakeApi, rmctl: Rmc
     )
 
 
+@pytest.mark.untraced
 def test_wait_accepts_resources_of_several_kinds(api: FakeApi, rmctl: Rmctl) -> None:
     pool = an_object("pool", "local", ("True", "HasCapacity"))
     api.lists("pools", pool)
