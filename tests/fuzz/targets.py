@@ -78,7 +78,7 @@ def check_stream(data: bytes) -> None:
 
 
 def check_json(data: bytes) -> None:
-    """With and without positions, the reader accepts exactly what `json` accepts within our limits, with the same value."""
+    """Both readers accept exactly what `json` accepts within our limits, with the same value."""
     text = data.decode(errors="replace")
     scanned = _parsed(lambda: single_document(read_json(text)), text)
     assert repr(_parsed(lambda: json_value(text), text)) == repr(scanned)
