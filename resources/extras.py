@@ -7,12 +7,12 @@ from typing import Literal
 
 from rmctl.resources.installation import RELEASES
 
-Extra = Literal["acme", "aws", "demo", "github", "oci", "postgres", "workflows"]
+Extra = Literal["acme", "aws", "demo", "github", "oci", "postgres"]
 
 
 def install_hint(extra: Extra) -> str:
     """Return an imperative clause. A plain `pip` is not suggested, because it may belong to another environment."""
-    if sys.prefix.startswith(RELEASES) and extra in ("aws", "oci", "workflows"):
+    if sys.prefix.startswith(RELEASES) and extra in ("aws", "oci"):
         return "run `rmctl setup` again, which installs what the settings need"
     return (
         f"install the {extra} extra: in a checkout of rmctl, run `pipx install --force '.[{extra}]'` "

@@ -52,7 +52,7 @@ from rmctl.controllers.definitions.workflows.jobs import (
     stored_failure,
 )
 from rmctl.controllers.definitions.workflows.scheduler import record_outcome
-from rmctl.controllers.definitions.workflows.store_engine import StoreEngine, serve_request
+from rmctl.controllers.definitions.workflows.store_engine import serve_request
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.retry import RetryingWriter
@@ -499,7 +499,7 @@ class _Workflows:
                 finish(tx, step, verdict)
         for run_id in workflow_runs.due(tx):
             if (run := workflow_runs.by_id(tx, run_id)) and run.workflow in self._workflows:
-                return workflow_runs.begin(tx, run_id, StoreEngine.name)
+                return workflow_runs.begin(tx, run_id)
         return None
 
     def _ask(self, run: RunRecord, request: Document) -> Document:

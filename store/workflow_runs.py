@@ -6,7 +6,7 @@ Each is requested once per key, started by a scheduler, and ended by a completio
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from dataclasses import replace
 from typing import Any
 
@@ -15,7 +15,7 @@ from sqlalchemy import bindparam, delete, func, insert, or_, select, update
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.workflow_run import ACTIVE, FINAL, Completion, RunRecord, RunRequest
+from rmctl.resources.records.workflow_run import ACTIVE, ENGINE, FINAL, Completion, RunRecord, RunRequest
 from rmctl.resources.resource import ManagedResource
 from rmctl.store import events, pauses, queue, resources
 from rmctl.store.db.statements import prepared
@@ -281,18 +281,15 @@ def change(tx: Tx, run: RunRecord, **values: Any) -> None:
         queue.enqueue(tx, owner.ref)
 
 
-def begin(tx: Tx, run_id: str, engine: str, *, new: bool = True) -> RunRecord | None:
+def begin(tx: Tx, run_id: str) -> RunRecord | None:
     """Mark a run as running in a new process, which gets the next epoch.
 
-    Returns None if the run is not due, if it belongs to another engine or server, or if effects are on hold. With
-    `new=False`, also returns None if no engine has started the run yet.
+    Returns None if the run is not due, if it belongs to another server, or if effects are on hold.
     """
     run = by_id(tx, run_id)
     if run is None or run.state not in ("pending", "running") or run.waits_for_job or pauses.find_hold(tx) is not None:
         return None
-    if run.engine != engine and not (new and run.engine is None):
-        return None
-    values = {"state": "running", "epoch": run.epoch + 1, "engine": engine, "error": None}
+    values = {"state": "running", "epoch": run.epoch + 1, "engine": run.engine or ENGINE, "error": None}
     other = select(servers.c.id).where(servers.c.id == table.c.server, servers.c.id != tx.server)
     unowned = (table.c.state == "pending") | ~other.exists()
     if not tx.write(update(table).where(table.c.run_id == run_id, unowned).values(server=tx.server, **values)).rowcount:
@@ -322,13 +319,6 @@ def record_obstacle(tx: Tx, run_id: str, why: str) -> None:
         owner = resources.by_uid(tx, run.uid)
         if owner is not None:
             queue.enqueue(tx, owner.ref)
-
-
-def unknown_ids(tx: Tx, run_ids: Sequence[str]) -> tuple[str, ...]:
-    """Return the IDs that do not belong to any run."""
-    statement = select(table.c.run_id).where(table.c.run_id.in_(run_ids))
-    known = {row.run_id for row in tx.execute(statement)}
-    return tuple(run_id for run_id in run_ids if run_id not in known)
 
 
 def cancel(tx: Tx, run: RunRecord, why: str) -> None:

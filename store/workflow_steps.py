@@ -137,29 +137,6 @@ def end(tx: Tx, run: RunRecord, name: str, *, result: Any = None, error: str | N
     tx.write(_update(run.run_id, name).where(table.c.state == "started", table.c.epoch == run.epoch).values(**values))
 
 
-def record_state(
-    tx: Tx,
-    run: RunRecord,
-    name: str,
-    state: Literal["started", "done", "failed"],
-    error: str | None,
-    result: Any = None,
-) -> None:
-    """Record the state of a step for an engine that stores the results itself. Raises Superseded."""
-    check_current(tx, run)
-    values: dict[str, Any] = {
-        "state": state,
-        "epoch": run.epoch,
-        "result": None if result is None else canonical(result),
-        "error": NO_ERROR if error is None else truncate_error(error),
-    }
-    values["ended_at"] = None if state == "started" else tx.now
-    if find(tx, run.run_id, name) is not None:
-        tx.write(_update(run.run_id, name).where(table.c.state == "started", table.c.manual == 0).values(**values))
-    else:
-        tx.write(insert(table).values(run_id=run.run_id, name=name, manual=0, started_at=tx.now, **values))
-
-
 def forget(tx: Tx, run: RunRecord, name: str) -> None:
     tx.write(delete(table).where(table.c.run_id == run.run_id, table.c.name == name))
 

@@ -10,7 +10,6 @@ import ipaddress
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple
 
@@ -27,7 +26,6 @@ from rmctl.controllers.scheduling.settings import Scheduling
 from rmctl.placement.plugins.interface import Plugin
 from rmctl.resources.backups import BackupPolicy
 from rmctl.resources.documents.toml import NotToml, toml_value
-from rmctl.resources.extras import install_hint
 from rmctl.resources.field_uses import Use
 from rmctl.resources.kinds.cloud_traits import BUILT_IN, provider_name_problem
 from rmctl.resources.kinds.job_entry import JobName, SecretKey
@@ -190,17 +188,11 @@ class ListedService(NodeServiceSpec):
     name: Annotated[JobName, Use("restart", "revert")]
 
 
-def _check_installed(engine: Literal["store", "dbos"]) -> Literal["store", "dbos"]:
-    if engine == "dbos" and find_spec("dbos") is None:
-        raise ValueError(f"dbos is not installed; {install_hint('workflows')}")
-    return engine
-
-
 class Workflows(Frozen):
     """Workflow execution settings."""
 
-    engine: Annotated[Literal["store", "dbos"], AfterValidator(_check_installed)] = "store"
-    """The engine for new runs. Existing runs stay on the engine that started them."""
+    engine: Literal["store", "dbos"] = "store"
+    """Has no effect: every run's steps are in the store."""
     workers: Annotated[Int, Field(ge=1, le=64)] = 2
     """The maximum number of concurrent runs."""
 
@@ -365,11 +357,6 @@ def variable_name(setting: str) -> str:
 def _store_problems(settings: ServerSettings) -> Iterator[FieldError]:
     if settings.store and (problem := store_problem(settings.store)):
         yield FieldError("settings.store", problem)
-    if settings.store and settings.workflows.engine != "store":
-        yield FieldError(
-            "settings.workflows.engine",
-            '"dbos" stores steps in a file local to one server; use "store" with PostgreSQL',
-        )
     if settings.peer_address:
         try:
             listener(settings.peer_address)

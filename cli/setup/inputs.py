@@ -72,8 +72,8 @@ class BackupSource:
 def read_settings(path: Path) -> UserSettings:
     try:
         values = toml_value(os.fsencode(_read_file(path, "--config")))
-        # Only the server's host can tell whether a group or a workflow engine exists.
-        settings = parse(ServerSettings, {**without(values, "members", "workflows"), "data": ""}, path="settings")
+        # Only the server's host can tell whether a group exists.
+        settings = parse(ServerSettings, {**without(values, "members"), "data": ""}, path="settings")
     except NotToml as error:
         raise UsageError(f"{path}: {error}") from None
     except Invalid as invalid:

@@ -40,8 +40,7 @@ class SettingsPlan:
 
     @property
     def extras(self) -> set[str]:
-        clouds = {name.partition(".")[0] for name in self.after} & {"aws", "oci"}
-        return clouds | {"workflows"} if self.after.get("workflows.engine") == "dbos" else clouds
+        return {name.partition(".")[0] for name in self.after} & {"aws", "oci"}
 
     @property
     def changes_backup_access(self) -> bool:

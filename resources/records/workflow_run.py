@@ -11,6 +11,7 @@ from rmctl.resources.names import Ref
 RunState = Literal["pending", "running", "waiting", "succeeded", "failed", "interrupted"]
 ACTIVE: frozenset[str] = frozenset({"pending", "running", "waiting"})
 FINAL: frozenset[str] = frozenset({"succeeded", "failed", "interrupted"})
+ENGINE = "store"
 CUT_OFF = "$rm.cutOff"
 """The stored outcome of a step that the workflow cancelled, as with a timeout: the seconds for which it ran."""
 SKIP_PREFIX = "go on without the recorded step "
@@ -41,8 +42,8 @@ class RunRecord:
     """One attempt of a run.
 
     `epoch` counts the processes that have executed the attempt. `waits_for` names the step that needs an operator's
-    decision or, in a running run, a job step. `engine` is the workflow engine that started the run and stores its
-    steps. `forked_from` is the ID of the run whose completed steps are reused.
+    decision or, in a running run, a job step. `engine` is ENGINE once the run has started, or `dbos` if its steps have
+    yet to be imported. `forked_from` is the ID of the run whose completed steps are reused.
     """
 
     run_id: str

@@ -28,6 +28,7 @@ NETWORK_FILE_SYSTEMS = (
 MOUNTS = "/proc/self/mountinfo"
 DATABASE = "state.db"
 WORKFLOW_FILE = "workflows.db"
+"""Where DBOS stored steps before 0.8.0. It is only read, to import them."""
 
 
 def open_engine(path: Path | None, *, synchronous: str = "FULL", module: Any = sqlite3) -> Engine:
@@ -129,22 +130,3 @@ def check_local_file_system(directory: Path) -> None:
         raise Refused(
             f"{directory} is on a network file system ({kind}), which is not safe for SQLite: use a local disk"
         )
-
-
-def open_workflow_file(path: Path) -> Engine:
-    """Create a WAL-mode engine for DBOS, which does not configure connections on an engine that is passed to it."""
-    engine = create_engine(database_url(path))
-
-    @event.listens_for(engine, "connect")
-    def _configure(connection: sqlite3.Connection, _record: object) -> None:
-        connection.isolation_level = "IMMEDIATE"
-        restrict_permissions(path)
-        for statement in (
-            "PRAGMA busy_timeout=30000",
-            "PRAGMA foreign_keys=ON",
-            "PRAGMA journal_mode=WAL",
-            "PRAGMA synchronous=FULL",
-        ):
-            connection.execute(statement)
-
-    return engine

@@ -10,7 +10,8 @@ import pytest
 from rmctl.resources.extras import Extra, install_hint
 from tests.architecture.tree import PACKAGES, ROOT, files, project, relative_path
 
-EXTRAS = sorted(project()["project"]["optional-dependencies"])
+EXTRAS = sorted(name for name, packages in project()["project"]["optional-dependencies"].items() if packages)
+"""An empty extra exists only so that commands that name it still work."""
 NAME = rf"(?:{'|'.join(EXTRAS)}|\{{[^}}]*\}})"
 HINT = re.compile(
     rf"\b(?:pip[x3]?|uv tool) (?:install|inject)\b|(?:\brmctl|-fleet|['\" ]\.)\[{NAME}[],]|{NAME}\\?[`'\"] extra\b"

@@ -27,12 +27,9 @@ BODY = """
 
 @pytest.mark.slow
 @pytest.mark.parametrize("version", EVERY_RELEASE)
-@pytest.mark.parametrize("engine", ["store", pytest.param("dbos", marks=pytest.mark.night)])
-def test_a_waiting_run_resumes_after_an_upgrade(current: Fleet, previous: Fleet, tmp_path: Path, engine: str) -> None:
-    project = tmp_path / "project"
-    site = WorkflowSite([current], project, engine)
-    previous.cwd = project
-    previous.environment["XDG_CONFIG_HOME"] = current.environment["XDG_CONFIG_HOME"]
+def test_a_waiting_run_resumes_after_an_upgrade(current: Fleet, previous: Fleet, tmp_path: Path) -> None:
+    """Each server is used through its own release's client."""
+    site = WorkflowSite([previous], tmp_path / "project")
     released = previous.server(*site.flags)
     assert released.line, (current.directory / "server.log").read_text()
     site.start("deploy", BODY)
@@ -40,6 +37,7 @@ def test_a_waiting_run_resumes_after_an_upgrade(current: Fleet, previous: Fleet,
     released.popen.terminate()
     released.popen.wait()
 
+    site = WorkflowSite([current], site.project)
     current.server(*site.flags)
     assert site.resume("deploy", "--value", "1")["waitsFor"] == "second"
     assert site.resume("deploy", "--value", "2")["state"] == "succeeded"

@@ -98,7 +98,7 @@ class Memos:
 @pytest.fixture
 def site(database):
     with a_fleet() as fleet:
-        site = WorkflowSite([fleet], fleet.directory, "store")
+        site = WorkflowSite([fleet], fleet.directory)
         site.define("memo", MEMO)
         with a_killable_server(fleet, database, *site.flags) as site.server:
             yield site

@@ -30,7 +30,7 @@ BODY = """
 @pytest.fixture
 def site(database):
     with a_fleet() as fleet:
-        site = WorkflowSite([fleet], fleet.directory, "store")
+        site = WorkflowSite([fleet], fleet.directory)
         with a_killable_server(fleet, database, *site.flags) as site.server:
             fleet.agent("one", "--engine=none", "--no-gpus")
             yield site

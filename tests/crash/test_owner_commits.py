@@ -94,7 +94,7 @@ class Lives:
 @pytest.fixture
 def site(database):
     with a_fleet() as fleet:
-        site = WorkflowSite([fleet], fleet.directory, "store")
+        site = WorkflowSite([fleet], fleet.directory)
         site.define("team", TEAM)
         with a_killable_server(fleet, database, *site.flags) as site.server:
             yield site

@@ -94,14 +94,14 @@ OUT_OF_MEMORY = "used more than 150 MiB; raise definitions.memoryMiB"
 class Site:
     """One server with the kind `task`, which runs a program in an effect or in a step."""
 
-    def __init__(self, fleet: Fleet, engine: str = "store") -> None:
+    def __init__(self, fleet: Fleet) -> None:
         self.fleet = fleet
         fleet.cwd = fleet.directory
         fleet.environment |= {"XDG_CONFIG_HOME": str(fleet.directory / "config")}
         for name, text in {
             ".rm/resource-managers/task.resource_manager.py": KIND,
             ".rm/workflows/make.workflow.py": WORKFLOW,
-            "server.toml": f'[definitions]\nloadSeconds = 120\nmemoryMiB = 150\n[workflows]\nengine = "{engine}"\n',
+            "server.toml": "[definitions]\nloadSeconds = 120\nmemoryMiB = 150\n",
         }.items():
             (fleet.directory / name).parent.mkdir(parents=True, exist_ok=True)
             (fleet.directory / name).write_text(text)
@@ -131,10 +131,10 @@ class Site:
         return [(directory / place / "log").read_text() for place in PLACES]
 
 
-@pytest.fixture(scope="module", params=["store", pytest.param("dbos", marks=pytest.mark.night)])
-def site(request: pytest.FixtureRequest) -> Iterator[Site]:
+@pytest.fixture(scope="module")
+def site() -> Iterator[Site]:
     with a_fleet() as fleet:
-        site = Site(fleet, request.param)
+        site = Site(fleet)
         site.start()
         yield site
 

@@ -46,13 +46,21 @@ def main(data: Path, target: Path) -> None:
         for row in store.execute("SELECT * FROM resources").fetchall():
             store.execute("UPDATE resources SET checksum = ? WHERE uid = ?", (checksum(row), row["uid"]))
         store.row_factory = None
-        (target / "state.sql").write_text("".join(f"{line}\n" for line in store.iterdump()))
+        (target / "state.sql").write_text(dump(store, data))
+    if (data / "workflows.db").exists():
+        with closing(sqlite3.connect(data / "workflows.db")) as steps:
+            (target / "workflows.sql").write_text(dump(steps, data))
     for secret in data.glob("secrets/*/*.json"):
         text = PEM_VALUE.sub('"not a real PEM file"', secret.read_text())
         assert all(value.startswith("not a real") for value in json.loads(text).values())
         copy = target / secret.relative_to(data)
         copy.parent.mkdir(parents=True, exist_ok=True)
         copy.write_text(text)
+
+
+def dump(database: sqlite3.Connection, data: Path) -> str:
+    """Errors name files in the temporary directory that holds `data`."""
+    return "".join(f"{line}\n" for line in database.iterdump()).replace(str(data.parent), "/srv/rmctl")
 
 
 def anonymous(text: str) -> str:

@@ -12,10 +12,14 @@ mkdir "$work/release" "$work/project"
 git -C "$data/../.." archive "$release" | tar -x -C "$work/release"
 cd "$work/project"
 
-launch() {
+launch_python() {
     exec env -i PATH=/usr/bin:/bin HOME="$work" RM_DATA="$work/data" PYTHONPATH="$work/release" \
-        DOCKER_HOST=none AWS_EC2_METADATA_DISABLED=true \
-        RM_JOIN_TOKEN="${token:-}" RMCTL_TOKEN="${user_token:-}" "$python" -m rmctl "$@"
+        DOCKER_HOST=none AWS_EC2_METADATA_DISABLED=true TOKEN=not-a-real-token \
+        RM_JOIN_TOKEN="${token:-}" RMCTL_TOKEN="${user_token:-}" "$python" "$@"
+}
+
+launch() {
+    launch_python -m rmctl "$@"
 }
 
 rmctl() {

@@ -58,7 +58,6 @@ class HostHarness:
         directory: Path,
         *,
         limits: RunnerLimits | None = None,
-        engine: str = "store",
         projects: Mapping[str, Path] | None = None,
     ) -> None:
         self.directory = directory
@@ -75,7 +74,6 @@ class HostHarness:
             limits or RunnerLimits(load_seconds=60, grace_seconds=0.5),
             upload=partial(upload_directory, self.store, Blobs()),
             write_path=ApiWritePath(self.store, SecretFiles(directory / "secrets", self.environment.token)),
-            engine=engine,
         )
 
     def put(self, kind: str, body: str = "pass", *, deadline: float = 600, head: str = "") -> Path:
@@ -137,15 +135,13 @@ def a_host_harness(
     directory: Path,
     *,
     limits: RunnerLimits | None = None,
-    engine: str = "store",
     projects: Mapping[str, Path] | None = None,
 ) -> Iterator[HostHarness]:
-    harness = HostHarness(directory, limits=limits, engine=engine, projects=projects)
+    harness = HostHarness(directory, limits=limits, projects=projects)
     try:
         yield harness
     finally:
-        for workflow_engine in harness.host.engines.values():
-            workflow_engine.stop()
+        harness.host.engine.stop()
         harness.host.reconciler.stop()
         harness.store.close()
 

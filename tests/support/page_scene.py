@@ -211,7 +211,7 @@ def _run(tx: Tx) -> str:
     )
     ready = merge((), [condition("Ready", True, "Written", HOSTILE)], generation=1, now=tx.now)
     resources.replace_status(tx, note, note.status.model_copy(update={"conditions": ready, "observed_generation": 1}))
-    run = workflow_runs.begin(tx, workflow_runs.ensure(tx, note, RunRequest("first", "publish", {})).run_id, "builtin")
+    run = workflow_runs.begin(tx, workflow_runs.ensure(tx, note, RunRequest("first", "publish", {})).run_id)
     assert run is not None
     for name, error in (("build", None), (HOSTILE, HOSTILE)):
         workflow_steps.begin(tx, run, name, manual=False)

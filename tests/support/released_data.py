@@ -14,9 +14,10 @@ DATA = Path(__file__).resolve().parents[1] / "data"
 
 
 def unpack(name: str, directory: Path) -> Path:
-    shutil.copytree(DATA / name, directory, ignore=shutil.ignore_patterns("state.sql"), dirs_exist_ok=True)
-    with closing(sqlite3.connect(directory / "state.db")) as database:
-        database.executescript((DATA / name / "state.sql").read_text())
+    shutil.copytree(DATA / name, directory, ignore=shutil.ignore_patterns("*.sql"), dirs_exist_ok=True)
+    for dump in (DATA / name).glob("*.sql"):
+        with closing(sqlite3.connect(directory / f"{dump.stem}.db")) as database:
+            database.executescript(dump.read_text())
     return directory
 
 
@@ -26,6 +27,12 @@ def write_definition(project: Path, kind: str) -> Path:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text((DATA / "custom_kind.py.txt").read_text().replace("KIND", kind))
     return path
+
+
+def write_workflow(directory: Path) -> None:
+    """Write the workflow that the DBOS runs in these directories use."""
+    directory.mkdir(parents=True, exist_ok=True)
+    shutil.copy(DATA / "dbos_workflow.py.txt", directory / "ship.workflow.py")
 
 
 @contextmanager

@@ -46,14 +46,14 @@ def fail(error):
 class WorkflowSite:
     """`flags` start a server for the project. Commands go to each fleet's server in turn."""
 
-    def __init__(self, fleets: list[Fleet], project: Path, engine: str) -> None:
+    def __init__(self, fleets: list[Fleet], project: Path) -> None:
         self.fleets, self.project = fleets, project
         self._turns = cycle(fleets)
         self._servers: list[Process] = []
         for directory in ("resource-managers", "workflows"):
-            (project / ".rm" / directory).mkdir(parents=True)
+            (project / ".rm" / directory).mkdir(parents=True, exist_ok=True)
         self.define("task", TASK)
-        settings = f'[definitions]\nloadSeconds = 120\npassEnvironment = ["TOKEN"]\n[workflows]\nengine = "{engine}"\n'
+        settings = '[definitions]\nloadSeconds = 120\npassEnvironment = ["TOKEN"]\n'
         (project / "server.toml").write_text(settings)
         self.flags = ("--config", str(project / "server.toml"))
         for fleet in fleets:
@@ -108,10 +108,10 @@ class WorkflowSite:
 
 @contextmanager
 def a_site(setup: str, *flags: str) -> Iterator[WorkflowSite]:
-    """`setup` is an engine for one server on SQLite, or `postgres` for two servers."""
+    """`setup` is `store` for one server on SQLite, or `postgres` for two servers."""
     with a_fleet() as first, a_fleet() as second:
         fleets = [first, second] if setup == "postgres" else [first]
-        site = WorkflowSite(fleets, first.directory, "dbos" if setup == "dbos" else "store")
+        site = WorkflowSite(fleets, first.directory)
         site.flags += flags
         if setup == "postgres":
             site.flags += ("--store", postgres.shared().create())

@@ -81,9 +81,7 @@ class RunnerProcess(ChildProcess):
 
     runs_batches = True
 
-    def __init__(
-        self, path: Path, digest: str, limits: RunnerLimits, pid_directory: Path | None, *, module: str = MODULE
-    ) -> None:
+    def __init__(self, path: Path, digest: str, limits: RunnerLimits, pid_directory: Path | None) -> None:
         self.path = path
         self.digest = digest
         self.deadline = 0.0
@@ -96,7 +94,7 @@ class RunnerProcess(ChildProcess):
         self._mark = RunnerMark(pid_directory)
         self._control, guard_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
         lease_file = find_lease_file(pid_directory) or ""
-        arguments = (guard_end.fileno(), self._mark.value, limits.memory_bytes, lease_file, module, digest, path)
+        arguments = (guard_end.fileno(), self._mark.value, limits.memory_bytes, lease_file, MODULE, digest, path)
         with guard_end:
             try:
                 super().__init__(

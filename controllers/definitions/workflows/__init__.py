@@ -1,1 +1,1 @@
-"""Schedules workflow runs and executes them on the store or DBOS engine."""
+"""Schedules workflow runs and executes them."""

@@ -11,12 +11,13 @@ import structlog
 
 from rmctl.controllers.definitions.files.discovery import SearchPath
 from rmctl.controllers.definitions.files.loading import InvalidDefinition
-from rmctl.controllers.definitions.workflows.store_engine import RunProcessDied, WorkflowEngine, record_wait
+from rmctl.controllers.definitions.workflows.store_engine import RunProcessDied, StoreEngine, record_wait
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.workflow_run import Completion, RunRecord
 from rmctl.store import workflow_runs, workflow_steps
 from rmctl.store.db.transaction import Tx
+from rmctl.store.dbos_import import DBOS, wait_for_lost_steps
 from rmctl.store.environment import Environment, Task
 from rmctl.store.errors import Failed
 from rmctl.store.notifications import RunCancelled, RunDue
@@ -30,27 +31,21 @@ WORKERS = 2
 
 
 class RunScheduler:
-    """Schedules runs on one workflow engine.
-
-    Due runs arrive through store notifications. At startup, the scheduler also picks up the runs left by a previous
-    server. If `new` is true, it also accepts runs that are not yet assigned to an engine.
-    """
+    """Due runs arrive through store notifications. At startup, it also picks up those left by a previous server."""
 
     def __init__(
         self,
         store: Store,
         environment: Environment,
         directories: SearchPath,
-        engine: WorkflowEngine,
+        engine: StoreEngine,
         *,
-        new: bool = True,
         workers: int = WORKERS,
     ) -> None:
         self._store = store
         self._environment = environment
         self._directories = directories
         self._engine = engine
-        self._new = new
         self._writer = RetryingWriter(store, environment)
         self._due: deque[str] = deque()
         self._running: set[str] = set()
@@ -64,7 +59,7 @@ class RunScheduler:
         with self._store.read() as tx:
             self._due.extend(workflow_runs.due(tx))
         self._tasks = [
-            self._environment.spawn(f"workflow-{self._engine.name}-{number}", partial(self._serve, number))
+            self._environment.spawn(f"workflow-{number}", partial(self._serve, number))
             for number in range(len(self._signals))
         ]
         self._notify_workers()
@@ -113,7 +108,7 @@ class RunScheduler:
         """Execute a run until it finishes, has to wait, or its process dies."""
         self._running.add(run_id)
         try:
-            run = self._claim(run_id)
+            run = self._writer.write(partial(workflow_runs.begin, run_id=run_id))
             if run is None:
                 return
             outcome = self._execute(run)
@@ -132,20 +127,9 @@ class RunScheduler:
                 self._due.append(run_id)
                 self._notify_workers()
 
-    def _claim(self, run_id: str) -> RunRecord | None:
-        with self._store.read() as tx:
-            stored = workflow_runs.by_id(tx, run_id)
-        is_ours = stored is not None and (stored.engine == self._engine.name or (self._new and stored.engine is None))
-        if not is_ours or not self._engine.ready(lambda reason: self._record_obstacle(run_id, reason)):
-            return None
-        begin = partial(workflow_runs.begin, run_id=run_id, engine=self._engine.name, new=self._new)
-        run: RunRecord | None = self._writer.write(begin)
-        return run
-
-    def _record_obstacle(self, run_id: str, reason: str) -> None:
-        self._writer.write(partial(workflow_runs.record_obstacle, run_id=run_id, why=reason))
-
     def _execute(self, run: RunRecord) -> str:
+        if run.engine == DBOS and self._writer.write(partial(wait_for_lost_steps, run=run)):
+            return "waits"
         with self._store.read() as tx:
             deaths = run.epoch - 1 - workflow_steps.last_progress_epoch(tx, run)
         if deaths >= MAX_DEATHS:

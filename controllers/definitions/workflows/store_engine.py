@@ -1,17 +1,16 @@
-"""The store-backed workflow engine, which records each step in a row before and after it runs."""
+"""The workflow engine, which records each step in a row before and after it runs."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Protocol
 
 from rmctl.controllers.definitions.files.loading import source
-from rmctl.controllers.definitions.ipc.channel import ConnectionClosed, MalformedMessage, MessageChannel
+from rmctl.controllers.definitions.ipc.channel import ConnectionClosed, MalformedMessage
 from rmctl.controllers.definitions.ipc.runner_process import RunnerProcess
 from rmctl.controllers.definitions.runner_pool import RunnerPool
-from rmctl.controllers.definitions.workflows.jobs import JobSubmitter, refuse
+from rmctl.controllers.definitions.workflows.jobs import JobSubmitter
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.resources.canonical_json import Document, fingerprint
 from rmctl.resources.records.workflow_run import RunRecord, StepRecord
@@ -27,33 +26,8 @@ class RunProcessDied(Exception):
     """A run's process died. Its recorded steps are preserved."""
 
 
-class WorkflowEngine(Protocol):
-    """Executes runs for a RunScheduler and stores their step results."""
-
-    name: str
-    """Stored with each run, so that the run is resumed by the same engine."""
-
-    def ready(self, report: Callable[[str], None]) -> bool:
-        """Block until the engine is ready, passing any reason for delay to `report`. Return False if it is stopped."""
-        ...
-
-    def execute(self, run: RunRecord, path: Path) -> Document:
-        """Execute a run until it finishes or has to wait. Return `result`, `failed`, `waits` or `interrupted`.
-
-        Raises RunProcessDied, Superseded or InvalidDefinition.
-        """
-        ...
-
-    def interrupt(self, run_id: str) -> None: ...
-    def stop(self) -> None:
-        """Interrupt all runs. They resume when the server next starts."""
-        ...
-
-
 class StoreEngine:
     """Executes runs in the pool's runner processes."""
-
-    name = "store"
 
     def __init__(
         self, store: Store, environment: Environment, pool: RunnerPool, jobs: JobSubmitter, log: LogOutput
@@ -65,10 +39,11 @@ class StoreEngine:
         self._pool = pool
         self._running: dict[str, RunnerProcess] = {}
 
-    def ready(self, _report: Callable[[str], None]) -> bool:
-        return True
-
     def execute(self, run: RunRecord, path: Path) -> Document:
+        """Execute a run until it finishes or has to wait. Return `result`, `failed`, `waits` or `interrupted`.
+
+        Raises RunProcessDied, Superseded or InvalidDefinition.
+        """
         runner = self._pool.acquire(path, source(path).digest)
         assert isinstance(runner, RunnerProcess)
         self._running[run.run_id] = runner
@@ -102,7 +77,7 @@ class StoreEngine:
 
 
 def serve_request(writer: RetryingWriter, jobs: JobSubmitter, run: RunRecord, message: Document) -> Document:
-    """Like `handle_step_request`, with the job steps that only this engine has."""
+    """Like `handle_step_request`, with job steps, which need several transactions."""
     match message:
         case {"step": "job", "name": str(), "entry": dict(), "pool": str(), "send": _, "fetch": _}:
             return _next_action(jobs.ensure(writer, run, message))
@@ -115,8 +90,6 @@ def handle_step_request(tx: Tx, *, run: RunRecord, message: Document) -> Documen
         case {"step": "history"}:
             job_steps.deliver(tx, run)
             return workflow_steps.history(tx, run)
-        case {"step": "job", "name": str() as name}:
-            return _next_action(refuse(tx, run, name, 'ctx.job requires the setting workflows.engine = "store"'))
         case {"step": "warn", "name": str() as name, "lost": str() as lost}:
             workflow_steps.warn(tx, run, name, lost)
         case {"step": "begin", "name": str() as name, "manual": bool() as manual}:
@@ -149,20 +122,8 @@ def _next_action(step: StepRecord | workflow_steps.Next) -> Document:
     return {"next": step.state, "result": step.result, "error": step.error, "job": step.job is not None}
 
 
-class WorkflowRunner(Protocol):
-    """The subset of `RunnerProcess` that a workflow run uses."""
-
-    @property
-    def deadline(self) -> float: ...
-    @property
-    def channel(self) -> MessageChannel: ...
-    @property
-    def tail(self) -> str: ...
-    def take_output(self) -> str: ...
-
-
 def run_workflow(
-    runner: WorkflowRunner,
+    runner: RunnerProcess,
     run_input: Document,
     handle: Callable[[Document], Document],
     clock: Callable[[], float],

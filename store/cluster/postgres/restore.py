@@ -6,9 +6,6 @@ from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from sqlalchemy import Connection, select
-
-from rmctl.resources.records.workflow_run import ACTIVE
 from rmctl.store.cluster import plaintext_secrets
 from rmctl.store.cluster.postgres import schema
 from rmctl.store.cluster.postgres.engine import describe, open_engine
@@ -16,10 +13,9 @@ from rmctl.store.cluster.postgres.store import database_errors_as_refused
 from rmctl.store.db import engine as sqlite
 from rmctl.store.db.lock import lock_directory
 from rmctl.store.db.schema import Schema, find_store_id
-from rmctl.store.db.tables import workflow_runs
 from rmctl.store.db.transaction import PinnedConnection, Tx
 from rmctl.store.db.transfer import replace_rows
-from rmctl.store.errors import DatabaseExists, Refused
+from rmctl.store.errors import DatabaseExists
 from rmctl.store.maintenance import backups
 from rmctl.store.maintenance import restore as files
 
@@ -39,7 +35,6 @@ def restore(
         verified = files.restore(file, scratch, by=by, now=now, snapshot=snapshot, seen=lock.revision).verified
         source = stack.enter_context(sqlite.open_engine(scratch / sqlite.DATABASE).connect())
         Schema().migrate(source)
-        _check_no_dbos_runs(source, file)
         saved_copy = None
         with open_engine(url).begin() as target:
             schema.prepare(target, Schema())
@@ -56,13 +51,3 @@ def restore(
         plaintext_secrets.remove_superseded(Tx(PinnedConnection(source), now, writable=False), scratch)
         moved = files.replace_files(directory, scratch if snapshot else None, now)
     return files.Restored(verified, saved_copy or moved)
-
-
-def _check_no_dbos_runs(source: Connection, file: Path) -> None:
-    unfinished = (workflow_runs.c.engine == "dbos", workflow_runs.c.state.in_(sorted(ACTIVE)))
-    run = source.execute(select(workflow_runs.c.run_id).where(*unfinished)).scalar()
-    if run is not None:
-        raise Refused(
-            f"{file}: run {run} stores its steps in {sqlite.WORKFLOW_FILE}, which cannot be migrated to PostgreSQL: "
-            "let it finish or cancel it, then take a new backup"
-        )

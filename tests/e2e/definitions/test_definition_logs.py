@@ -27,7 +27,6 @@ def reconcile(ctx, talker):
 """
 SETUPS = [
     "store",
-    pytest.param("dbos", marks=pytest.mark.night),
     pytest.param("postgres", marks=[pytest.mark.night, pytest.mark.needs("postgres")]),
 ]
 

@@ -108,10 +108,3 @@ def test_deleting_the_bundle_fails_the_step(site):
     bundle = f"bundle/{start_waiting(site, 'bundle')['steps'][0]['bundle']}"
     site.rmctl("delete", bundle)
     assert f'step "wait": {bundle} was deleted' in site.settled("bundle")["error"]
-
-
-@pytest.mark.night
-def test_dbos_refuses_the_step():
-    with a_site("dbos") as site:
-        site.start("refused", WAITING)
-        assert 'ctx.job requires the setting workflows.engine = "store"' in site.settled("refused")["error"]

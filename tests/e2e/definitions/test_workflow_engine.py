@@ -31,9 +31,9 @@ def build(ctx, params):
 """
 
 
-@pytest.fixture(params=["store", pytest.param("dbos", marks=pytest.mark.night)])
-def harness(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[HostHarness]:
-    with a_host_harness(tmp_path, engine=request.param) as opened:
+@pytest.fixture
+def harness(tmp_path: Path) -> Iterator[HostHarness]:
+    with a_host_harness(tmp_path) as opened:
         opened.put("site")
         yield opened
 
@@ -49,7 +49,6 @@ def enqueue_count(harness: HostHarness) -> int:
 
 
 @pytest.mark.req("T42", "T44")
-@pytest.mark.parametrize("harness", ["store", "dbos"], indirect=True)
 def test_a_workflow_runs_to_completion_and_enqueues_its_parent(harness: HostHarness) -> None:
     put(harness, STEPS.format(body='note(directory, "b")'))
     run_id = request_run(harness)
@@ -80,10 +79,6 @@ async def build(ctx, params):
 
 
 KILLED = """
-def worker_pid():
-    import psutil
-    return psutil.Process(os.getppid()).ppid()  # the parent is the guard
-
 def work(directory, name):
     for when in ("before", "after"):
         marker = Path(directory, f"{when}-{name}")
@@ -91,7 +86,7 @@ def work(directory, name):
             note(directory, name)
         if not marker.exists():
             marker.touch()
-            os.kill(victim(), signal.SIGKILL)
+            os.kill(os.getpid(), signal.SIGKILL)
             time.sleep(600)
     return name
 
@@ -103,18 +98,9 @@ def build(ctx, params):
 
 
 @pytest.mark.req("T45")
-@pytest.mark.parametrize(
-    ("harness", "victim"),
-    [
-        ("store", "os.getpid"),
-        pytest.param("dbos", "os.getpid", marks=pytest.mark.night),
-        pytest.param("dbos", "worker_pid", marks=pytest.mark.night),
-    ],
-    indirect=["harness"],
-)
-def test_a_run_killed_at_every_step_resumes_after_the_last_recorded_step(harness: HostHarness, victim: str) -> None:
-    """Kills before each step's work, and again before it is recorded. DBOS is tested with both runner and worker."""
-    put(harness, KILLED + f"victim = {victim}\n")
+def test_a_run_killed_at_every_step_resumes_after_the_last_recorded_step(harness: HostHarness) -> None:
+    """Kills before each step's work, and again before it is recorded."""
+    put(harness, KILLED)
     run_id = request_run(harness)
     for _ in range(6):
         harness.host.engine.run(run_id)
@@ -206,12 +192,17 @@ def test_a_run_that_keeps_crashing_its_process_is_marked_as_interrupted(
 def test_each_attempt_of_a_run_that_keeps_crashing_its_server_is_marked_as_interrupted(harness: HostHarness) -> None:
     """Each dead server leaves only a started execution behind."""
     put(harness, STEPS.format(body="None"))
-    run_id, engine = request_run(harness), harness.host.engine._engine.name
+    run_id = request_run(harness)
 
     def crash(tx: Any) -> RunRecord:
-        return [workflow_runs.begin(tx, run_id, engine) for _ in range(MAX_DEATHS)][-1]
+        return [workflow_runs.begin(tx, run_id) for _ in range(MAX_DEATHS)][-1]
 
-    harness.store.write(lambda tx: workflow_steps.record_state(tx, crash(tx), "a", "done", None))
+    def crash_after_a_step(tx: Any) -> None:
+        last = crash(tx)
+        workflow_steps.begin(tx, last, "a", manual=False)
+        workflow_steps.end(tx, last, "a")
+
+    harness.store.write(crash_after_a_step)
     for _ in range(2):
         harness.store.write(crash)
         harness.host.engine.run(run_id)
@@ -333,10 +324,10 @@ def test_stopping_the_server_mid_step_does_not_fail_the_run(harness: HostHarness
     thread, _pid = run_until_second_step(harness, run_id)
     harness.host.engine.stop()
     thread.join()
-    assert (run(harness, run_id).state, run(harness, run_id).engine) == ("running", harness.host.engine._engine.name)
+    assert run(harness, run_id).state == "running"
     harness.store.close()
     (harness.directory / "go").touch()
-    with a_host_harness(harness.directory, engine=harness.host.engine._engine.name) as restarted:
+    with a_host_harness(harness.directory) as restarted:
         restarted.host.engine.run(run_id)
         record = run(restarted, run_id)
         assert (record.state, record.waits_for, record.epoch) == ("waiting", "approval", 2)
@@ -405,35 +396,8 @@ def test_a_fork_skips_completed_steps_and_retries_the_failed_one(harness: HostHa
     harness.host.engine.run(forked.run_id)
     record = run(harness, forked.run_id)
     assert (record.state, record.result, record.attempt) == ("succeeded", {"made": ["A", "B", "C"]}, 2)
-    assert (record.forked_from, record.engine) == (run_id, run(harness, run_id).engine)
+    assert record.forked_from == run_id
     assert seen(harness) == ["a", "b", "c"]
-
-
-@pytest.mark.req("T42", "T45")
-@pytest.mark.night
-def test_a_run_resumes_on_the_engine_that_started_it(tmp_path: Path) -> None:
-    """This holds even if the setting has changed, because that engine stores the run's steps."""
-    body = """
-@workflow("build")
-def build(ctx, params):
-    a = ctx.step("a", lambda: note(params["directory"], "a"))
-    return a + ctx.checkpoint("asked")
-"""
-    for number, (first, then) in enumerate([("store", "dbos"), ("dbos", "store")]):
-        directory = tmp_path / str(number)
-        with a_host_harness(directory, engine=first) as harness:
-            harness.put("site")
-            put(harness, body)
-            run_id = request_run(harness)
-            harness.host.engine.run(run_id)
-            assert run(harness, run_id).waits_for == "asked"
-        with a_host_harness(directory, engine=then) as harness:
-            harness.store.write(lambda tx: workflow_steps.resolve(tx, run(harness, run_id), happened=True, result="!"))  # noqa: B023
-            harness.host.engine.run(run_id)
-            assert run(harness, run_id).state == "pending"
-            harness.host.engines[first].run(run_id)
-            assert (run(harness, run_id).result, run(harness, run_id).engine) == ("A!", first)
-            assert seen(harness) == ["a"]
 
 
 @pytest.mark.req("T45")

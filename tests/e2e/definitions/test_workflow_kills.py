@@ -1,4 +1,4 @@
-"""Child runs under a real server, on both engines, with killed servers, workers and runners, and manual approval."""
+"""Child runs under a real server, with killed servers and runners, and manual approval."""
 
 from __future__ import annotations
 
@@ -33,17 +33,15 @@ async def reconcile(ctx: Context, resource: Resource):
 """
 
 
-@pytest.fixture(params=["store", pytest.param("dbos", marks=pytest.mark.night)])
-def fleet(request: pytest.FixtureRequest) -> Iterator[Fleet]:
+@pytest.fixture
+def fleet() -> Iterator[Fleet]:
     with tempfile.TemporaryDirectory(prefix="rm") as name:
         directory = Path(name)
         (directory / ".rm" / "resource-managers").mkdir(parents=True)
         (directory / ".rm" / "workflows").mkdir()
         (directory / ".rm" / "resource-managers" / "report.resource_manager.py").write_text(REPORT)
         (directory / ".rm" / "workflows" / "build.workflow.py").write_text(HEAD + SLOW)
-        (directory / "server.toml").write_text(
-            f'[definitions]\nloadSeconds = 120\n[workflows]\nengine = "{request.param}"\n'
-        )
+        (directory / "server.toml").write_text("[definitions]\nloadSeconds = 120\n")
         started = Fleet(directory)
         started.cwd = directory
         started.environment |= {"XDG_CONFIG_HOME": str(directory / "config")}
@@ -89,15 +87,12 @@ def test_a_run_survives_server_and_runner_kills_and_finishes_after_approval(flee
 
 
 HELD = """
-import psutil
-
 @workflow("build")
 def build(ctx, params):
     directory = Path(params["directory"])
     def hold(name):
         if not (directory / name).exists():
-            (directory / "new").write_text(str(psutil.Process(os.getppid()).ppid()))
-            (directory / "new").rename(directory / name)
+            (directory / name).touch()
             while True:
                 time.sleep(0.05)
     def work(name):
@@ -110,17 +105,7 @@ def build(ctx, params):
 
 
 @pytest.mark.req("T45")
-@pytest.mark.parametrize(
-    ("fleet", "victim"),
-    [
-        ("store", "server"),
-        pytest.param("dbos", "server", marks=pytest.mark.night),
-        pytest.param("dbos", "worker", marks=pytest.mark.night),
-    ],
-    indirect=["fleet"],
-)
-def test_a_run_survives_a_server_or_worker_kill_at_every_step(fleet: Fleet, victim: str) -> None:
-    """With DBOS, the worker is the parent of the runner's guard."""
+def test_a_run_survives_a_server_kill_at_every_step(fleet: Fleet) -> None:
     (fleet.directory / ".rm" / "workflows" / "build.workflow.py").write_text(HEAD + HELD)
     server = fleet.server("--config", str(fleet.directory / "server.toml"))
     document = {"apiVersion": "rmctl/v1", "kind": "report", "metadata": {"name": "r"}}
@@ -130,14 +115,10 @@ def test_a_run_survives_a_server_or_worker_kill_at_every_step(fleet: Fleet, vict
     assert applied.code == 0, applied.err
     for name in "abc":
         for when in ("before", "after"):
-            held = fleet.directory / f"{when}-{name}"
-            until(held.exists)
-            if victim == "worker":
-                os.kill(int(held.read_text()), signal.SIGKILL)
-            else:
-                server.popen.send_signal(signal.SIGKILL)
-                server.popen.wait()
-                server = fleet.server("--config", str(fleet.directory / "server.toml"))
+            until((fleet.directory / f"{when}-{name}").exists)
+            server.popen.send_signal(signal.SIGKILL)
+            server.popen.wait()
+            server = fleet.server("--config", str(fleet.directory / "server.toml"))
     assert fleet.rmctl("wait", "report/r", "--for=Ready", "--timeout", "300s").code == 0
     (listed,) = json.loads(fleet.rmctl("get", "runs", "-o", "json").out)["items"]
     assert (listed["state"], listed["attempt"], listed["processes"]) == ("succeeded", 1, 7)

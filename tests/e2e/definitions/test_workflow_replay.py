@@ -1,4 +1,4 @@
-"""Under real servers, on both engines and both stores, a resumed run continues as if it had never stopped."""
+"""Under real servers, on both stores, a resumed run continues as if it had never stopped."""
 
 from __future__ import annotations
 
@@ -12,9 +12,7 @@ from tests.support.workflow_site import WorkflowSite, a_site
 pytestmark = pytest.mark.req("T45")
 
 
-@pytest.fixture(
-    scope="module", params=["store", *(pytest.param(name, marks=pytest.mark.night) for name in ("dbos", "postgres"))]
-)
+@pytest.fixture(scope="module", params=["store", pytest.param("postgres", marks=pytest.mark.night)])
 def site(request: pytest.FixtureRequest) -> Iterator[WorkflowSite]:
     with a_site(request.param) as site:
         yield site

@@ -17,7 +17,6 @@ EXPECTED = "settings.store: expected postgresql://USER@HOST/DATABASE, got "
     [
         ({"store": "mysql://me:quince@db/fleet"}, EXPECTED + '"mysql…"'),
         ({"store": "password=quince"}, EXPECTED + '"password…"'),
-        ({"store": "postgresql:///fleet", "workflows": {"engine": "dbos"}}, 'settings.workflows.engine: "dbos" stores'),
         ({"peerAddress": "one"}, 'settings.peerAddress: "one" is not a valid address: expected HOST:PORT'),
         ({"publicNames": ["lb.example:443"]}, 'settings.publicNames[0]: "lb.example:443" is not a host name or an IP'),
         ({"publicNames": ["*.example"]}, 'settings.publicNames[0]: "*.example" is not a host name or an IP'),

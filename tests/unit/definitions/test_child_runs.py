@@ -206,7 +206,7 @@ def test_resuming_requires_the_outcome_of_an_unresolved_manual_step() -> None:
         with pytest.raises(Problem, match='step "push" may have run'):
             resume()
         assert resume(absent=True) == "pending"
-        again = trial._store.write(lambda tx: workflow_runs.begin(tx, run.run_id, "store"))
+        again = trial._store.write(lambda tx: workflow_runs.begin(tx, run.run_id))
         assert again is not None
         trial._store.write(lambda tx: workflow_steps.checkpoint(tx, again, "asked"))
         assert resume() == "pending"
@@ -254,7 +254,7 @@ def test_doctor_reports_why_runs_have_no_worker() -> None:
             DoctorFinding("FAIL", "child runs", "1 in progress without a worker: file is not a database")
         ]
         assert trial.run() == 1
-        trial._store.write(lambda tx: workflow_runs.begin(tx, run.run_id, "store"))
+        trial._store.write(lambda tx: workflow_runs.begin(tx, run.run_id))
         with trial._store.read() as tx:
             assert diagnosis.content(tx)["runsStuck"] == []
 
@@ -328,7 +328,7 @@ def begun(trial: Trial) -> RunRecord:
     (pending,) = trial.runs("s")
 
     def write(tx: Tx) -> RunRecord:
-        run = workflow_runs.begin(tx, pending.run_id, "store")
+        run = workflow_runs.begin(tx, pending.run_id)
         assert run is not None
         for name in ("a", "b", "push"):
             workflow_steps.begin(tx, run, name, manual=name == "push")

@@ -56,7 +56,7 @@ class Runs:
 
     def execute(self, code: Callable[..., Any], *, after: int = -1, how: str = "kill") -> Document:
         """Interrupt the execution after a number of requests. A killed process's later requests go nowhere."""
-        run = self.store.write(lambda tx: workflow_runs.begin(tx, self.id, "store"))
+        run = self.store.write(lambda tx: workflow_runs.begin(tx, self.id))
         assert run is not None
         cancellation, cancels, asked = Cancellation(), [], []
 

@@ -286,7 +286,7 @@ def test_a_workflow_stays_on_one_server_until_that_server_is_lost(a, b, clock) -
     row = {column.name: 0 for column in runs.c if not column.nullable} | {"run_id": "r", "state": "pending"}
     a.write(lambda tx: tx.write(runs.insert(), row))
     b.subscribe(received.extend)
-    begin = lambda tx: workflow_runs.begin(tx, "r", "store")
+    begin = lambda tx: workflow_runs.begin(tx, "r")
     run = a.write(begin)
     assert b.write(begin) is None
     outlive(other, clock)

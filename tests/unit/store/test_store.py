@@ -11,7 +11,7 @@ from alembic.migration import MigrationContext
 
 from rmctl.controllers.registry import WATCHES
 from rmctl.store import resources
-from rmctl.store.db.engine import file_system, library_warning, network_file_system, open_engine, open_workflow_file
+from rmctl.store.db.engine import file_system, library_warning, network_file_system, open_engine
 from rmctl.store.db.schema import Schema
 from rmctl.store.db.tables import metadata
 from rmctl.store.errors import Corrupt, Refused
@@ -58,10 +58,6 @@ def test_a_data_directory_may_have_any_name(tmp_path: Path, clock: FakeClock, na
         store = Store.open(directory, clock, WATCHES)
         assert (directory / "state.db").stat().st_mode & 0o777 == 0o600
         store.close()
-    engine = open_workflow_file(directory / "workflows.db")
-    with engine.connect():
-        assert (directory / "workflows.db").exists()
-    engine.dispose()
     assert list(tmp_path.iterdir()) == [directory]
 
 
