@@ -32,7 +32,7 @@ TOML
 printf '[storage]\ndriver = "vfs"\ngraphroot = "/srv/engine/graph"\nrunroot = "/srv/engine/run"\n' >$CONTAINERS_STORAGE_CONF
 tar -c -C / --dereference bin/busybox | podman import - registry.example/busybox:1
 podman system service --time 0 unix:///srv/engine.sock &
-mocks=$!
+mocks="$mocks $!"
 
 certify() {
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 3650 \
@@ -46,7 +46,7 @@ PEBBLE_VA_NOSLEEP=1 PEBBLE_WFE_NONCEREJECT=0 pebble -config pebble.json >/dev/nu
 mocks="$mocks $!"
 
 printf 'not a real password' >/srv/password
-cat >server.toml <<'TOML'
+cat >>server.toml <<'TOML'
 http = ["127.0.0.1:28103"]
 members = "lab"
 backup = {to = "/srv/backups/server", passwordFile = "/srv/password", keep = {daily = 7}}

@@ -1,7 +1,8 @@
 """The data directories of released versions open without data loss or job restarts.
 
 `make_full_store.sh` writes schema-0012, `make_batch_store.sh` schema-0014, `make_volume_store.sh` schema-0016,
-`make_drill_store.sh` schema-0020, `make_kept_spec_store.sh` schema-0021, and `make_owner_store.sh` schema-0023.
+`make_drill_store.sh` schema-0020, `make_kept_spec_store.sh` schema-0021, `make_owner_store.sh` schema-0023, and
+`make_cloud_store.sh` schema-0025.
 """
 
 from __future__ import annotations
@@ -28,12 +29,25 @@ from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BUILT_IN
 from rmctl.resources.wire import status_document
-from rmctl.store import catalogs, diagnosis, effects, job_usage, nodes, pauses, queue, resources, tasks
+from rmctl.store import (
+    catalogs,
+    diagnosis,
+    effects,
+    job_usage,
+    nodes,
+    pauses,
+    queue,
+    resources,
+    tasks,
+    workflow_runs,
+    workflow_steps,
+)
 from rmctl.store.auth import api_tokens, certificates, secrets
 from rmctl.store.capacity import capacity_audit, ledger, project_usage, volumes
 from rmctl.store.cluster.postgres.restore import restore
 from rmctl.store.db import tables
 from rmctl.store.db.transaction import Tx
+from rmctl.store.dbos_import import import_dbos_runs
 from rmctl.store.maintenance import integrity, scheduled_backups
 from rmctl.store.maintenance.shadowing_kinds import rename_shadowing_kinds
 from rmctl.store.specs import blobs, generations, texts, undo_guards
@@ -57,15 +71,18 @@ RUNNING_JOBS = {
     "schema-0020": 15,
     "schema-0021": 16,
     "schema-0023": 18,
+    "schema-0025": 27,
 }
 only_0014 = pytest.mark.parametrize("upgraded", ["schema-0014"], indirect=True)
 only_0016 = pytest.mark.parametrize("upgraded", ["schema-0016"], indirect=True)
 only_0020 = pytest.mark.parametrize("upgraded", ["schema-0020"], indirect=True)
 only_0023 = pytest.mark.parametrize("upgraded", ["schema-0023"], indirect=True)
+only_0025 = pytest.mark.parametrize("upgraded", ["schema-0025"], indirect=True)
 needs_postgres = pytest.mark.needs("postgres")
 each_backend = pytest.mark.parametrize("backend", ["sqlite", pytest.param("postgres", marks=needs_postgres)])
 ADDED_KINDS = dict.fromkeys(("schema-0016", "schema-0020", "schema-0021"), ("volume", "edge", "route", "address"))
 ADDED_KINDS["schema-0023"] = (*ADDED_KINDS["schema-0021"], "kiosk", "repository", "pull-request")
+ADDED_KINDS["schema-0025"] = (*ADDED_KINDS["schema-0023"], "stall", "task")
 PEM = "not a real PEM file"
 ADDED_SECRETS = {
     "schema-0016": {
@@ -85,6 +102,11 @@ ADDED_SECRETS["schema-0021"] = ADDED_SECRETS["schema-0020"] | {("blog", "env", "
 ADDED_SECRETS["schema-0023"] = ADDED_SECRETS["schema-0021"] | {
     ("default", "forge", "token"): "not a real forge token",
     ("default", "intranet", "admin"): "not a real admin password",
+}
+ADDED_SECRETS["schema-0025"] = ADDED_SECRETS["schema-0023"] | {
+    ("forum", "forum-compose", "web.DB_PASSWORD"): "not a real database password",
+    ("forum", "forum-compose", "web.MODE"): "not a real mode",
+    ("forum", "forum-compose", "web.RELEASE"): "not a real tag",
 }
 
 
@@ -535,3 +557,86 @@ def test_a_members_booking_begins_and_ends_as_booked(upgraded: Upgraded, tmp_pat
     upgraded.clock.time = booked.end
     upgraded.reconcile_everything()
     assert upgraded.store.write(describe) == ("expired", [])
+
+
+def describe_defaults(tx: Tx) -> dict[str, Any]:
+    """Return the facts of schema-0025 that were stored under a default, and that no upgrade may lose."""
+
+    def get(kind: str, name: str, project: str = "media") -> Any:
+        return resources.get(tx, Ref(kind, name, project))
+
+    def tier_of(node: str) -> str | None:
+        return resources.get(tx, Ref("node", node)).document.get("tier")
+
+    data = {}
+    for volume in resources.list_all(tx, "volume"):
+        if volume.ref.project == "media":
+            bundle = get("bundle", volume.labels["rmctl/bundle"])
+            assert "persistentVolumes" not in bundle.document
+            (copy,) = volume.status.copies
+            data[bundle.name] = (ready_reason(bundle), copy.state, tier_of(copy.node))
+    uploads = get("job", "uploads.primary.main")
+    (forum,) = get("bundle", "forum", "forum").document["jobs"]
+    stall = get("stall", "market", "default")
+    (effect,) = effects.list_of(tx, stall.uid)
+    (run,) = workflow_runs.list_of(tx, stall.uid)
+    yearly = get("job", "reports.primary.yearly", "default")
+    return {
+        "volumes": data,
+        "host directory": (uploads.document["container"]["volumes"], uploads.status.node),
+        "compose variables": {name: source.get("mask", True) for name, source in forum["secretEnv"].items()},
+        "compose route": ready_reason(get("route", "forum.example.com", "forum")),
+        "owners": [get("bundle", name, "default").labels["rmctl/owner-kind"] for name in ("intranet", "market")],
+        "alert": get("alert", "ops", "default").document,
+        "cron job": (yearly.spec.schedule.cron, yearly.status.schedule.last_success_time is not None),
+        "halted rollout": (ready_reason(get("bundle", "api")), get("job", "api.primary.web-2").document["env"]),
+        "masked effect": (effect.state, effect.request),
+        "masked run": (run.state, run.input["url"]),
+    }
+
+
+@only_0025
+@each_backend
+def test_what_was_stored_under_a_default_is_intact(upgraded: Upgraded, tmp_path: Path, backend: str) -> None:
+    expected = {
+        "volumes": {
+            "ledger": ("AllRunning", "current", None),
+            "live": ("AllRunning", "current", "spot"),
+            "training": ("Completed", "current", "on-demand"),
+        },
+        "host directory": ({"/data": "/srv/backups/uploads"}, "vault"),
+        "compose variables": {"DB_PASSWORD": True, "MODE": False, "RELEASE": False},
+        "compose route": "Serving",
+        "owners": ["kiosk", "stall"],
+        "alert": {"to": [{"mail": "ops@example.org"}]},
+        "cron job": ("0 3 1 7 *", True),
+        "halted rollout": ("RolloutFailed", {"RELEASE": "one"}),
+        "masked effect": ("applied", {"url": "https://market.example/***"}),
+        "masked run": ("waiting", "https://market.example/***"),
+    }
+    with closing(sqlite3.connect(unpack(upgraded.name, tmp_path / "released") / "state.db")) as released:
+        query = "SELECT name FROM resources WHERE kind = 'bundle' AND labels LIKE '%\"rmctl/independent\"%'"
+        assert released.execute(query).fetchall() == [("market",)]
+    if backend == "postgres":
+        upgraded.move_to_postgres(tmp_path / "moved")
+    jobs = upgraded.jobs()
+    assert upgraded.store.write(describe_defaults) == expected
+    upgraded.reconcile_everything()
+    assert upgraded.store.write(describe_defaults) == expected
+    assert upgraded.jobs() == jobs
+
+
+@only_0025
+@each_backend
+def test_a_waiting_dbos_run_gets_the_results_of_its_steps(upgraded: Upgraded, tmp_path: Path, backend: str) -> None:
+    if backend == "postgres":
+        upgraded.move_to_postgres(tmp_path / "moved")
+
+    def describe(tx: Tx) -> tuple[Any, ...]:
+        (run,) = workflow_runs.list_of(tx, resources.get(tx, Ref("task", "waiting", "default")).uid)
+        results = {step.name: step.result for step in workflow_steps.list_of(tx, run.run_id)}
+        return run.engine, run.waits_for, results["build"], results["token"]
+
+    assert upgraded.store.write(describe) == ("dbos", "approval", {}, {})
+    import_dbos_runs(upgraded.store, upgraded.directory / "workflows.db")
+    assert upgraded.store.write(describe) == ("store", "approval", "0.7.0", "Bearer ***")
