@@ -52,7 +52,7 @@ class KindName(NamedTuple):
     order: int = 100
     has_agent: bool = False
     since: str = VERSION
-    """The release that added a built-in kind. To an older client or server, the name may mean a custom kind."""
+    """The release that added a built-in kind. Data from before it may use the name for something else."""
 
 
 BUILT_IN_KINDS = (

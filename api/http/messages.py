@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, TypeVar
 
+from starlette.datastructures import Headers
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
@@ -21,6 +22,8 @@ from rmctl.api.http.queries import unsupported_media
 from rmctl.api.http.services import Caller
 from rmctl.api.http.threads import run_queued
 from rmctl.controllers.runtime.outcomes import Stopped
+from rmctl.resources import registry
+from rmctl.resources.names import STORED_NAMES_HEADER
 from rmctl.resources.quoting import describe_type
 from rmctl.store.errors import Corrupt, Full, StoreError, TooLarge
 
@@ -154,6 +157,11 @@ def error_response(problem: Problem) -> Response:
     if problem.retry_after is not None:
         response.headers["Retry-After"] = str(problem.retry_after)
     return response
+
+
+def kind_resolver(headers: Headers) -> Callable[[str], str]:
+    """Return the function that converts a kind's name or plural in this request to its stored form."""
+    return str if STORED_NAMES_HEADER in headers else registry.resolve
 
 
 def caller(request: Request) -> Caller:

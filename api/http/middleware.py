@@ -1,4 +1,4 @@
-"""HTTP middleware for authentication, path handling, the version header and request counting."""
+"""HTTP middleware for authentication, path handling, version checks and request counting."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from rmctl.api.http import messages, old_clients
+from rmctl.api.http import messages
 from rmctl.api.http.access import roles
 from rmctl.api.http.access.audit import DeniedRequestLog
 from rmctl.api.http.envelope import printable
@@ -34,6 +34,7 @@ from rmctl.resources import registry
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import BUILT_IN_PREFIX
 from rmctl.resources.owners import personal_project
+from rmctl.resources.version import MIN_VERSION, is_older
 from rmctl.store import server_problems
 from rmctl.store.auth import api_tokens, credentials
 from rmctl.store.auth.api_tokens import Purpose
@@ -43,8 +44,12 @@ from rmctl.store.queue import hashed
 PROXY = b"rmctl-door"
 OWNER = Caller("owner")
 """The caller on a Unix socket that provides no peer credentials."""
-STRICT_CLIENT = (b"user-agent", b"rmctl/0.1.0")
-"""This client version rejects servers with a different minor version, even though the API is still compatible."""
+CLIENT_USER_AGENT = re.compile(r"rmctl/(\d+\.\d+\.\d+)", re.ASCII)
+VERSIONLESS_PATHS = ("/version", "/healthz", "/livez", "/readyz")
+UPGRADE_CLIENT = (
+    "run `git pull && pipx install --force .` in the client's checkout; "
+    "if this machine is a node, name it in `rmctl setup` instead"
+)
 PLURAL_IN_PATH = re.compile(r"^(/apis/rmctl/v1/(?:namespaces/[^/]+/)?)([a-z-]+)(?=/|$)")
 KIND_IN_QUERY = re.compile(r"((?:^|&)for=)([a-z-]+)(?=/|%2[Ff])")
 log = structlog.get_logger("rmctl.http")
@@ -75,7 +80,7 @@ class AuthMiddleware:
             await self._app(scope, receive, send)
             return
         scope = {**scope, "path": canonical_page_path(raw_path(scope)), "state": dict(scope.get("state") or {})}
-        version = version_header(scope, self._services.server.version)
+        version = self._services.server.version.encode()
         stream = RevocableStream(scope, receive, send, self._find_caller, self._services.recheck_seconds)
 
         async def send_with_version(message: Message) -> None:
@@ -92,7 +97,7 @@ class AuthMiddleware:
             await stream.send(message)
 
         try:
-            response = await self._authenticate(scope)
+            response = self._refuse_old_client(scope) or await self._authenticate(scope)
         except Exception as error:  # noqa: BLE001 (if the store fails, the request still gets a response)
             response = messages.error_response(messages.problem_of(error))
         try:
@@ -112,6 +117,20 @@ class AuthMiddleware:
             return []
         warning = messages.warning_header(outage.message)
         return [(b"warning", warning.encode()), (b"rmctl-out-of-date", outage.reason.encode())]
+
+    def _refuse_old_client(self, scope: Scope) -> Response | None:
+        """Refuse an rmctl client that is older than MIN_VERSION. It may still read the version and the health checks.
+
+        The status is 400 because released clients take 403, 404, 405 and 409 for answers, and retry a 5xx.
+        """
+        client = CLIENT_USER_AGENT.fullmatch(Headers(scope=scope).get("user-agent", ""))
+        if client is None or not is_older(client[1], MIN_VERSION) or scope["path"] in VERSIONLESS_PATHS:
+            return None
+        message = (
+            f"this client has version {client[1]}, but the server has {self._services.server.version} "
+            f"and needs {MIN_VERSION} or newer"
+        )
+        return messages.error_response(Problem(400, "ClientTooOld", message, hint=UPGRADE_CLIENT))
 
     async def _authenticate(self, scope: Scope) -> Response | None:
         """Set the request's caller. Return a response if the request must not reach its route."""
@@ -314,11 +333,6 @@ def certificate_key(der: bytes) -> str:
     return f"certificate:{hashlib.sha256(der).hexdigest()}"
 
 
-def version_header(scope: Scope, version: str) -> bytes:
-    """Return the server version, or 0.1.0 for clients that would reject it. `/version` always reports the real one."""
-    return b"0.1.0" if STRICT_CLIENT in map(tuple, scope["headers"]) else version.encode()
-
-
 class ShadowedKindsMiddleware:
     """Resolves a kind name to the custom kind that shadows it, or else to the built-in kind.
 
@@ -330,7 +344,7 @@ class ShadowedKindsMiddleware:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http" and (registry.SHADOWED or BUILT_IN_PREFIX in scope["path"]):
-            resolved = partial(_resolved, old_clients.kind_resolver(Headers(scope=scope)))
+            resolved = partial(_resolved, messages.kind_resolver(Headers(scope=scope)))
             path = PLURAL_IN_PATH.sub(resolved, raw_path(scope))
             query = KIND_IN_QUERY.sub(resolved, scope["query_string"].decode("latin-1"))
             scope = {**scope, "path": path, "raw_path": path.encode("latin-1"), "query_string": query.encode("latin-1")}

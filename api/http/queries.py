@@ -37,8 +37,6 @@ class WriteOptions:
     """None for the server's internal writes. Routes get their options from `endpoints.write_options`."""
     owner: str | None = None
     """The UID of the custom resource that owns whatever this write creates."""
-    client: str = ""
-    """The version of the rmctl client. Empty for any other program."""
     undo_timeout_seconds: float | None = None
     """If set, the server rolls the batch back unless it becomes ready within this timeout."""
     find_crowded: CrowdedFinder = lambda _tx, _change: frozenset()

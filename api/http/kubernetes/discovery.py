@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from dataclasses import replace
 
 from rmctl.controllers.definitions.files.misnamed import describe_misnamed_kinds
 from rmctl.resources import registry
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Kind
-from rmctl.resources.names import BUILT_IN_PREFIX, CUSTOM_PREFIX
+from rmctl.resources.names import BUILT_IN_PREFIX
 
 VERBS = ["create", "delete", "get", "list", "patch", "update", "watch"]
 JOB_VERBS = ["get", "list", "patch", "update", "watch"]
@@ -36,14 +35,14 @@ def group() -> Document:
     return {"kind": "APIGroup", "apiVersion": "v1", "name": "rmctl", "versions": [version], "preferredVersion": version}
 
 
-def kinds(newer: Collection[str] = ()) -> Document:
-    """`/apis/rmctl/v1`: rmctl's own kinds. `newer` are the built-in kinds that the client predates."""
+def kinds() -> Document:
+    """`/apis/rmctl/v1`: rmctl's own kinds."""
     registry.search_definitions()
     document: Document = {
         "kind": "APIResourceList",
         "apiVersion": "v1",
         "groupVersion": "rmctl/v1",
-        "resources": [entry for kind in registry.all_kinds() for entry in _entries(kind, newer)],
+        "resources": [entry for kind in registry.all_kinds() for entry in _entries(kind)],
     }
     if misnamed := describe_misnamed_kinds():
         document["misnamedKinds"] = [
@@ -52,21 +51,11 @@ def kinds(newer: Collection[str] = ()) -> Document:
     return document
 
 
-def _entries(kind: Kind, newer: Collection[str]) -> list[Document]:
-    """List a shadowed built-in kind under a prefix, and its plain name as an alias for the custom kind.
-
-    An rmctl client that predates the built-in kind would take the alias for a third kind, and list every resource
-    twice. It gets the plain names as the custom kind's short names instead.
-    """
-    plain_name = kind.name.removeprefix(CUSTOM_PREFIX)
-    if plain_name not in registry.SHADOWED:
+def _entries(kind: Kind) -> list[Document]:
+    """List a shadowed built-in kind under a prefix, and its plain name as an alias for the custom kind."""
+    if kind.name not in registry.SHADOWED:
         return [_entry(kind)]
-    if plain_name != kind.name:
-        short = (plain_name, registry.BY_NAME[plain_name].plural) if plain_name in newer else kind.short
-        return [_entry(replace(kind, short=short))]
     built_in = _entry(replace(kind, name=BUILT_IN_PREFIX + kind.name, plural=BUILT_IN_PREFIX + kind.plural))
-    if kind.name in newer:
-        return [built_in]
     alias = _entry(replace(kind, namespaced=True, short=(), applied=True)) | {"categories": []}
     return [alias, built_in]
 

@@ -21,7 +21,7 @@ def document(shapes: tuple[KindSchema, ...] = ()) -> bytes:
 
 @functools.lru_cache(4)
 def _document(_kinds: tuple[Kind, ...], shapes: tuple[KindSchema, ...]) -> bytes:
-    from rmctl.api.proto import openapi_v2_pb2  # noqa: PLC0415 (only old clients need it)
+    from rmctl.api.proto import openapi_v2_pb2  # noqa: PLC0415 (only old versions of kubectl need it)
 
     openapi = v3.document(shapes)
     paths = [_path(name, item["patch"]) for name, item in openapi["paths"].items() if "patch" in item]

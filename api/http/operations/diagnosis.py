@@ -123,7 +123,7 @@ class DiagnosisRoutes(RouteGroup):
 
 
 def _describe_server(tx: Tx) -> Document:
-    """Clients up to 0.5.0 take any reason in `serverProblems` that they do not know for a disk failure."""
+    """Failing tasks have their own field, because `doctor` reports any other problem as a clock or disk problem."""
     problems = {problem.reason: problem.message for problem in server_problems.list_stored(tx)}
     failing_tasks = problems.pop(TASK_FAILING, None)
     return {"serverProblems": problems, "failingTasks": failing_tasks, "clockGap": server_problems.describe_gap(tx)}

@@ -10,7 +10,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
-from rmctl.api.http import messages, old_clients
+from rmctl.api.http import messages
 from rmctl.api.http.access import audit
 from rmctl.api.http.kubernetes import discovery
 from rmctl.api.http.openapi import core_kinds
@@ -46,6 +46,7 @@ class ServerRoutes(RouteGroup):
             "/api": discovery.core_versions,
             "/apis": discovery.groups,
             "/apis/rmctl": discovery.group,
+            ROOT: discovery.kinds,
             "/api/v1": discovery.core_kinds,
             "/openapi/v3/api/v1": core_kinds.document,
             "/version": lambda: discovery.version(self._services.server.version, self._services.server.commit),
@@ -56,7 +57,6 @@ class ServerRoutes(RouteGroup):
             Route("/readyz", self.show_readiness, methods=["GET"]),
             *(Route(path, _static_route(document), methods=["GET"]) for path, document in fixed.items()),
             *(Route(path, self._openapi_route(build), methods=["GET"]) for path, build in OPENAPI.items()),
-            Route(ROOT, self.list_kinds, methods=["GET"]),
             Route(f"{ROOT}/server", self.status, methods=["GET"]),
             Route(f"{ROOT}/server/authority", self.show_authority, methods=["GET"]),
             Route(f"{ROOT}/server/authority/extend", self.extend_authority, methods=["POST"]),
@@ -70,9 +70,6 @@ class ServerRoutes(RouteGroup):
             return await asyncio.to_thread(lambda: build(tuple(self._services.shapes())))
 
         return endpoint
-
-    async def list_kinds(self, request: Request) -> Response:
-        return messages.json_response(discovery.kinds(old_clients.newer_kinds(request.headers)))
 
     async def show_health(self, _request: Request) -> Response:
         return PlainTextResponse("ok")

@@ -8,7 +8,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import envelope, messages, old_clients
+from rmctl.api.http import envelope, messages
 from rmctl.api.http.access import projects
 from rmctl.api.http.notices import pause_warnings
 from rmctl.api.http.problems import Problem, bad_request
@@ -44,17 +44,17 @@ class BatchDeleteRoutes(RouteGroup):
         return [Route(f"{ROOT}/batch/delete", self.post, methods=["POST"])]
 
     async def post(self, request: Request) -> Response:
-        resolve_kind = old_clients.kind_resolver(request.headers)
+        resolve_kind = messages.kind_resolver(request.headers)
         body = await messages.unvalidated_document(request)
         entries, dry_run = request_refs.read(
             body, (*PRECONDITIONS, "withVolumes", "propagationPolicy"), MAX_DELETIONS_PER_REQUEST, resolve_kind
         )
         deletions = list(map(_read_preconditions, entries))
-        caller, client = messages.caller(request), old_clients.client_version(request.headers)
+        caller = messages.caller(request)
         projects.check_refs(caller, (deletion.ref for deletion in deletions))
 
         def delete_all(tx: Tx) -> tuple[list[Document], tuple[str, ...]]:
-            items = [_delete(tx, deletion, caller, client) for deletion in deletions]
+            items = [_delete(tx, deletion, caller) for deletion in deletions]
             return items, pause_warnings(tx) if any(item["outcome"] == "deleting" for item in items) else ()
 
         items, warnings = await self._threads.write(delete_all, dry_run=write_options(request).dry_run or dry_run)
@@ -77,7 +77,7 @@ def _read_preconditions(entry: request_refs.RequestItem) -> DeletionRequest:
     return DeletionRequest(entry.ref, uid and envelope.printable(uid), number, with_volumes, policy is not None)
 
 
-def _delete(tx: Tx, deletion: DeletionRequest, caller: Caller, client: str) -> Document:
+def _delete(tx: Tx, deletion: DeletionRequest, caller: Caller) -> Document:
     """Delete one resource, and return its item in the response."""
     ref = deletion.ref
     item: Document = {"kind": ref.kind, "name": ref.name, **({"project": ref.project} if ref.project else {})}
@@ -88,7 +88,6 @@ def _delete(tx: Tx, deletion: DeletionRequest, caller: Caller, client: str) -> D
             caller,
             uid=deletion.uid,
             resource_version=deletion.resource_version,
-            client=client,
             with_volumes=deletion.with_volumes,
             orphan=deletion.orphan,
         )

@@ -11,7 +11,7 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 
-from rmctl.api.http import envelope, json_yaml, messages, old_clients, presentation, queries
+from rmctl.api.http import envelope, json_yaml, messages, presentation, queries
 from rmctl.api.http.access import audit, projects
 from rmctl.api.http.notices import bulk_apply_warnings, list_warnings, pause_warnings
 from rmctl.api.http.presentation import read_tiers, show
@@ -29,7 +29,7 @@ from rmctl.api.http.write_rules.volumes import read_with_volumes
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Kind
 from rmctl.resources.names import Ref, from_display_name, label_problem
-from rmctl.resources.records.blobs import ANY_DIGEST, PENDING_HEADER
+from rmctl.resources.records.blobs import PENDING_HEADER
 from rmctl.resources.registry import kind_of_plural
 from rmctl.resources.validation import FieldError
 from rmctl.resources.wire import API_VERSION
@@ -225,7 +225,7 @@ class ResourceRoutes(RouteGroup):
         options, version = await messages.parse_with(_read_delete_options, await messages.body(request))
         dry_run = is_dry_run(request, options)
         preconditions = options.get("preconditions") or {}
-        caller, client = messages.caller(request), old_clients.client_version(request.headers)
+        caller = messages.caller(request)
         orphan = options.get("propagationPolicy", request.query_params.get("propagationPolicy")) == "Orphan"
         with_volumes = read_with_volumes(options, "")
 
@@ -236,7 +236,6 @@ class ResourceRoutes(RouteGroup):
                 caller,
                 uid=preconditions.get("uid"),
                 resource_version=version,
-                client=client,
                 with_volumes=with_volumes,
                 orphan=orphan,
             )
@@ -377,14 +376,8 @@ def requested_ref(request: Request) -> Ref:
 def write_options(request: Request) -> WriteOptions:
     options = queries.write_options(request.query_params, request.headers.get("user-agent", ""))
     caller, find_crowded = messages.caller(request), request.app.state.services.find_crowded
-    client, pending_blobs = old_clients.client_version(request.headers), _pending_blobs(request)
-    return replace(options, caller=caller, client=client, pending_blobs=pending_blobs, find_crowded=find_crowded)
-
-
-def _pending_blobs(request: Request) -> tuple[str, ...]:
-    if old_clients.client_version(request.headers) == "0.2.0":  # it uploads blobs, but does not list them
-        return (ANY_DIGEST,)
-    return tuple(request.headers.get(PENDING_HEADER, "").replace(",", " ").split())
+    pending_blobs = tuple(request.headers.get(PENDING_HEADER, "").replace(",", " ").split())
+    return replace(options, caller=caller, pending_blobs=pending_blobs, find_crowded=find_crowded)
 
 
 def included_objects(request: Request) -> tables.Include:

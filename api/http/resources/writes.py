@@ -45,8 +45,6 @@ from rmctl.api.http.write_rules.hooks import admit, hooks_of
 from rmctl.api.http.write_rules.job_writes import VERBS_MANAGER
 from rmctl.api.http.write_rules.references import References
 from rmctl.api.http.write_rules.volumes import (
-    check_apply_by_old_client,
-    check_deletion_by_old_client,
     describe_retention,
     warn_of_lost_volumes,
 )
@@ -207,7 +205,6 @@ def apply(
     if live is None:
         return WriteResult(written, "created", tuple(warnings))
     if written.generation != live.generation:
-        check_apply_by_old_client(tx, live, written, options.client, lookups)
         warnings += _warn_of_undone(tx, undone, written)
     result = _result(tx, live, written, warnings, options, lookups)
     if result.interrupted.volumes:
@@ -307,13 +304,11 @@ def delete(
     *,
     uid: str | None = None,
     resource_version: int | None = None,
-    client: str = "",
     with_volumes: frozenset[str] = frozenset(),
     orphan: bool = False,
 ) -> Deletion:
     """Request and audit a resource's deletion. This is idempotent. Raises Problem before deleting anything."""
     personal.check_kind(caller, ref.project, ref.kind)
-    check_deletion_by_old_client(tx, ref, client)  # even if the bundle is gone, since its volumes outlive it
     live = get_live(tx, ref, uid)
     if resource_version is not None and resource_version != live.resource_version:
         raise stale(ref, resource_version, live.resource_version)

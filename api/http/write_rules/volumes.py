@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from rmctl.api.http.problems import Problem, bad_request, conflict
+from rmctl.api.http.problems import bad_request
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.fleet.volumes import image_volumes
@@ -20,7 +20,6 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import RETIRED_VOLUME_DAYS
 from rmctl.resources.kinds.volume import Copy, Volume
-from rmctl.resources.labels import is_volume_of
 from rmctl.resources.names import ROLES, Ref, job_display_name, volume_name
 from rmctl.resources.quoting import describe_type
 from rmctl.resources.records.messages import abridged
@@ -31,11 +30,6 @@ from rmctl.store.resource_rows import AnyResource
 
 MAX_NAMED = 5
 RUNNING_PHASES = ("starting", "running")
-SCOPED_CLIENT = "0.2.0"
-"""This client handles `--delete-volumes` locally, and assumes that a volume's data is deleted with its last mount.
-
-The server cannot tell whether the flag was passed, so it can neither delete persistent data nor report success.
-"""
 
 
 class LostVolume(NamedTuple):
@@ -184,35 +178,6 @@ def describe_existing_data(tx: Tx, bundle: Bundle, lookups: Lookups) -> Iterator
             yield f"{ref} is now persistent: it is kept until you run {quoted('delete', ref)}"
         elif status.current is None and not status.users and status.copies and status.copies[-1].state == "retired":
             yield f"{ref} starts empty; {adopt} brings back its retired copy {status.copies[-1].id}"
-
-
-def check_deletion_by_old_client(tx: Tx, ref: Ref, client: str) -> None:
-    """Raise a conflict if `SCOPED_CLIENT` deletes a bundle whose data would be kept."""
-    if client != SCOPED_CLIENT or ref.kind != "bundle":
-        return
-    stored = resources.list_all(tx, "volume", ref.project)
-    if kept := _with_persistent_data(each for each in stored if is_volume_of(ref.name, each.name, each.labels)):
-        raise _would_keep(ref, kept)
-
-
-def check_apply_by_old_client(tx: Tx, live: AnyResource, applied: AnyResource, client: str, lookups: Lookups) -> None:
-    """Raise a conflict if `SCOPED_CLIENT` stops mounting a volume whose data would be kept."""
-    if client != SCOPED_CLIENT or not (isinstance(live, Bundle) and isinstance(applied, Bundle)):
-        return
-    before, after = _list_named(tx, live, lookups), _list_named(tx, applied, lookups)
-    if kept := _with_persistent_data(volume for ref, volume in before.items() if ref not in after):
-        raise _would_keep(live.ref, kept)
-
-
-def _with_persistent_data(stored: Iterable[AnyResource | None]) -> list[Ref]:
-    volumes = (volume for volume in stored if isinstance(volume, Volume) and not volume.deleting)
-    return [volume.ref for volume in volumes if volume.is_persistent and volume.status.current is not None]
-
-
-def _would_keep(bundle: Ref, kept: Iterable[Ref]) -> Problem:
-    names = abridged(list(map(str, kept)), MAX_NAMED)
-    problem = f"rmctl {SCOPED_CLIENT} cannot delete the persistent data in {names}, even with --delete-volumes"
-    return conflict(bundle, problem, hint="upgrade the client, which can keep or delete persistent volumes")
 
 
 def reclaim_volumes(tx: Tx, restored: AnyResource, lookups: Lookups) -> tuple[str, ...]:

@@ -113,5 +113,4 @@ def test_a_spec_needs_its_blobs_in_its_own_project_unless_a_dry_run_declares_the
 
     assert codes({}) == codes({"Rmctl-Pending-Blobs": f"sha256:{'0' * 12},"}) == [422] * 3
     assert codes({"Rmctl-Pending-Blobs": f"sha256:0, {SMALL.digest[:19]}"}) == [200, 200, 422]
-    assert codes({"User-Agent": "rmctl/0.2.0"}) == [200, 200, 422]
     assert served.apply(*documents, project="lab").is_success

@@ -1,4 +1,4 @@
-"""API compatibility with older clients and agents."""
+"""The output that the server has stored, which it serves if no agent can."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from dataclasses import replace
 
 import pytest
 
-from rmctl.api.http.services import ServerInfo
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import JobStatus
 from rmctl.resources.names import Ref
@@ -20,7 +19,7 @@ from tests.support.http_serving import API, ApiServer, serving
 
 @pytest.fixture(scope="module")
 def served() -> Iterator[ApiServer]:
-    with serving(server=ServerInfo("0.2.0", 1, "/data", 0.0, commit="0123456789ab-dirty")) as running:
+    with serving() as running:
         yield running
 
 
@@ -28,17 +27,6 @@ def a_job(served: ApiServer, name: str) -> tuple[str, str]:
     """Create a job, and return its uid and log path."""
     ref = Ref("job", f"b.primary.{name}", "default")
     return served.store.write(lambda tx: resources.create(tx, ref, a_job_spec(name))).uid, f"{API}/jobs/{ref.name}/log"
-
-
-@pytest.mark.parametrize(
-    ("client", "header_version"), [("rmctl/0.1.0", "0.1.0"), ("rmctl/0.2.0", "0.2.0"), ("curl/8", "0.2.0")]
-)
-def test_no_client_gets_a_version_header_that_it_would_reject(
-    served: ApiServer, client: str, header_version: str
-) -> None:
-    response = served.client.get("/version", headers={"User-Agent": client})
-    version = [response.json()[field] for field in ("rmctl", "gitCommit", "gitTreeState")]
-    assert (response.headers["Rmctl-Version"], version) == (header_version, ["0.2.0", "0123456789ab", "dirty"])
 
 
 @pytest.mark.parametrize(("since", "text", "untimed"), [(2000.0, "", False), (500.0, "one\ntwo\n", True)])
