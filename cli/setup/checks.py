@@ -157,7 +157,10 @@ def _server(plan: SetupPlan, host: HostPlan) -> Iterator[str]:
     elif plan.fleet and plan.fleet.version != (own := plan.request.wheel.version):
         nodes = plan.unnamed_nodes.items()
         if old := [name for name, node in nodes if node.version and is_older(node.version, _previous_version(own))]:
-            remedy = "name them too, or replace them if they are cloud instances"
+            remedy = (
+                f"name them too; if they are cloud instances, first set up version {_previous_version(own)}, "
+                "and replace them"
+            )
             yield f"these nodes would fall two versions behind the server: {abridged(old, MAX_NAMED)}; {remedy}"
 
 

@@ -112,6 +112,8 @@ class HostPlan:
     is_redirected: bool = False
     """True if the agent has to be pointed at a restored server."""
     gains_owners: bool = False
+    installs_ca_certificates: bool = False
+    """The server verifies forges against the system's CAs."""
 
     @property
     def stages(self) -> bool:
@@ -131,8 +133,11 @@ class HostPlan:
         return self.grants_docker or self.engine in self.engine_programs
 
     @property
-    def venv_packages(self) -> tuple[str, ...]:
-        return ("ca-certificates", f"python3.{self.facts.python.minor}-venv") if self.lacks_venv else ()
+    def release_packages(self) -> tuple[str, ...]:
+        """The packages that are installed before the release."""
+        if self.lacks_venv:
+            return ("ca-certificates", f"python3.{self.facts.python.minor}-venv")
+        return ("ca-certificates",) if self.installs_ca_certificates else ()
 
     @property
     def proxy_packages(self) -> tuple[str, ...]:
@@ -146,7 +151,7 @@ class HostPlan:
     @property
     def packages(self) -> tuple[str, ...]:
         """Everything that the package manager installs, with the engine under its common name."""
-        return (*self.venv_packages, *self._list_packages(self.missing_programs))
+        return (*self.release_packages, *self._list_packages(self.missing_programs))
 
     def _list_packages(self, programs: Sequence[str]) -> tuple[str, ...]:
         distribution = self.distribution
@@ -290,7 +295,7 @@ def _plan_host(plan: SetupPlan, target: str, facts: HostFacts, *, is_head: bool)
     agent = _change(facts.agent if has_joined else None, facts, release)
     if agent == "unchanged" and grants_docker:
         agent = "restart"
-    needs_pip = request.wheel_files is None and release not in facts.releases and not facts.python.has_ensurepip
+    downloads = request.wheel_files is None and release not in facts.releases
     is_edge = target in request.edges
     in_edge = bool(fleet and fleet.edge and node and selectors.parse(edge.nodes).matches(node.labels))
     return HostPlan(
@@ -301,7 +306,8 @@ def _plan_host(plan: SetupPlan, target: str, facts: HostFacts, *, is_head: bool)
         release=release,
         server=server if is_head else None,
         agent=agent if is_node else None,
-        lacks_venv=needs_pip,
+        lacks_venv=downloads and not facts.python.has_ensurepip,
+        installs_ca_certificates=is_head and downloads and facts.lacks_ca_certificates,
         # An existing nginx may have the stream module built in, and its package could replace or restart it.
         missing_proxies=tuple(name for name in PROGRAMS if is_edge and name not in facts.programs),
         engine=engine,

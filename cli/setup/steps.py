@@ -124,8 +124,8 @@ class Installer:
         files[wheel.file_name] = wheel.content
         self._report(host, f"installing {host.release}")
         with self._step(host, "installing the release") as connection:
-            if host.venv_packages:
-                connection.call(system.install_packages, list(host.venv_packages))
+            if host.release_packages:
+                connection.call(system.install_packages, list(host.release_packages))
             encoded = {name: base64.b64encode(content).decode() for name, content in files.items()}
             connection.call(releases.stage, host.release, wheel.file_name, encoded, list(host.extras))
 

@@ -9,6 +9,7 @@ from rmctl.cli.setup.host.facts import Python
 from rmctl.cli.setup.host.releases import normalize_name
 
 PIN = re.compile(r"^([\w.-]+)(?:\[.*\])?==(\S+)(.*)", re.MULTILINE)
+OTHER_PLATFORM = re.compile(r"sys_platform == '(?!linux')")
 WHEEL_NAME = re.compile(r"[^-]+-[^-]+(?:-\d[^-]*)?-([^-]+)-([^-]+)-([^-]+)\.whl")
 
 
@@ -17,7 +18,9 @@ def list_missing_wheels(lock: str, file_names: Iterable[str], python: Python) ->
     usable = (name.split("-") for name in file_names if is_compatible(name, python))
     available = {f"{normalize_name(name)}=={version}" for name, version, *_ in usable}
     pins = (
-        f"{normalize_name(name)}=={version}" for name, version, rest in PIN.findall(lock) if "== 'win32'" not in rest
+        f"{normalize_name(name)}=={version}"
+        for name, version, rest in PIN.findall(lock)
+        if not OTHER_PLATFORM.search(rest)
     )
     missing = [pin for pin in pins if pin not in available]
     return missing if any(pin.startswith("pip==") for pin in available) else ["pip", *missing]

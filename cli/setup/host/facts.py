@@ -124,6 +124,8 @@ class HostFacts:
     programs: tuple[str, ...] = ()
     program_versions: dict[str, str] = field(default_factory=dict)
     lacks_stream_module: bool = False
+    lacks_ca_certificates: bool = False
+    """Only a host with apt can, because dnf depends on them."""
     listening_ports: tuple[int, ...] = ()
     first_unprivileged_port: int = 1024
     linked: str | None = None
@@ -162,6 +164,7 @@ def read_facts() -> HostFacts:
         programs=tuple(filter(shutil.which, PROGRAMS)),
         program_versions=read_program_versions(),
         lacks_stream_module=lacks_stream_module(),
+        lacks_ca_certificates="apt" in list_ids() and not Path("/etc/ssl/certs/ca-certificates.crt").exists(),
         listening_ports=_list_listening_ports(),
         first_unprivileged_port=int(read("/proc/sys/net/ipv4/ip_unprivileged_port_start")),
         linked=linked,

@@ -17,6 +17,7 @@ from rmctl.cli.setup.host.system import STEP_PRELUDE, SYSTEM_PATH
 from rmctl.cli.setup.inputs import BackupSource
 from rmctl.cli.setup.interpreters import MANAGED, NoOffer, choose_python
 from rmctl.cli.setup.summary import describe_plan
+from rmctl.cli.setup.wheels import list_missing_wheels
 from rmctl.resources.distributions import (
     INSTALL_ENGINE,
     LIST_IDS,
@@ -45,6 +46,20 @@ def write_program(path: Path, script: str) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(f"#!/bin/sh\n{script}\n")
     path.chmod(0o755)
+
+
+def test_wheels_are_required_only_for_linux() -> None:
+    markers = ("== 'win32'", "== 'emscripten'", "!= 'emscripten'", "== 'linux'")
+    lock = "".join(f"{name}==1 ; sys_platform {marker}\n" for name, marker in zip("abcd", markers, strict=True))
+    assert list_missing_wheels(lock, ["pip-1-py3-none-any.whl"], empty("a").python) == ["c==1", "d==1"]
+
+
+def test_only_a_server_that_lacks_the_systems_cas_gets_them() -> None:
+    hosts = [empty(name, lacks_ca_certificates=True) for name in "ab"]
+    assert [host.release_packages for host in installing(*hosts).hosts] == [("ca-certificates",), ()]
+    assert "apt: ca-certificates" in describe_plan(installing(*hosts))[1]
+    assert installing(empty("a")).head.release_packages == ()
+    assert installing(*hosts, wheel_files=()).head.release_packages == ()
 
 
 @pytest.mark.parametrize("image", OS_RELEASES)
