@@ -288,7 +288,7 @@ def connections(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
 
 
 def volumes(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
-    """Report the data that a dead disk would take with it. Servers before 0.4.0 report nothing."""
+    """Report the data that a dead disk would take with it."""
     yield from (DoctorFinding("warn", "volumes", problem) for problem in facts.get("backupProblems", ()))
     if unprotected := facts.get("volumesWithoutBackup"):
         remedy = "set spec.backup, or run `rmctl volume backup NAME` if it is set"
@@ -299,7 +299,7 @@ def volumes(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
 
 
 def stored_specs(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
-    """Report the server's checks of the stored specs, whatever they are. Servers before 0.4.0 run none."""
+    """Report the server's checks of the stored specs, whatever they are."""
     checks: dict[str, list[str]] = facts.get("specProblems", {})
     for name, problems in checks.items():
         yield from (DoctorFinding("warn", name, problem) for problem in problems)

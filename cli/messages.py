@@ -48,6 +48,7 @@ NOT_TLS = "{address}: the server does not use TLS"
 BAD_PEM = "{path}: not a usable certificate: {why}"
 LOST = "the connection to {address} was lost before the server responded: {why}"
 SKEW = "the server at {address} has version {server}, which rmctl {client} does not support"
+UPGRADE_SERVER = "upgrade it with `rmctl setup SERVER NODE...`; see docs/upgrading.md#upgrade"
 LOOPBACK_ONLY = (
     "{address} is bound to {ip}, so other machines cannot connect to it; "
     "map its name to the server's network address in the server's /etc/hosts, and restart the server"

@@ -24,8 +24,6 @@ from rmctl.placement.result import Outcome, Placed, Plan, Provision, Ranked, Tie
 from rmctl.placement.search.search import place
 from rmctl.resources.agent_features import BATCH, CONTAINER_LIMITS, CONTAINER_OPTIONS, ENV_REFERENCES, STREAMS
 
-Answer, Atom = Outcome, DeviceView  # the names that 0.2.0 exported
-
 __all__ = [
     "BATCH",
     "CONTAINER",
@@ -39,9 +37,7 @@ __all__ = [
     "WEIGHTED",
     "WHOLE",
     "Amounts",
-    "Answer",
     "Ask",
-    "Atom",
     "Claim",
     "DeviceView",
     "FleetView",

@@ -96,11 +96,6 @@ class Plan:
     def placed(self) -> bool:
         return isinstance(self.outcome, Placed)
 
-    @property
-    def answer(self) -> Outcome:
-        """The name of `outcome` in 0.2.0."""
-        return self.outcome
-
 
 def count_reasons(rejections: Iterable[Rejection]) -> dict[str, int]:
     """Count rejected nodes per reason, sorted by descending count and then by text."""

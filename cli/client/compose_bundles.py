@@ -8,11 +8,8 @@ from collections.abc import Collection, Iterator, Sequence
 from functools import cache, partial
 
 from rmctl.cli.client import volumes
-from rmctl.cli.client.bundle_fallback import fall_back_if_needed
-from rmctl.cli.client.compose_upgrades import FIRST_VERSION_WITH_CORRECTIONS, convert_as_before, keep_deployed_values
 from rmctl.cli.client.deleting import NOT_FOUND
 from rmctl.cli.client.fetching import fetch, fetch_all
-from rmctl.cli.client.ignored_limits import LimitRecord, omit_ignored_limits
 from rmctl.cli.client.kinds import BUNDLE, JOB, POOL, VOLUME
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
@@ -94,15 +91,11 @@ def warn_of_project_flag(session: Session, options: ComposeOptions) -> None:
         warn(f"-p selects the rmctl project, as -n does; the equivalent of compose's -p is --name {session.project}")
 
 
-def complete_manifests(session: Session, manifests: list[Manifest]) -> LimitRecord | None:
-    """Adapt bundles to an older server, and give a compose bundle its pool and missing volumes. Raises UsageError.
-
-    Also omits the compose bundle's ignored limits, and returns what an apply has to record about them.
-    """
-    fall_back_if_needed(session, manifests)
+def complete_manifests(session: Session, manifests: list[Manifest]) -> None:
+    """Give a compose bundle its pool and missing volumes. Raises UsageError."""
     manifest = next((manifest for manifest in manifests if manifest.is_compose), None)
     if manifest is None:
-        return None
+        return
     manifests[-1:-1] = list(_missing_volumes(session, manifest, manifests))
     live = _find(session, Target(BUNDLE, manifest.name))
     _record_directory(manifest, live)
@@ -111,12 +104,6 @@ def complete_manifests(session: Session, manifests: list[Manifest]) -> LimitReco
     if "pool" not in spec(manifest.document):
         pool = _default_pool(session, manifests) if live is None else spec(live).get("pool", DEFAULT_POOL)
         manifest.document["spec"] = {"pool": pool, **spec(manifest.document)} if pool else spec(manifest.document)
-    record = omit_ignored_limits(manifest, live)
-    if session.client.server.predates(FIRST_VERSION_WITH_CORRECTIONS):
-        convert_as_before(manifest, session.client.server.version)
-    elif live is not None:
-        keep_deployed_values(manifest, live)
-    return record
 
 
 def _record_directory(bundle: Manifest, live: Document | None) -> None:

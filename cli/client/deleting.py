@@ -1,4 +1,4 @@
-"""Requests the deletion of resources, in batches if the server supports them."""
+"""Requests the deletion of resources, in batches."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.kinds import BUNDLE, VOLUME, find_kind
+from rmctl.cli.client.kinds import BUNDLE, find_kind
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.transport.http import error_from_status
@@ -16,8 +16,6 @@ from rmctl.cli.views.wire import uid_of
 from rmctl.resources.deletion import MAX_DELETIONS_PER_REQUEST
 
 NOT_FOUND, CONFLICT, SERVER_ERROR = 404, 409, 500
-WITH_VOLUMES_SINCE = "0.4.0"
-OWNERS_SINCE = "0.6.0"
 ORPHAN = {"propagationPolicy": "Orphan"}
 
 
@@ -33,7 +31,7 @@ def request_deletions(
     """Return each target with its UID if its deletion was accepted, or else its not-found or conflict error.
 
     Any other error is raised, after the preceding targets have been deleted. A rejected batch deletes nothing, so it
-    is repeated as single requests, which also work on older servers. `uid` is a precondition for a single target.
+    is repeated as single requests. `uid` is a precondition for a single target.
     `volumes` are those that the caller deletes next, so the server must not say that they are kept.
     """
     results: list[Target | ApiStatusError] = []
@@ -72,13 +70,12 @@ def preview_children(
     children = {}
     for owner, item in _preview_owners(session, targets, orphan=orphan):
         kept = item.get("kept", [])
-        # A server of version 0.6.0 has no `kept`, but keeps volumes too.
         descendants = [each for each in item.get("descendants", ()) if each not in kept]
         children[owner] = [
             {
                 "kind": each["kind"],
                 "name": each.get("key", each["name"]),
-                "outcome": "would be kept" if each in kept or each["kind"] == VOLUME.name else "would be deleted",
+                "outcome": "would be kept" if each in kept else "would be deleted",
             }
             for each in (*descendants, *kept)
         ]
@@ -89,7 +86,7 @@ def _preview_owners(
     session: Session, targets: Sequence[Target], *, orphan: bool = False
 ) -> list[tuple[Target, dict[str, Any]]]:
     owners = [target for target in targets if find_kind(target.kind.name) is None]
-    if not owners or session.client.server.predates(OWNERS_SINCE):
+    if not owners:
         return []
     return list(zip(owners, preview_deletions(session, owners, orphan=orphan), strict=True))
 
@@ -109,11 +106,7 @@ def _post_batch(
 def _with_volumes(session: Session, target: Target, volumes: Sequence[Target]) -> dict[str, Any]:
     """Name those of `volumes` that a bundle may mount: its own, and its project's. An owner may have any of them."""
     is_owner = find_kind(target.kind.name) is None
-    if (
-        not volumes
-        or not (is_owner or target.kind.name == BUNDLE.name)
-        or session.client.server.predates(WITH_VOLUMES_SINCE)
-    ):
+    if not volumes or not (is_owner or target.kind.name == BUNDLE.name):
         return {}
     project = target.project or session.project
     names = (volume.name for volume in volumes if (volume.project or session.project) == project)

@@ -322,7 +322,7 @@ class DeployReport:
                 if applied and generation not in (None, str(applied)):
                     continue  # it is from an earlier release, or from the undo
                 if generation is None and self._is_guarded and not has_ended:
-                    continue  # an older server cannot rule that out
+                    continue  # nothing rules that out
                 lines = ESCAPE_SEQUENCE.sub("", text).rstrip().splitlines()[-OUTPUT_LINES:]
                 if lines:
                     print_info(f"Last output of {title(job)}, {shown_attempt(headers)}:")

@@ -72,12 +72,7 @@ def fetch_all(
 
 def with_usage(session: Session, jobs: list[Document], *, all_projects: bool) -> list[Document]:
     """Add the field `usage` to the jobs that have a recent sample."""
-    try:
-        response = session.client.get(paths.USAGE, None if all_projects else {"project": session.project})
-    except ApiStatusError as error:
-        if error.code not in (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN):  # an older server looks for a job "usage"
-            raise
-        return jobs
+    response = session.client.get(paths.USAGE, None if all_projects else {"project": session.project})
     usages = {usage["uid"]: usage for usage in response["items"]}
     return [{**job, "usage": usage} if (usage := usages.get(metadata(job).get("uid"))) else job for job in jobs]
 
@@ -197,7 +192,7 @@ def fetch_summaries(
 
 
 def served_kinds(session: Session) -> list[KindName]:
-    """Return the server's kinds in `get resources` order. An older server may serve fewer than this client supports."""
+    """Return the server's kinds in `get resources` order."""
     return sorted(discover_kinds(session.client), key=_display_order)
 
 
@@ -207,10 +202,3 @@ def _display_order(kind: KindName) -> tuple[int, str]:
 
 def has_custom_servers(session: Session) -> bool:
     return any(kind.plural == "servers" for kind in served_kinds(session))
-
-
-def ensure_server_version(session: Session) -> None:
-    """Ask for the server's version, unless a response has already named it."""
-    if not session.client.server.version:
-        with suppress(ApiStatusError):  # an error names the version too
-            session.client.get(paths.VERSION)

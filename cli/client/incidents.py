@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
-from rmctl.cli.errors import ApiStatusError
 from rmctl.cli.views.summary import Summary
 from rmctl.cli.views.wire import metadata, namespace
 
@@ -21,10 +20,7 @@ class Explained(NamedTuple):
 
 
 def explain_problems(session: Session, summaries: list[Summary]) -> Explained:
-    try:
-        incidents = session.client.get(paths.INCIDENTS)["items"]
-    except ApiStatusError:  # an older server takes the path for a resource, which is not found or is forbidden
-        return Explained(summaries)
+    incidents = session.client.get(paths.INCIDENTS)["items"]
     remaining = {
         (summary.document["kind"], metadata(summary.document).get("name"), namespace(summary.document)): summary
         for summary in summaries

@@ -15,7 +15,6 @@ from rmctl.cli.client.transport.http import whole_lines
 from rmctl.cli.errors import ApiStatusError, Unreachable
 from rmctl.cli.output.terminal import warn
 
-CURSORS_HEADER = "rmctl-log-cursors"
 END = b"end"
 
 
@@ -49,10 +48,7 @@ def stream_output(
 def _follow_chunks(
     session: Session, path: str, query: Mapping[str, str], headers: dict[str, str]
 ) -> Generator[bytes, None, None]:
-    """Yield each chunk once the cursor after it has arrived, and resume from that cursor after an outage.
-
-    An older server sends no cursors, so its stream cannot be resumed.
-    """
+    """Yield each chunk once the cursor after it has arrived, and resume from that cursor after an outage."""
     token, outage = secrets.token_hex(16), Outage(session)
     mark, query = f"{token} ".encode(), {**query, "cursorMark": token}
     while True:
@@ -69,8 +65,6 @@ def _follow_chunks(
                 return
             if "cursor" not in query:
                 headers.update(received)
-            if CURSORS_HEADER not in received:
-                break
             unconfirmed: list[bytes] = []
             for block in chain([first], blocks):
                 text, *marked = block.split(mark)
@@ -83,7 +77,3 @@ def _follow_chunks(
                     query["cursor"], unconfirmed = cursor.decode(), [following]
             session.check_login()
             raise Unreachable(messages.LOST.format(address=session.address, why="the server has ended the stream"))
-    if "cursor" in query:
-        raise Unreachable(f"the server at {session.address} is too old to resume the output")
-    outage.end()
-    yield from chain([first], blocks)

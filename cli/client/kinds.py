@@ -50,7 +50,7 @@ def resolve_kind(word: str, client: ApiClient) -> KindName:
         if built_in is None:
             raise
         return built_in
-    served = _served_kinds(client, discovery)
+    served = _served_kinds(discovery)
     custom = find_kind(word, (kind for kind in served if kind not in KINDS))
     resolved = custom or built_in or find_kind(word.lower().removeprefix(BUILT_IN_PREFIX))
     if resolved is not None:
@@ -69,14 +69,13 @@ def resolve_kind(word: str, client: ApiClient) -> KindName:
 
 
 def discover_kinds(client: ApiClient) -> list[KindName]:
-    return _served_kinds(client, client.get(DISCOVERY))
+    return _served_kinds(client.get(DISCOVERY))
 
 
-def _served_kinds(client: ApiClient, discovery: dict[str, Any]) -> list[KindName]:
+def _served_kinds(discovery: dict[str, Any]) -> list[KindName]:
     """Return the server's kinds under their stored names.
 
-    A custom kind that shadows a built-in kind gets the built-in kind's names as its short names. On a server that
-    predates the built-in kind, it is stored under the plain name.
+    A custom kind that shadows a built-in kind gets the built-in kind's names as its short names.
     """
     served = {kind.name: kind for kind in _parse_api_resources(discovery)}
     for kind in KINDS:
@@ -85,7 +84,7 @@ def _served_kinds(client: ApiClient, discovery: dict[str, Any]) -> list[KindName
         if custom is not None and prefixed in served:
             del served[prefixed]
             served |= {kind.name: kind, custom.name: custom._replace(short=(kind.name, kind.plural))}
-        elif kind.name in served and not client.server.predates(kind.since):
+        elif kind.name in served:
             served[kind.name] = kind
     return list(served.values())
 

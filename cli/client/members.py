@@ -36,23 +36,15 @@ def fetch_members(session: Session, names: Sequence[str] = ()) -> list[Document]
     return members
 
 
-def describe_state(member: Document) -> str:
-    """Older servers send no message."""
-    return str(member.get("message") or f"is {member['state']}")
-
-
 def server_problems(session: Session) -> list[Summary]:
     """Return a row for each server that is lost or has a problem, if the caller may see the fleet."""
-    try:
-        members = [] if session.client.is_limited else fetch_members(session)
-    except ApiStatusError:  # the first release has no such route
-        return []
+    members = [] if session.client.is_limited else fetch_members(session)
     rows = []
     for member in members:
         if member["state"] == "lost":
-            rows.append(_summary(member, "Lost", describe_state(member)))
+            rows.append(_summary(member, "Lost", member["message"]))
         elif problems := member.get("problems"):
-            rows.append(_summary(member, problems[0]["reason"], describe_state(member)))
+            rows.append(_summary(member, problems[0]["reason"], member["message"]))
     return rows
 
 

@@ -18,7 +18,6 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, target_named
 from rmctl.cli.client.tasks import task_pages
 from rmctl.cli.client.uploads import Sent, upload_missing
-from rmctl.cli.client.version_skew import omit_optional_fields
 from rmctl.cli.client.waiting import BUNDLE_LABEL, stalled_condition
 from rmctl.cli.client.watching import Gone, Topic, follow
 from rmctl.cli.errors import ApiStatusError, CliError, UsageError
@@ -36,8 +35,6 @@ if TYPE_CHECKING:
 
 GOALS = ("completed", "ended", "ready")
 PLAN_TIMEOUT_SECONDS = 3.0
-PLAN_MANAGER = "rmctl-preview"
-"""Under the manager that has created a bundle, a server before 0.5.0 would plan it without its owner."""
 
 
 def submit(session: Session, run: OneOff, report: Callable[[Sent], None], *, is_attached: bool = False) -> Target:
@@ -56,15 +53,9 @@ def submit(session: Session, run: OneOff, report: Callable[[Sent], None], *, is_
         try:
             return session.client.send("POST", paths.collection(BUNDLE, session.project), document, query=query)
         except ApiStatusError as error:
-            if omit_optional_fields(spec(document)["jobs"][0], error):
-                return post(**query)
             if error.reason == "AlreadyExists":
                 hint = f"choose another name, or delete it and its output: {session.command('delete', bundle)}"
                 error.hint = hint
-            elif any(cause.field == "spec.jobs[0].afterUids" for cause in error.causes):
-                warn("the server is too old to tie --after to one bundle, so a new bundle with that name also counts")
-                del spec(document)["jobs"][0]["afterUids"]
-                return post(**query)
             raise
 
     if archive is not None:
@@ -87,7 +78,7 @@ def _warn_of_lost_results(session: Session, pool: str, keep_seconds: float) -> N
 
 
 def _warn_if_unschedulable(session: Session, bundle: Target, document: Document) -> None:
-    """The command has been submitted, so a busy or older server that returns no plan is not an error."""
+    """The command has been submitted, so a busy server that returns no plan is not an error."""
     session.client.close()  # a connection keeps the timeout that it was opened with
     with suppress(CliError), closing(session.client):
         if (obstacle := _find_obstacle(session, document)) is not None:
@@ -97,13 +88,12 @@ def _warn_if_unschedulable(session: Session, bundle: Target, document: Document)
 
 def _find_obstacle(session: Session, document: Document) -> str | None:
     """Return why the command can never run, or else why it has no node now."""
-    body = {"documents": [document], "project": session.project, "fieldManager": PLAN_MANAGER}
+    body = {"documents": [document], "project": session.project}
     ask = partial(session.client.send, "POST", paths.PLAN, body, timeout_seconds=PLAN_TIMEOUT_SECONDS)
-    plan = ask(query={"feasibility": "true"})
-    if "feasibility" in plan:  # an older server has returned the full plan
-        if never := next((each["never"] for each in plan["feasibility"] if each["never"]), None):
-            return str(never["message"])
-        plan = ask()
+    feasibility = ask(query={"feasibility": "true"})["feasibility"]
+    if never := next((each["never"] for each in feasibility if each["never"]), None):
+        return str(never["message"])
+    plan = ask()
     return next((job["reason"] for job in plan.get("admission", {}).get("unplaceable", ())), None)
 
 

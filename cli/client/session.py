@@ -111,11 +111,10 @@ class Session:
     def scope_commands(self, text: str, project: str = "", opening: str = "rmctl ") -> str:
         """Add what the server cannot know to the commands that it suggests about a resource in `project`.
 
-        That is --context, and `-n default` if the context has another project. Older servers name no project at all.
+        That is --context, and `-n default` if the context has another project.
         """
         chosen = project or self.project
-        is_unnamed = chosen == DEFAULT_PROJECT or ("client" in vars(self) and self.client.server.is_older)
-        flag = self._project_flag(chosen) if is_unnamed else ()
+        flag = self._project_flag(chosen) if chosen == DEFAULT_PROJECT else ()
         first, *commands = text.split(opening)
         for index, rest in enumerate(commands):
             has_project = rest.startswith("-n ")

@@ -34,7 +34,6 @@ OUTCOMES = {
     "adopt": "is using copy {copy} on {node}",
     "move": "was moved to {node}",
 }
-RETIREMENT_SINCE = "0.4.0"
 
 
 class Retired(NamedTuple):
@@ -77,11 +76,8 @@ def confirm_deletion(session: Session, targets: Sequence[Target], copy_id: str |
 
 
 def confirm_retirement(session: Session, targets: Sequence[Target], *, yes: bool) -> None:
-    """Raise CliError unless the user agrees, and the server can retire the data of the volumes among `targets`."""
+    """Raise CliError unless the user agrees to retire the data of the volumes among `targets`."""
     retired = _describe_copies(session, targets, lambda copy: not copy.get("deleted"))
-    if retired and session.client.server.predates(RETIREMENT_SINCE):
-        problem = f"the server is too old to retire the data in {retired}"
-        raise UsageError(problem, hint="pass --delete-volumes to delete it permanently, or upgrade the server")
     if retired and not yes:
         confirm(f"This retires the data in {retired}, which is deleted after the pool's retiredVolumeDays.", yes=False)
 
@@ -107,14 +103,7 @@ def owned_by(session: Session, targets: Sequence[Target]) -> list[Target]:
 
 
 def list_all(session: Session, project: str = "") -> list[Document]:
-    """Return nothing if the server predates volumes, even if it has a custom kind of that name."""
-    try:
-        items = fetch_all(session, VOLUME, project=project).items
-    except ApiStatusError as error:
-        if error.code != 404:
-            raise
-        return []
-    return [] if session.client.server.predates(VOLUME.since) else items
+    return fetch_all(session, VOLUME, project=project).items
 
 
 def _labels(volume: Document) -> Document:
@@ -125,7 +114,7 @@ def delete(
     session: Session, volume: Target, uid: str, *, dry_run: bool, retire: bool
 ) -> Target | Retired | ApiStatusError:
     """Delete a volume, and remove or retire its data. Return the error if it does not exist or is in use."""
-    action = "retire" if retire and not session.client.server.predates(RETIREMENT_SINCE) else "delete"
+    action = "retire" if retire else "delete"
     try:
         response = request(session, volume, action, uid=uid or None, dryRun=dry_run or None)
     except ApiStatusError as error:

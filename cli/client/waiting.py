@@ -368,7 +368,7 @@ class RolledOut(ReadyOrPaused):
 
 @dataclass(frozen=True)
 class CompletedGoal:
-    """The goal for `--for=completed`. It reads the Ready reason, because older servers set no Complete condition."""
+    """The goal for `--for=completed`."""
 
     outcome = "completed"
     missed = "has not completed"

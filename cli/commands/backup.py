@@ -79,6 +79,7 @@ def backup(
 
 
 def _take_scheduled_backup(session: Session, *, as_json: bool) -> None:
+    session.client.checks_version = False
     taken = session.client.send("POST", paths.SCHEDULED_BACKUP, {}, timeout_seconds=LONG_RESPONSE_TIMEOUT_SECONDS)
     if as_json:
         emit_json({key: taken[key] for key in ("to", "revision", "resources")})
@@ -114,6 +115,7 @@ def _dump_postgres(url: str, temp_path: Path) -> dict[str, str | int]:
 
 
 def _download(session: Session, temp_path: Path) -> dict[str, str | int]:
+    session.client.checks_version = False
     """Download a backup and return its metadata. Raises BadEnvironment on a checksum mismatch."""
     temp_path.unlink(missing_ok=True)
     handle = os.open(temp_path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, BACKUP_MODE)

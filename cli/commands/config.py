@@ -131,7 +131,7 @@ def authority(
         out_lines(str(session.client.get(paths.AUTHORITY)["pem"]).splitlines())
     elif session.client.send("POST", f"{paths.AUTHORITY}/extend", {})["extended"]:
         out("CA extended. Restart each server to use it; jobs keep running, but unused join tokens become invalid.")
-        out("Agents and clients from 0.6.0 on follow by themselves. Upgrade older ones before the old end date.")
+        out("Agents and clients follow by themselves.")
         out("After the restart, give other programs, such as kubectl, the output of `rmctl config authority`.")
     else:
         out("CA unchanged: it has no end date")

@@ -154,7 +154,7 @@ def _runs(session: Session, document: Document) -> list[Document]:
 
 
 def _print_resource(session: Session, target: Target, summary: Summary, report: Document, *, effective: bool) -> None:
-    """Print a resource. Kind-specific content comes from the server; older servers omit facts and details."""
+    """Print a resource. Kind-specific content comes from the server."""
     document, clock = summary.document, ReferenceClock(session.now())
     meta, details = metadata(document), report.get("details", ())
     generation = f"{meta.get('generation', 0)}, observed {status(document).get('observedGeneration', 0)}"

@@ -79,7 +79,7 @@ def list_resources(
             session, requested, query, output_format, layout, problems=problems, finished=named or everything
         )
     revision = ""
-    sent = (query | {"omitSettled": "true"}) if problems else query  # older servers ignore it
+    sent = (query | {"omitSettled": "true"}) if problems else query
     if output_format in ("", "wide"):
         results = fetch_summaries(session, requested, sent, full_objects=bool(output_format or sort_by))
         if not (query or problems or sort_by) and _is_workload(
@@ -130,7 +130,7 @@ def _is_workload(session: Session, requested: list[Target], *, wants_resources: 
 
     if client.server.knows_member:
         return requested[0] in (ALL_JOBS, ALL_RESERVATIONS)
-    return requested[0] == ALL_RESERVATIONS and not (wants_resources or client.is_limited or client.server.is_older)
+    return requested[0] == ALL_RESERVATIONS and not (wants_resources or client.is_limited)
 
 
 def _mention_namesake(session: Session, what: list[str], *, all_projects: bool) -> None:

@@ -104,7 +104,7 @@ def _sign_in(entry: Entry) -> Entry | None:
         try:
             provider = call_exchange(client)
         except ApiStatusError as error:
-            if error.code not in (HTTPStatus.NOT_FOUND, HTTPStatus.UNAUTHORIZED):  # the latter from an older server
+            if error.code != HTTPStatus.NOT_FOUND:
                 raise
             return None
         is_remote = "SSH_CONNECTION" in os.environ and "BROWSER" not in os.environ
@@ -144,6 +144,7 @@ def _log_in_as_member(socket: Path, token_context: str) -> int:
     document, address = read_contexts(), parse_address(f"unix:{socket.absolute()}")
     try:
         with closing(ApiClient(address)) as client:
+            client.checks_version = False  # the login socket has no other route
             granted = client.send("POST", "/login")
     except Unreachable as error:
         error.hint = "run this on the machine where `rmctl server --members GROUP` is running"

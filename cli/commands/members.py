@@ -7,7 +7,7 @@ from http import HTTPStatus
 from urllib.parse import quote
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.members import describe_state, fetch_members
+from rmctl.cli.client.members import fetch_members
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import ApiStatusError
 from rmctl.cli.output.formats import as_list, emit
@@ -40,7 +40,7 @@ def list_servers(session: Session, names: Sequence[str], output_format: str, *, 
 
 def explain_servers(session: Session, names: Sequence[str], output_format: str) -> int:
     for member in fetch_members(session, names):
-        sentence, steps = f"server/{member['name']} {describe_state(member)}.", member.get("next", [])
+        sentence, steps = f"server/{member['name']} {member['message']}.", member.get("next", [])
         if output_format:
             emit({"sentence": sentence, "sections": [], "next": steps}, output_format)
         else:

@@ -19,7 +19,7 @@ from rmctl.cli.client.targets import Target, jobs, nodes, volume_target
 from rmctl.cli.client.watching import follow_one
 from rmctl.cli.errors import INTERRUPTED, ApiStatusError, Stalled, UnschedulableError, UsageError
 from rmctl.cli.output.formats import emit
-from rmctl.cli.output.terminal import out, print_info, safe, warn
+from rmctl.cli.output.terminal import out, print_info, safe
 from rmctl.cli.typer_app import command_group
 from rmctl.cli.views.wire import (
     Document,
@@ -119,12 +119,7 @@ def _volume_to_move(session: Session, target: Target) -> Target | None:
 def _move_volume(session: Session, volume: Target, node: str | None, forced_for: str | None) -> Document:
     """Request the move. `forced_for` is the reason of `--force`."""
     if forced_for is not None:
-        try:
-            return volumes.request(session, volume, "move", node=node, force=True, reason=forced_for)
-        except ApiStatusError as error:
-            if all(cause.field != "force" for cause in error.causes):
-                raise
-            warn("the server is too old to force a volume move, so the move waits for any protection")
+        return volumes.request(session, volume, "move", node=node, force=True, reason=forced_for)
     return volumes.request(session, volume, "move", node=node)
 
 

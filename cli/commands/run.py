@@ -37,7 +37,7 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.names import PERSONAL_PREFIX
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.container_options import check_signal
-from rmctl.resources.records.exits import legacy_cause, signal_name
+from rmctl.resources.records.exits import signal_name
 from rmctl.resources.status.endings import ending_of, has_completed
 from rmctl.resources.streams import Exec
 
@@ -511,7 +511,7 @@ class OutputPrinter:
 
 def _exit_code(job: Document) -> int:
     last = status(job).get("lastExit") or {}
-    cause = last.get("cause") or legacy_cause(last.get("reason", ""), last.get("code"))  # older servers send none
+    cause = last.get("cause")
     if (status(job).get("verdict") or {}).get("reason") == "Cancelled":
         raise Stalled("the command was cancelled")
     if cause in EVICTIONS:

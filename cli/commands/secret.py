@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from http import HTTPStatus
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -11,7 +10,7 @@ import typer
 
 from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
-from rmctl.cli.errors import ApiStatusError, BadManifest, CliError, ManifestProblem, UsageError
+from rmctl.cli.errors import BadManifest, ManifestProblem, UsageError
 from rmctl.cli.output.formats import as_list, emit
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out, out_lines, print_info, safe, warn
@@ -87,12 +86,7 @@ def _set_from_file(session: Session, name: str, file: str, output_format: str) -
     values = {key: value for key, value in variables.items() if value}
     if not values:
         raise BadManifest([ManifestProblem(file, "no variable has a value; expected lines of NAME=VALUE")])
-    try:
-        response = session.client.send("PATCH", path, {"values": values})
-    except ApiStatusError as error:
-        if error.code != HTTPStatus.METHOD_NOT_ALLOWED:
-            raise
-        raise CliError("this server sets only one key at a time; upgrade it to use --from-env-file") from None
+    response = session.client.send("PATCH", path, {"values": values})
     if output_format:
         emit(response, output_format)
     else:

@@ -139,6 +139,7 @@ def stop(
     session.output()
     if len(session.addresses) > 1:
         raise UsageError("cannot tell which of several servers to stop", hint="pass one address with --server")
+    session.client.checks_version = False  # an upgrade by hand installs the new version first
     try:
         pid = session.client.get(paths.SERVER).get("pid")
     except Unreachable as error:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from http import HTTPStatus
 from typing import Annotated
 
 import typer
@@ -14,7 +13,7 @@ from rmctl.cli.client.kinds import JOB, NODE, POOL, find_kind
 from rmctl.cli.client.projects import other_projects_query, report_other_projects
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS
-from rmctl.cli.errors import ApiStatusError, CliError, UsageError
+from rmctl.cli.errors import UsageError
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import as_list, emit
 from rmctl.cli.output.tables import table_lines
@@ -85,7 +84,7 @@ def top(
 def _with_bookings(session: Session, nodes: list[Document], table: list[Row]) -> list[Row]:
     """Add a column if claimed capacity is unused or damaged, or maintenance is planned."""
     is_relevant = any(status(node).get(field) for node in nodes for field in ("gpus", "drainAt", "drainUntil"))
-    if not is_relevant or session.client.server.is_older:
+    if not is_relevant:
         return table
     response = session.client.get(paths.WORKLOAD, {"bookings": "true"})
     notes = defaultdict(list)
@@ -117,12 +116,7 @@ def _describe_no_projects(session: Session, pools: list[Document]) -> str:
 
 
 def _show_history(session: Session, since: str, *, no_headers: bool) -> int:
-    try:
-        history = session.client.get(paths.USAGE_HISTORY, _since_query(since))
-    except ApiStatusError as error:
-        if error.code != HTTPStatus.NOT_FOUND:
-            raise
-        raise CliError("the server keeps no usage history", hint="upgrade it to 0.4.0 or later") from None
+    history = session.client.get(paths.USAGE_HISTORY, _since_query(since))
     if output_format := session.output("json", "yaml"):
         emit(history, output_format)
         return 0

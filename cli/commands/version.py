@@ -25,6 +25,7 @@ def version(
     if not output_format:
         out(_line(f"rmctl   {VERSION}", versions["clientCommit"]))
     if not client:
+        session.client.checks_version = False
         response = session.client.get(paths.VERSION)
         versions["server"] = _rmctl_version(str(response.get("version") or response.get("gitVersion") or ""))
         dirty = "-dirty" if response.get("gitTreeState") == "dirty" else ""

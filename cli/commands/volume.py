@@ -12,7 +12,7 @@ import typer
 from rmctl.cli.client import paths, volumes
 from rmctl.cli.client.copying import read_output
 from rmctl.cli.client.deleting import CONFLICT
-from rmctl.cli.client.fetching import ensure_server_version, fetch, fetch_all
+from rmctl.cli.client.fetching import fetch, fetch_all
 from rmctl.cli.client.kinds import BUNDLE, JOB, NODE, VOLUME
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, volume_target
@@ -34,7 +34,6 @@ from rmctl.resources.records.copies import Snapshot, find_latest, list_origins
 from rmctl.resources.records.messages import abridged
 
 DECOMPRESSORS = {b"\x1f\x8b": "zcat", b"\x28\xb5\x2f\xfd": "zstdcat", b"\xfd7zXZ": "xzcat"}
-BUNDLE_RESTORES_SINCE = INCOMPLETE_BACKUPS_SINCE = "0.4.0"
 MAX_NAMED_NODES = 10
 CONTENTS = {
     "files": "a tar archive of the volume's files",
@@ -112,12 +111,8 @@ def restore(
         plans += _describe_protections(session, members)
         if not yes:  # the restore warns too, but only when it has finished
             plans += (f"The {backup.warning}." for backup in chosen.values() if backup.warning)
-        is_group = bundle is not None and len(chosen) > 1
-        if is_group and session.client.server.predates(BUNDLE_RESTORES_SINCE):
-            plans.append("The server is too old to switch them together, so the jobs will run on a mix in between.")
-            is_group = False
         volumes.confirm(" ".join(plans), yes=yes)
-        if bundle is not None and is_group:
+        if bundle is not None and len(chosen) > 1:
             snapshots = {member.name: backup.id for member, backup in chosen.items()}
             started = volumes.request(session, bundle, "restore", snapshots=snapshots, node=to)
             volumes.finish_together(session, bundle, members, started)
@@ -201,10 +196,8 @@ def _choose_snapshot(session: Session, volume: Target, wanted: str, node: str | 
 
 
 def _snapshots(session: Session, volume: Target, node: str | None) -> list[Snapshot]:
-    ensure_server_version(session)
-    fields = {} if session.client.server.predates(INCOMPLETE_BACKUPS_SINCE) else {"incomplete": True}
     try:
-        with _open(session, volume, "history", node=node, **fields) as stream:
+        with _open(session, volume, "history", node=node, incomplete=True) as stream:
             return [Snapshot.parse(line) for line in b"".join(read_output(stream)).decode().splitlines()]
     except ApiStatusError as error:
         if error.code < 500:

@@ -8,7 +8,6 @@ from dataclasses import replace
 
 from rmctl.cli.compose.deployment import BUILT_FROM_ANNOTATION, OFFLINE, Deployment
 from rmctl.cli.compose.findings import Cause, ComposeFinding, KeyPath, Location, warning
-from rmctl.cli.compose.former_values import FormerValue
 from rmctl.cli.compose.image_build import BuildMode
 from rmctl.cli.compose.local_files import DiskFiles, LocalFiles
 from rmctl.cli.compose.nodes import entries_of
@@ -110,13 +109,10 @@ def convert(
     findings = dict.fromkeys(finding for finding in bundle.findings if finding.path[:2] not in unused)
     findings |= dict.fromkeys(_validate(bundle, conversion) if bundle.jobs else ())
     ordered = tuple(sorted(findings, key=lambda finding: finding.location))
-    named_volumes, limits = tuple(bundle.named_volumes.values()), frozenset(_compose_limits(bundle))
     return replace(
         conversion,
         findings=ordered,
-        named_volumes=named_volumes,
-        compose_limits=limits,
-        former_values=tuple(_former_values(bundle)),
+        named_volumes=tuple(bundle.named_volumes.values()),
         builds=tuple(bundle.builds),
         skipped_builds=tuple(bundle.skipped_builds),
         is_name_guessed=project.is_name_guessed,
@@ -235,18 +231,6 @@ def _origins(bundle: BundleDraft) -> Iterator[tuple[str, tuple[Location, KeyPath
         settings[f"spec.jobs[{index}]"] = job.service
         settings |= {f"spec.jobs[{index}].{path}": setting for path, setting in job.origins.items()}
     return ((path, (setting.node.location, setting.path)) for path, setting in settings.items())
-
-
-def _compose_limits(bundle: BundleDraft) -> Iterator[tuple[str, str]]:
-    for job in bundle.jobs.values():
-        for field, _, _ in options.LIMITS:
-            if f"container.{field}" in job.origins and not job.service[overrides.KEY]["container"][field].is_set:
-                yield job.name, field
-
-
-def _former_values(bundle: BundleDraft) -> Iterator[FormerValue]:
-    for job in bundle.jobs.values():
-        yield from (former for former in job.former_values if not overrides.sets(job, former.field))
 
 
 def _unmounted_secrets(bundle: BundleDraft) -> set[KeyPath]:

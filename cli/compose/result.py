@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rmctl.cli.compose.findings import ComposeFinding, KeyPath, Location, error
-from rmctl.cli.compose.former_values import FormerValue
 from rmctl.cli.compose.image_build import ImageBuild, SkippedBuild
 from rmctl.resources.canonical_json import Document
 
@@ -36,9 +35,6 @@ class Conversion:
     findings: tuple[ComposeFinding, ...]
     origins: Mapping[str, tuple[Location, KeyPath]]
     named_volumes: tuple[NamedVolume, ...] = ()
-    compose_limits: frozenset[tuple[str, str]] = frozenset()
-    """The job name and container field of each CPU or process limit that a compose key sets, and `x-rmctl` does not."""
-    former_values: tuple[FormerValue, ...] = ()
     builds: tuple[ImageBuild, ...] = ()
     skipped_builds: tuple[SkippedBuild, ...] = ()
     is_name_guessed: bool = False

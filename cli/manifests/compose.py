@@ -89,8 +89,6 @@ def compose_manifest(files: Sequence[ManifestSource], options: ComposeOptions) -
         secret,
         is_compose=True,
         external_volumes=external,
-        compose_limits=conversion.compose_limits,
-        former_values=conversion.former_values,
         builds=conversion.builds,
         skipped_builds=conversion.skipped_builds,
         named_after=conversion.directory.resolve() if conversion.is_name_guessed else None,

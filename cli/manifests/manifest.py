@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
-from rmctl.cli.compose.former_values import FormerValue
 from rmctl.cli.compose.image_build import ImageBuild, SkippedBuild
 from rmctl.cli.errors import ManifestProblem, RejectedField
 from rmctl.cli.manifests.file_inlining import LocalBlob
@@ -47,9 +46,6 @@ class Manifest:
     is_compose: bool = False
     external_volumes: frozenset[str] = frozenset()
     """The volumes that a compose file uses, but does not create."""
-    compose_limits: frozenset[tuple[str, str]] = frozenset()
-    """The job name and container field of each CPU or process limit that a compose key sets, and `x-rmctl` does not."""
-    former_values: Sequence[FormerValue] = ()
     builds: Sequence[ImageBuild] = ()
     skipped_builds: Sequence[SkippedBuild] = ()
     named_after: Path | None = None

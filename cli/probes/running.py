@@ -72,8 +72,6 @@ def _run_probes(
     session: Session, bundle: _Bundle, node: str, image: str, placement: Document
 ) -> Iterator[DoctorFinding]:
     diagnosis = session.client.get(f"{paths.ROOT}/diagnosis", {"node": node})
-    if "drivers" not in diagnosis:
-        raise CliError("the server is too old to probe a node", hint="upgrade it")
     plan = list(plan_probes(diagnosis))
     probes = {f"probe{number}": each for number, each in enumerate(plan) if isinstance(each, DoctorProbe)}
     bundle.add([probe.entry(image) | placement | {"jobName": name, "node": node} for name, probe in probes.items()])

@@ -39,8 +39,6 @@ from rmctl.resources.validation import FieldError, Invalid, parse
 ENABLE_EXPERIMENT_HINT = "add experimental.nodeServices = true at the top of the settings file"
 PREFIX = "RM_SERVER_"
 CADENCE = "CADENCE"
-FILE_ONLY_TABLES = ("CI", "PROVIDERS", "SSO")
-"""No text is valid for these, and version 0.6.0 started with such a variable."""
 HOST_NAME = re.compile(r"(?!-)[a-z0-9-]{1,63}(?<!-)(\.(?!-)[a-z0-9-]{1,63}(?<!-))*", re.IGNORECASE | re.ASCII)
 MOVE_PHASES = "preparing|startingTarget|awaitingTarget|cutover|stoppingSource|done|aborted|lost"
 KILL_AT = (
@@ -386,7 +384,7 @@ def _read_environment(variables: Mapping[str, str]) -> dict[str, Any]:
             overrides.setdefault("cadence", {})[cadence] = _number(text)
         elif key in ("http", "agents", "publicNames"):
             overrides[key] = text.split(",")
-        elif key is not None and suffix not in (CADENCE, *FILE_ONLY_TABLES):
+        elif key is not None and suffix != CADENCE:
             overrides[key] = text if key in ("name", "members") else _number(text)
     return overrides
 

@@ -208,10 +208,7 @@ def list_obstacles(session: Session, node: Document, jobs: list[Document]) -> It
 def _list_server_obstacles(session: Session, name: str, data_remedy: str) -> Iterator[str]:
     if session.client.get(paths.HOLD)["held"]:  # after a restore, the node may have jobs that the server does not know
         yield f"the server is paused, so no job can move; run {quoted('resume server')} when it is ready"
-    data = session.client.get(f"{paths.ROOT}/diagnosis", {"node": name}).get("onlyCopies")
-    if data is None:
-        yield "the server is older than this client; upgrade it with `rmctl setup` first"
-    elif data:
+    if data := session.client.get(f"{paths.ROOT}/diagnosis", {"node": name})["onlyCopies"]:
         yield f"the node holds {abridged(data, MAX_NAMED)}; {data_remedy}"
 
 

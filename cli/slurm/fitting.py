@@ -55,7 +55,7 @@ def fit(
     def ask(request: SlurmRequest) -> Feasibility | None:
         # Without any memory, the job would be judged by the pool's default.
         memory = request.memory_mib or int(takes_all_memory)
-        return _ask_server(session, bundle_for(request._replace(memory_mib=memory)), partition)
+        return _ask_server(session, bundle_for(request._replace(memory_mib=memory)))
 
     request = with_known_names(request, options, partition)
     answer = ask(request)
@@ -74,7 +74,7 @@ def fit(
     return request
 
 
-def _ask_server(session: Session, bundle: Document, partition: Partition) -> Feasibility | None:
+def _ask_server(session: Session, bundle: Document) -> Feasibility | None:
     """Return None if the server cannot tell. If it finds the bundle invalid, the submission will report that."""
     body = {"documents": [bundle], "project": session.project}
     try:
@@ -83,34 +83,7 @@ def _ask_server(session: Session, bundle: Document, partition: Partition) -> Fea
         if error.code == HTTPStatus.FORBIDDEN:
             raise
         return None
-    if "feasibility" in plan:
-        return next(iter(plan["feasibility"]), None)
-    return _read_full_plan(plan["items"][0]["placements"], partition)
-
-
-def _read_full_plan(placements: list[Document], partition: Partition) -> Feasibility | None:
-    """A server before 0.5.0 says only what would happen now."""
-    if placements and all(each["answer"] == "placed" for each in placements):
-        return {"job": placements[0]["job"], "nodes": [each["node"] for each in placements], "never": None}
-    refused = next((each for each in placements if each["answer"] == "unschedulable"), None)
-    if refused is None or _may_improve(partition):
-        return None
-    never: Impossibility = {"reason": "NoFit", "message": refused["sentence"], "lacks": []}
-    return {"job": refused["job"], "nodes": [], "never": never}
-
-
-def _may_improve(partition: Partition) -> bool:
-    """Return True if an unschedulable job may only have to wait. With a `queue`, busy nodes make it queued instead."""
-    for node in partition.nodes:
-        state = status(node)
-        gpus = state.get("gpus", ())
-        if state.get("phase") != "running" or state.get("noSchedule") or not all(gpu["healthy"] for gpu in gpus):
-            return True
-        # A node does not report the GPUs that are booked for later.
-        may_be_busy = gpus or any(each.get("reserved") for each in state["capacity"].values())
-        if may_be_busy and partition.spec.get("queue") is None:
-            return True
-    return partition.is_elastic
+    return next(iter(plan["feasibility"]), None)
 
 
 def _may_spread(request: SlurmRequest, options: Options) -> bool:
@@ -142,7 +115,7 @@ def _spread(
 
 
 def _amounts_lacking(request: SlurmRequest, never: Impossibility) -> list[int | None]:
-    """The default memory follows the CPUs. An older server does not say what is lacking, so everything counts."""
+    """The default memory follows the CPUs. If the server names nothing that is lacking, everything counts."""
     amounts = {"vcpu": request.cpus, "memoryMiB": request.memory_mib or request.cpus, "gpu": request.gpus}
     return [amounts.get(each) for each in never["lacks"] or amounts]
 

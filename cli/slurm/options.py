@@ -8,7 +8,6 @@ from typing import Any, Literal, NamedTuple
 
 from rmctl.cli.errors import CliError
 from rmctl.cli.output.terminal import print_info
-from rmctl.cli.slurm import released
 
 Parser = Callable[[str], object]
 """Raises ValueError with what it expects."""
@@ -187,9 +186,6 @@ class Syntax:
     def _complete(self, prefix: str) -> list[str]:
         if prefix in self._names:
             return [self._names[prefix]]
-        earlier = [name for name in released.OPTIONS.get(self.command, "").split() if name.startswith(prefix)]
-        if len(earlier) == 1:
-            return [self._names[earlier[0]]]
         return sorted({name for each, name in self._names.items() if each.startswith(prefix)})
 
     def _letter(self, word: str, rest: list[str]) -> tuple[str, str | None]:

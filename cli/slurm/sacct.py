@@ -118,7 +118,7 @@ def sacct(session: Session, words: Sequence[str]) -> int:
     names = [] if "noheader" in options else [[column.name for column in columns]]
     if options.keys() & {"parsable", "parsable2"}:
         delimiter = options.value("delimiter", "|")
-        # In 0.3.0, `--parsable` was short for `--parsable2`.
+        # As documented, and unlike in Slurm, `--parsable` is not the same as `-p`.
         end = "" if "parsable2" in options or "--parsable" in words else delimiter
         lines = [delimiter.join(row) + end for row in names + rows]
     else:

@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING
 from rmctl.cli.client import paths
 from rmctl.cli.client.kinds import BUNDLE
 from rmctl.cli.client.session import Session
-from rmctl.cli.client.version_skew import UNKNOWN_FIELD
-from rmctl.cli.errors import ApiStatusError, CliError
+from rmctl.cli.errors import CliError
 from rmctl.cli.manifests.one_off import BATCH_KEEP_SECONDS, Array, Document, OneOff, Resolved, bundle_of
 from rmctl.cli.output.terminal import out, print_info
 from rmctl.cli.slurm import allocation, dependencies, directives
@@ -22,7 +21,7 @@ from rmctl.cli.slurm.exports import pack_environment
 from rmctl.cli.slurm.fitting import fit
 from rmctl.cli.slurm.options import Option, Options
 from rmctl.cli.slurm.partitions import choose_partition, fetch_partitions, longest_time
-from rmctl.cli.slurm.request import CPUS, GPUS, MEMORY, NODE_LISTS, SlurmRequest, merge, read_request
+from rmctl.cli.slurm.request import CPUS, GPUS, MEMORY, SlurmRequest, merge, read_request
 from rmctl.cli.slurm.table.sbatch import SBATCH
 from rmctl.cli.slurm.values import PREEMPTIBLE_PRIORITY
 from rmctl.resources.records.workload import NOTE_PREFIX, TITLE_ANNOTATION
@@ -71,34 +70,13 @@ def submit(
 ) -> str:
     """Return the new job's ID. Raises CliError."""
     body = _batch(session, options, script, arguments, title, holder)
-    try:
-        response = _post(session, paths.BATCH, body)
-    except ApiStatusError as error:
-        is_old_server = any(
-            cause.field.endswith(".nodeSelector") and cause.reason == UNKNOWN_FIELD for cause in error.causes
-        )
-        if not is_old_server or options.keys() & NODE_LISTS:
-            raise
-        options.warn(options["exclude"].describe("ignored, because the server is older than 0.4.0"))
-        del body["documents"][0]["spec"]["jobs"][0]["nodeSelector"]
-        response = _post(session, paths.BATCH, body)
+    response = session.client.send("POST", paths.BATCH, body)
     return str(response["items"][0]["name"]).removeprefix(allocation.NAME_PREFIX)
-
-
-def _post(session: Session, path: str, body: Document) -> Document:
-    """An older server does not know `requiredPaths`, so the launcher fails on the first node that lacks one."""
-    try:
-        return session.client.send("POST", path, body)
-    except ApiStatusError as error:
-        if not any(cause.field.endswith(".requiredPaths") and cause.reason == UNKNOWN_FIELD for cause in error.causes):
-            raise
-    del body["documents"][0]["spec"]["jobs"][0]["requiredPaths"]
-    return session.client.send("POST", path, body)
 
 
 def _preview(session: Session, body: Document, begin: float) -> str:
     """Describe what would happen to the job, in Slurm's words if there is capacity for it now."""
-    plan = _post(session, paths.PLAN, body)["items"][0]
+    plan = session.client.send("POST", paths.PLAN, body)["items"][0]
     spec, placements = body["documents"][0]["spec"], plan["placements"]
     job = f"Job {plan['name'].removeprefix(allocation.NAME_PREFIX)}"
     if obstacle := next(filter(None, map(_obstacle, placements)), "" if placements else "it is held"):

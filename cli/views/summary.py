@@ -88,7 +88,7 @@ def summary_from_condition(document: Document) -> Summary:
 
 
 def first_line(summary: Summary) -> str:
-    """Return the server's one-line summary of a resource or, for older servers, its name and detail."""
+    """Return the server's one-line summary of a resource or, if it has none, its name and detail."""
     return summary.headline or f"{title(summary.document)}: {summary.detail or summary.reason}"
 
 

@@ -130,7 +130,7 @@ def job_entries(bundle: Document) -> dict[str, Document]:
 
 
 def blocker(job: Document) -> Document:
-    """Return the job's blocker, or an empty dict if there is none or the server is too old to report it."""
+    """Return the job's blocker, or an empty dict if there is none."""
     return _mapping(status(job), "blocker")
 
 

@@ -71,7 +71,6 @@ def _read_model(job: Job) -> _Facts:
 
 
 def _read_document(job: Mapping[str, Any]) -> _Facts:
-    """Tolerates the fields that an older server omits."""
     status, generation = job.get("status") or {}, (job.get("metadata") or {}).get("generation", 0)
     is_retried = status.get("retry") and (job.get("spec") or {}).get("active", True)
     return _Facts(

@@ -34,7 +34,11 @@ def matches(pattern, paths):
 
 
 def test_no_other_source_words_a_hint_about_an_extra():
-    allowed = ("resources/extras.py: ", "controllers/cloud/boot_script.py: pip_install() {")
+    allowed = (
+        "resources/extras.py: ",
+        "controllers/cloud/boot_script.py: pip_install() {",
+        'api/http/middleware.py: "run `git pull && pipx install --force .`',
+    )
     hints = matches(HINT, (path for package in PACKAGES for path in files(ROOT / package)))
     assert [line for line in hints if not line.startswith(allowed)] == []
 

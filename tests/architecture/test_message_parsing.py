@@ -32,7 +32,6 @@ EXCEPTIONS = {
     "api/http/presenters/base.py: headline": "chooses the final punctuation",
     "agent/containers/runner.py: redacted": "removes secret values from an engine's error",
     "agent/volumes/restic.py: open_repository": "before 0.17, restic reports a wrong password only in its message",
-    "cli/client/transport/stream.py: open_stream": "earlier releases report an unknown route only in the message",
     "cli/client/version_skew.py: with_skew_hint": "earlier releases report an unknown route only in the message",
     "cli/reporting.py: restore_keys": "renames a job, regardless of the surrounding text",
     "cli/typer_app.py: _usage": "Typer's errors carry only a message",

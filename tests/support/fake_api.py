@@ -21,6 +21,7 @@ from rmctl.api.http.resources import tables
 from rmctl.api.http.summary import presenter_of
 from rmctl.controllers.registry import WATCHES
 from rmctl.resources.resource import ManagedResource
+from rmctl.resources.version import VERSION
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.store import Store
@@ -74,10 +75,13 @@ class FakeApi:
 
     def __init__(self, socket: Path) -> None:
         self.socket = socket
+        self.version = VERSION
         self.requests: list[Request] = []
         self._replies: dict[str, list[Reply]] = {}
         self._listed: dict[str, tuple[dict[str, Any], ...]] = {}
         self._lock = threading.Lock()
+        for path in ("server/members", "server/incidents", f"{ROOT}/jobs/usage"):  # commands add these to their output
+            self.on(f"GET {path}", Response({"items": []}))
 
     @property
     def address(self) -> str:
@@ -121,7 +125,11 @@ class FakeApi:
             return status(404, "NotFound", f"{request.path} not found")
         with self._lock:
             reply = replies.pop(0) if len(replies) > 1 else replies[0]
-        return reply if isinstance(reply, Response) else reply(request)
+        response = reply if isinstance(reply, Response) else reply(request)
+        mark = request.query.get("cursorMark")
+        if mark and isinstance(response.body, str) and "Rmctl-Log-Cursors" not in response.headers:
+            return replace(response, body=f"{response.body}{mark} end\n")  # the followed output is complete
+        return response
 
 
 def _insert(documents: list[dict[str, Any]], tx: Tx) -> None:
@@ -180,6 +188,10 @@ def serving(directory: Path) -> Iterator[FakeApi]:
 
         do_GET = do_POST = do_PUT = do_PATCH = do_DELETE = handle_request  # noqa: N815 - required by http.server
 
+        def do_HEAD(self) -> None:
+            """Answer the client's version check, which is not recorded."""
+            self._send(Response())
+
         def _send(self, response: Response) -> None:
             text = (
                 response.body
@@ -190,7 +202,7 @@ def serving(directory: Path) -> Iterator[FakeApi]:
             )
             data = b"".join(json.dumps(line).encode() + b"\n" for line in response.lines) or text.encode()
             self.send_response(response.code)
-            for name, value in response.headers.items():
+            for name, value in ({"Rmctl-Version": api.version} | response.headers).items():
                 self.send_header(name, value)
             if response.lines:
                 self.send_header("Connection", "close")

@@ -28,7 +28,7 @@ from rmctl.cli.errors import ApiStatusError, RejectedField, Unreachable, UsageEr
 from rmctl.cli.output.server_text import for_reader
 from rmctl.cli.output.terminal import safe, warn
 from rmctl.resources.names import STORED_NAMES_HEADER
-from rmctl.resources.version import VERSION, is_older
+from rmctl.resources.version import MIN_VERSION, VERSION, is_older
 
 Document = dict[str, Any]
 RESPONSE_TIMEOUT_SECONDS = 60.0
@@ -37,6 +37,7 @@ LONG_RESPONSE_TIMEOUT_SECONDS = 3600.0
 CHUNK_BYTES = 1024 * 1024
 TLS_RECORD = "\x15\x03"
 VERSION_HEADER = "Rmctl-Version"
+READ_METHODS = ("GET", "HEAD")
 MERGE_PATCH = "application/merge-patch+json"
 STRATEGIC_PATCH = "application/strategic-merge-patch+json"
 CONNECT_TIMEOUT_SECONDS = 2.5
@@ -93,18 +94,14 @@ class _UnbufferedResponse(HTTPResponse):
 class ServerFacts:
     """What the responses have revealed about the server. All connections of a session share one instance."""
 
-    version = ""
-    is_older = False
+    is_supported = False
+    """Whether the last version that a response named is one that this client works with."""
     knows_member = False
     """Whether the token has the role `member`."""
     has_responded = False
     """Whether a request has succeeded. Until then, a failure may mean a wrong address, and is not retried."""
     is_down = False
     """Whether a waiting command has reported an outage, and not yet its end."""
-
-    def predates(self, release: str) -> bool:
-        """Return False if no response has named the server's version yet."""
-        return bool(self.version) and is_older(self.version, release)
 
 
 class ApiClient:
@@ -138,6 +135,8 @@ class ApiClient:
         self.extra_headers: dict[str, str] = {}
         self.restart_wait_seconds = 0.0
         """How long the first request waits for a server that is not accepting connections."""
+        self.checks_version = True
+        """False for the commands that an upgrade needs, which also work with a server older than MIN_VERSION."""
 
     @property
     def address(self) -> ServerAddress:
@@ -239,6 +238,7 @@ class ApiClient:
 
     def upgrade(self, path: str, body: object, protocol: str) -> tuple[socket.socket, Message]:
         """POST on a new connection, and switch it to `protocol`. Return its socket and the response headers."""
+        self._check_version_before_write()
         upgrade = {"Connection": "Upgrade", "Upgrade": protocol}
         with closing(self._connect()) as connection:
             connection.response_class = _UnbufferedResponse
@@ -297,6 +297,8 @@ class ApiClient:
 
         If the connection is lost before the response, only a read is retried: the server may have applied a write.
         """
+        if method not in READ_METHODS:
+            self._check_version_before_write()
         if timeout_seconds > RESPONSE_TIMEOUT_SECONDS or not self._is_reusable():
             self.close()
         self._last_request_at = self._now()
@@ -305,12 +307,20 @@ class ApiClient:
                 return self._request(self._connection, method, target, body, content_type)
             except _ConnectionClosed as error:
                 self.close()
-                if method not in ("GET", "HEAD"):
+                if method not in READ_METHODS:
                     raise self._connection_lost(error) from None
-        if method in ("GET", "HEAD") and len(self.addresses) > 1:
+        if method in READ_METHODS and len(self.addresses) > 1:
             with suppress(_ServerLost):
                 return self._request_on_new_shared(method, target, body, content_type, timeout_seconds)
         return self._request_on_new_shared(method, target, body, content_type, timeout_seconds)
+
+    def _check_version_before_write(self) -> None:
+        """Every response names the version, so only a command that begins with a write has to ask for it.
+
+        The path needs no credentials, and the status does not matter.
+        """
+        if self.checks_version and not self.server.is_supported:
+            self.head("/livez")
 
     def _request_on_new_shared(
         self, method: str, target: str, body: object, content_type: str, timeout_seconds: float
@@ -497,7 +507,9 @@ class ApiClient:
             raise self._not_http(error) from None
         except OSError as error:
             raise self._connection_lost(error) from None
-        self._check_headers(response)
+        if (version := response.headers.get(VERSION_HEADER)) is not None:
+            self._check_version(version, connection)
+        self._read_headers(response)
         return response
 
     def _not_http(self, error: HTTPException) -> Unreachable:
@@ -506,8 +518,17 @@ class ApiClient:
         reason = safe(str(error).strip())[:60] or type(error).__name__
         return Unreachable(messages.NOT_RMCTL.format(address=self.address, why=f"the response is not HTTP ({reason})"))
 
-    def _check_headers(self, response: HTTPResponse) -> None:
-        """Print server warnings that have not been printed yet. Raises Unreachable on an incompatible version."""
+    def _check_version(self, version: str, connection: HTTPConnection) -> None:
+        """Raise Unreachable unless this client works with the server's version."""
+        is_other_major = _major_version(version) != _major_version(VERSION)
+        self.server.is_supported = not (is_other_major or is_older(version, MIN_VERSION))
+        if is_other_major or (self.checks_version and not self.server.is_supported):
+            connection.close()  # the response stays unread
+            text = messages.SKEW.format(address=self.address, server=safe(version), client=VERSION)
+            raise Unreachable(text, hint=messages.UPGRADE_SERVER if is_older(version, VERSION) else "")
+
+    def _read_headers(self, response: HTTPResponse) -> None:
+        """Record what the headers say, and print the server's warnings that have not been printed yet."""
         self.server.knows_member = "Rmctl-Member" in response.headers
         for text in response.headers.get_all("Warning") or ():
             prefixed = ": " + text.partition('"')[2]  # a plan names the resource, and the write that follows does not
@@ -520,11 +541,6 @@ class ApiClient:
         self.outcome = response.headers.get("Rmctl-Outcome", "")
         self.out_of_date = response.headers.get("Rmctl-Out-Of-Date", "")
         self.is_limited = "Rmctl-Limited" in response.headers
-        server = response.headers.get(VERSION_HEADER)
-        self.server.version = server or self.server.version
-        self.server.is_older = server is None or is_older(server, VERSION)
-        if server is not None and _major_version(server) != _major_version(VERSION):
-            raise Unreachable(messages.SKEW.format(address=self.address, server=server, client=VERSION))
 
     def _read_body(self, response: HTTPResponse, max_bytes: int | None = None) -> bytes:
         try:

@@ -15,7 +15,6 @@ from typing import Self
 
 from rmctl.cli import messages
 from rmctl.cli.client.transport.http import ApiClient, Document, describe_connection_error
-from rmctl.cli.client.version_skew import UNSUPPORTED_PREFIXES
 from rmctl.cli.errors import ApiStatusError, BadEnvironment, CliError, Unreachable
 from rmctl.cli.output.terminal import print_info
 from rmctl.resources import streams
@@ -26,7 +25,7 @@ WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
 class StreamsUnsupported(ApiStatusError):
-    """The server or the job's agent is too old for the request."""
+    """The job's agent is too old for the request."""
 
     def __init__(self, reason: str, message: str, hint: str) -> None:
         super().__init__(409, reason, message, hint=hint)
@@ -40,9 +39,6 @@ def open_stream(client: ApiClient, path: str, request: StreamRequest | Document)
     except ApiStatusError as error:
         if error.reason == streams.AGENT_TOO_OLD:
             raise StreamsUnsupported(error.reason, error.message, error.hint) from None
-        if error.code == 405 or error.message.startswith(UNSUPPORTED_PREFIXES):
-            message = f"the server at {client.address} is too old for this request"
-            raise StreamsUnsupported("ServerTooOld", message, "upgrade the server") from None
         raise
     return ClientStream(connection, str(client.address), float(headers.get(streams.PING_HEADER, streams.PING_SECONDS)))
 

@@ -11,7 +11,6 @@ from typing import Any
 
 from rmctl.cli.compose.deployment import DeployedImages, Deployment
 from rmctl.cli.compose.findings import Cause, ComposeFinding, warning
-from rmctl.cli.compose.former_values import Correction, FormerValue
 from rmctl.cli.compose.image_build import BuildMode, ImageBuild, SkippedBuild
 from rmctl.cli.compose.local_files import LocalFiles
 from rmctl.cli.compose.project import Project
@@ -37,10 +36,6 @@ class JobDraft:
     """The setting that mounts something at each path in the container."""
     directories: dict[str, Path] = field(default_factory=dict)
     """The local directories to upload, by their path in the container."""
-    former_values: list[FormerValue] = field(default_factory=list)
-
-    def record_former(self, correction: Correction, path: str, value: object = None) -> None:
-        self.former_values.append(FormerValue(correction, self.name, path, value))
 
     def set(self, path: str, value: Any, origin: Setting) -> None:
         """Set a field, unless the value is empty, zero or false."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from rmctl.cli.compose.findings import Cause
-from rmctl.cli.compose.former_values import Correction
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.process import has_healthcheck
 from rmctl.cli.compose.translation.setting import Setting, SettingRejected
@@ -42,7 +41,6 @@ def translate_dependencies(bundle: BundleDraft, job: JobDraft) -> None:
             job.put("after", target.name, "ready", dependency)
         else:
             job.put("after", target.name, "settled", dependency)
-            job.record_former(Correction.DEPENDENCY, f"after.{target.name}", "ready")
         if condition == HEALTHY and not has_healthcheck(target.service):
             name = f'"{dependency.key}"'
             bundle.warn(dependency, NO_IMAGE_CHECK.format(name), Cause(NO_IMAGE_CHECK, name))
@@ -63,7 +61,6 @@ def translate_restart(bundle: BundleDraft, job: JobDraft) -> None:
     words = policy.text.split(":")
     if rules.children and not policy.text:
         words = ["any"]
-        _record_former_policy(job, "drop" if is_awaited else None)
     if attempts and words[0] in ("always", "unless-stopped", "any") and not is_awaited:
         consequence = "the service restarts without this limit, also after exit 0"
         bundle.warn(max_attempts, f"ignored: {consequence}; to apply the limit, set `condition: on-failure`")
@@ -94,14 +91,7 @@ def translate_restart(bundle: BundleDraft, job: JobDraft) -> None:
 
 def _limit_restarts(bundle: BundleDraft, job: JobDraft, retries: float, origin: Setting) -> None:
     job.set("requirements.maxRestartsPerHour", int(min(retries, UNLIMITED_RESTARTS_PER_HOUR)), origin)
-    _record_former_policy(job, "avoidSpare")
     bundle.warn(origin, "the retries are counted per hour, so the service may get more of them")
-
-
-def _record_former_policy(job: JobDraft, on_failure: str | None) -> None:
-    job.record_former(Correction.RESTARTS, "requirements.onRuntimeFailure", on_failure)
-    job.record_former(Correction.RESTARTS, "requirements.maxRestartsPerHour")
-    job.record_former(Correction.RESTARTS, "restartOn")
 
 
 def translate_stop_grace(_bundle: BundleDraft, job: JobDraft) -> None:

@@ -5,14 +5,12 @@ from __future__ import annotations
 import math
 import re
 
-from rmctl.cli.compose.former_values import Correction
 from rmctl.cli.compose.image_build import BuildMode
 from rmctl.cli.compose.nodes import Mapping
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 from rmctl.resources.quantities import MIB
 
-FORMER_DEFAULT_VCPUS = 0.1
 MIN_VCPUS = 0.001
 NO_NEW_PRIVILEGES = re.compile(r"no-new-privileges(?:[:=](true|false))?")
 UNCONFINED = re.compile(r"(seccomp|apparmor)[:=]unconfined|label[:=]disable")
@@ -102,8 +100,6 @@ def translate_resources(_bundle: BundleDraft, job: JobDraft) -> None:
     memory = limit if limit.number else job.service["mem_limit"]
     vcpus = MIN_VCPUS if 0 < cpus.number < MIN_VCPUS else round(cpus.number, 3)
     job.set("requirements.requiredCapacity", vcpus or MIN_VCPUS, cpus)
-    if not vcpus:
-        job.record_former(Correction.CAPACITY, "requirements.requiredCapacity", FORMER_DEFAULT_VCPUS)
     job.set("requirements.requiredMemoryMiB", max(math.ceil(memory.number / MIB), 0), memory)  # -1 means no limit
 
 

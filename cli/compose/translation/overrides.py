@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rmctl.cli.compose.nodes import Mapping, Scalar, find, plain
+from rmctl.cli.compose.nodes import Mapping, Scalar, plain
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 from rmctl.cli.compose.translation.unknown_overrides import UnknownKey, split_unknown_keys
@@ -31,12 +31,6 @@ def apply_overrides(bundle: BundleDraft) -> None:
             _reject_passwords(known)
             _merge(job, job.entry, known, "")
     _warn_of_unknown_keys(bundle, unknown)
-
-
-def sets(job: JobDraft, field: str) -> bool:
-    """Return True if `x-rmctl` sets a field such as `after.db`, or sets it or its parent to null."""
-    keys = field.split(".")
-    return any(isinstance(find(job.service.node, KEY, *path), Scalar) for path in (keys[:1], keys))
 
 
 def _warn_of_unknown_keys(bundle: BundleDraft, unknown: list[UnknownKey]) -> None:

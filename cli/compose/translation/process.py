@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator, Sequence
 
-from rmctl.cli.compose.former_values import Correction
 from rmctl.cli.compose.nodes import Scalar
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.passwords import Span, find_passwords, is_password_name
@@ -94,7 +93,6 @@ def translate_healthcheck(bundle: BundleDraft, job: JobDraft) -> None:
     job.set("readiness.graceSeconds", min(grace, MAX_GRACE_SECONDS), check["start_period"])
     unhealthy_after = check["start_period"].number + retries * interval
     job.set("unhealthyAfterSeconds", max(1, min(unhealthy_after, MAX_GRACE_SECONDS)), check["start_period"])
-    job.record_former(Correction.HEALTH_CHECK, "unhealthyAfterSeconds")
 
 
 def _is_disabled(check: Setting) -> bool:

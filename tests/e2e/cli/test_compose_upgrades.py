@@ -1,85 +1,47 @@
-"""Applying a compose file respects what is deployed: its volumes, and the values that 0.4.0 gave its services."""
+"""Applying a compose file respects what is deployed, such as its volumes."""
 
 from __future__ import annotations
 
-import json
-from typing import Any
+from pathlib import Path
 
 import pytest
 
-from rmctl.resources.conditions import condition
+from rmctl.resources.version import MIN_VERSION
+from tests.compatibility.releases import output, released
 from tests.fixtures.compose_server import served_compose_project  # noqa: F401
 from tests.support.compose_project import Shop, write
+from tests.support.fleet import a_fleet
 from tests.support.stored_volumes import put_volume
 
 APPLY = "apply -f compose.yaml"
 FILE = """\
 services:
-  db: {{image: db, restart: "on-failure:50", environment: [DB_PASSWORD], volumes: ["./db.conf:/db.conf:ro"], {db}}}
-  web: {{image: web, depends_on: [db], deploy: {{restart_policy: {{delay: 5s}}}}, volumes: ["./site:/s:ro"], {web}}}
+  db: {image: db, restart: "on-failure:50", healthcheck: {test: check}, cpus: 0.5, pids_limit: 8}
+  web: {image: web, depends_on: [db], deploy: {restart_policy: {delay: 5s}}}
 """
-OLD = {"requiredCapacity": 0.1, "essential": False}
-CHECK = "healthcheck: {test: check}"
 
 
-def apply(shop: Shop, db: str = "", web: str = "") -> list[Any]:
-    write("compose.yaml", FILE.format(db=db, web=web))
-    result = shop.rmctl(APPLY)
-    assert result.code == 0, result
-    return list(shop.spec()["jobs"])
+@pytest.mark.parametrize("keys", ["cpus: 0.5", "pids_limit: 8", ""])
+def test_plan_shows_the_restart_of_a_service_that_an_early_release_converted(shop: Shop, keys: str) -> None:
+    """0.3.0 ignored the limits, and 0.4.0 reserved 0.1 vCPU."""
+    early = "" if keys else "deploy: {resources: {reservations: {cpus: '0.1'}}}"
+    write("compose.yaml", f"services: {{web: {{image: web, {early}}}}}")
+    shop.rmctl(APPLY)
+    shop.start_jobs()
+    write("compose.yaml", f"services: {{web: {{image: web, {keys}}}}}")
+    assert shop.rmctl("plan -f compose.yaml").out == "bundle/shop would change\nrestarts: shop/primary/web\n"
+    assert shop.rmctl(APPLY).out == "bundle/shop configured\nrestarts: shop/primary/web\n"
+    assert shop.rmctl(APPLY).out == "bundle/shop unchanged\n"
 
 
-def deploy_as_released(shop: Shop, db: str = "") -> list[Any]:
-    write("db.conf", "a")
-    write("site/index.html", "a")
-    jobs = apply(shop, db)
-    jobs[0].pop("unhealthyAfterSeconds", None)
-    jobs[0]["requirements"] = OLD | {"onRuntimeFailure": "avoidSpare"}
-    jobs[1].pop("restartOn", None)
-    jobs[1] |= {"requirements": OLD, "after": {"db": "ready"}}
-    spec = shop.spec() | {"jobs": jobs}
-    write(
-        "old.json", json.dumps({"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "shop"}, "spec": spec})
-    )
-    assert shop.rmctl("apply -f old.json").code == 0
-    return jobs
-
-
-def test_an_unchanged_file_changes_nothing(shop: Shop) -> None:
-    deploy_as_released(shop)
+@pytest.mark.slow
+def test_a_service_that_the_oldest_supported_release_deployed_is_unchanged(shop: Shop) -> None:
+    write("compose.yaml", FILE)
+    with a_fleet() as current, released(MIN_VERSION, current) as old:
+        old.cwd = Path.cwd()
+        output(old, "--server", f"unix:{shop.server.store.directory.parent}/rmctl.sock", *APPLY.split())
     assert shop.rmctl("diff -f compose.yaml").code == 0
-    result = shop.rmctl(APPLY)
-    assert result.out == "bundle/shop unchanged\n"
-    assert result.err.count("may give up earlier") == 1
-
-
-def test_health_checks_and_dependencies_are_corrected_without_a_restart(shop: Shop) -> None:
-    db, web = deploy_as_released(shop, CHECK)
-    for _ in range(2):
-        assert apply(shop, CHECK) == [db | {"unhealthyAfterSeconds": 90}, web | {"after": {"db": "settled"}}]
-
-
-def test_an_unchanged_file_frees_a_service_that_its_dependency_keeps_down(shop: Shop) -> None:
-    db, web = deploy_as_released(shop)
-    shop.start_jobs(condition("Ready", False, "JobDropped", "web will not be restarted"))
-    assert apply(shop) == [db, web | {"after": {"db": "settled"}}]
-
-
-@pytest.mark.parametrize(("change", "vcpus"), [("user: a", 0.001), ("ports: ['81:80']", 0.001), ("scale: 2", 0.1)])
-def test_a_changed_service_gets_its_policy_and_reserves_less_if_it_restarts(
-    shop: Shop, change: str, vcpus: float
-) -> None:
-    old_db, _ = deploy_as_released(shop)
-    for _ in range(2):
-        db, web = apply(shop, web=change)
-        assert db == old_db
-        assert (web["restartOn"], web["requirements"]["requiredCapacity"]) == ("always", vcpus)
-
-
-def test_an_explicit_value_takes_effect(shop: Shop) -> None:
-    deploy_as_released(shop)
-    db, _ = apply(shop, "x-rmctl: {requirements: {requiredCapacity: 0.001}}")
-    assert db["requirements"] == {"requiredCapacity": 0.001, "essential": False, "maxRestartsPerHour": 50}
+    assert shop.rmctl(APPLY).out == "bundle/shop unchanged\n"
 
 
 @pytest.mark.parametrize("appears", ["data/README", "data/app.env"])

@@ -106,16 +106,36 @@ def test_new_definitions_can_be_planned_and_a_dry_run_loads_none(site: Site) -> 
     assert (snapshot(site), site["a"].ok("root", JOB)) == (before, jobs)
 
 
-@pytest.mark.night
-@pytest.mark.needs("restic")
-def test_a_fleet_from_the_previous_setup_keeps_its_jobs_and_its_effective_settings(site: Site) -> None:
-    source = shutil.copytree(unpack("0.5.0"), site.shared / "0.5.0", symlinks=True)
+def set_up_release(site: Site, version: str) -> None:
+    """Install a fleet and its jobs with a release's client."""
+    source = shutil.copytree(unpack(version), site.shared / version, symlinks=True)
     source.chmod(0o755)
     compileall.compile_dir(source / "rmctl", quiet=2)
     shutil.rmtree(site.shared / "client")
-    write_installation(site.shared / "client", source, "/srv/shared/0.5.0", "0.5.0")
+    write_installation(site.shared / "client", source, f"/srv/shared/{version}", version)
     set_up(site, "a b --yes")
     deploy(site, SLEEPER | {"count": 2})
+
+
+@pytest.mark.night
+def test_a_fleet_from_below_the_floor_is_upgraded_only_as_a_whole(site: Site) -> None:
+    set_up_release(site, "0.6.0")
+    jobs = job_processes(site)
+    shutil.rmtree(site.shared / "client")
+    install_client(site)
+    assert "upgrade it with `rmctl setup" in site["laptop"].run("ops", "rmctl get jobs").err
+    refused = site["laptop"].run("ops", "rmctl setup root@a --yes")
+    assert "behind the server: b; name them too" in refused.err
+
+    set_up(site, "a b --yes")
+    assert node_field(site, "agentVersion") == [VERSION] * 2
+    assert job_processes(site) == jobs
+
+
+@pytest.mark.night
+@pytest.mark.needs("restic")
+def test_a_fleet_from_the_previous_setup_keeps_its_jobs_and_its_effective_settings(site: Site) -> None:
+    set_up_release(site, "0.5.0")
     jobs = job_processes(site)
     site["a"].write("root", "/etc/rmctl/own.toml", 'agents = ["0.0.0.0:7444"]')
     site["a"].write("root", "/etc/rmctl/server.toml", "never read")

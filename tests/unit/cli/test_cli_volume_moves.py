@@ -3,30 +3,18 @@
 from __future__ import annotations
 
 from tests.support.cli_objects import an_object
-from tests.support.fake_api import Response, status
+from tests.support.fake_api import Response
 
 FORCED = {"action": "move", "force": True, "reason": "bad disk"}
 OPERATION = "volumes/pg/operation"
 
 
-def migrate(api, rmctl, *replies):
+def migrate(api, rmctl):
     api.lists("volumes", an_object("volume", "pg", ("True", "Unused")))
-    api.on(f"POST {OPERATION}", *replies, Response({"id": "1"}, 202))
+    api.on(f"POST {OPERATION}", Response({"id": "1"}, 202))
     result = rmctl("migrate", "volume/pg", "--force", "--reason", "bad disk", "--no-wait")
     return result.code, result.err, [request.body for request in api.sent("POST", OPERATION)]
 
 
 def test_force_and_its_reason_reach_the_server(api, rmctl):
     assert migrate(api, rmctl) == (0, "", [FORCED])
-
-
-def test_an_older_server_still_moves_the_volume(api, rmctl):
-    causes = [
-        {"field": name, "message": "unknown field", "reason": "FieldValueInvalid"} for name in ("force", "reason")
-    ]
-    warning = "rmctl: warning: the server is too old to force a volume move, so the move waits for any protection\n"
-    assert migrate(api, rmctl, status(422, "Invalid", "invalid", causes=causes)) == (
-        0,
-        warning,
-        [FORCED, {"action": "move"}],
-    )

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cli_runs import Rmctl
-from tests.support.fake_api import FakeApi, Response, status
+from tests.support.fake_api import FakeApi, Response
 
 ROUTE = "PATCH namespaces/default/secrets/app"
 
@@ -23,8 +23,6 @@ def test_a_file_is_sent_in_one_request(api: FakeApi, rmctl: Rmctl, tmp_path: Pat
         "The secret still has OLD. To remove a key: rmctl secret delete app KEY",
         "Jobs receive the values on their next start via secretEnvFrom: app",
     ]
-    api.on(ROUTE, status(405, "MethodNotAllowed", "no"))
-    assert "upgrade it" in rmctl("secret", "set", "app", "--from-env-file", str(tmp_path / ".env")).err
 
 
 @pytest.mark.parametrize(

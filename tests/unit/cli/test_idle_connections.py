@@ -16,10 +16,11 @@ from rmctl.cli.client.transport.address import ServerAddress
 from rmctl.cli.client.transport.http import MAX_IDLE_SECONDS, ApiClient, ClientCredentials
 from rmctl.cli.errors import Unreachable
 from rmctl.cli.server.composition import _config
+from rmctl.resources.version import VERSION
 from tests.support.lan import a_certificate
 from tests.support.waiting import until
 
-RESPONSE = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}"
+RESPONSE = b"HTTP/1.1 200 OK\r\nRmctl-Version: %s\r\nContent-Length: 2\r\n\r\n{}" % VERSION.encode()
 WRITES = ("POST", "PUT", "PATCH", "DELETE")
 
 

@@ -628,18 +628,6 @@ def test_metrics_are_printed_verbatim(api: FakeApi, rmctl: Rmctl) -> None:
     assert rmctl("metrics").out == "# HELP rm_x\nrm_x 1.0\n"
 
 
-def test_exec_warns_and_uses_the_buffered_route_of_an_old_server(api: FakeApi, rmctl: Rmctl) -> None:
-    api.on("POST jobs/hello.primary.web/stream", status(404, "NotFound", "path not found: /stream"))
-    api.on("GET jobs/hello.primary.web", Response(a_running_job("hello/primary/web", "node-a", 1)))
-    api.on("POST jobs/hello.primary.web/exec", Response({"code": 4, "stdout": "aGkK", "stderr": "", "node": "node-a"}))
-    result = rmctl("exec", "hello/primary/web", "--timeout", "5s", "--", "echo", "--hi")
-    assert (result.code, result.out) == (4, "hi\n")
-    assert "is too old for this request, so secrets are masked" in result.err
-    assert rmctl("exec", "hello/primary/web", "--timeout", "0", "--", "true").code == 3
-    (sent,) = api.sent("POST", "jobs/hello.primary.web/exec")
-    assert sent.body == {"command": ["echo", "--hi"], "timeoutSeconds": 5.0, "input": ""}
-
-
 def test_describe_shows_node_gpus_and_job_devices(api: FakeApi, rmctl: Rmctl) -> None:
     node, job = a_node("node-a", 1, 1), a_running_job("hello/primary/web", "node-a", 77)
     node["status"]["gpus"] = [

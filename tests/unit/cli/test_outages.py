@@ -218,8 +218,3 @@ def test_a_stream_whose_keepalives_stop_counts_as_lost(api):
     client = http.ApiClient(parse_address(api.address), keepalive_seconds=0.01 - http.RESPONSE_TIMEOUT_SECONDS)
     with pytest.raises(Unreachable, match="it has gone silent"):
         list(client.stream(f"{ROOT}/namespaces/default/jobs/shop.primary.web/log", {}))
-
-
-def test_followed_output_is_not_repeated_by_an_older_server(api, rmctl):
-    api.on(LOG, output("one\n<1>"), Response("one\ntwo\n"))
-    assert rmctl("logs", "shop/web", "-f")[:2] == (4, "one\n")

@@ -122,8 +122,8 @@ def test_a_suggested_command_includes_the_requested_project(api: FakeApi, rmctl:
     api.on(f"PATCH {path}", Response(OTHERS[0]))
     start = ("start", "hello/web", "-n", "team-b")
     assert rmctl(*start).err == "Next: rmctl -n team-b get job/hello/primary/web -w\n"
-    reasons = {"sections": [{"title": "Would fit if", "rows": ["1. it were small: rmctl edit bundle/hello"]}]}
-    api.on(f"GET {path}/why", Response({"sentence": "x", "next": ["rmctl logs hello/web -f"], **reasons}))
+    reasons = {"sections": [{"title": "Would fit if", "rows": ["1. it were small: rmctl -n team-b edit bundle/hello"]}]}
+    api.on(f"GET {path}/why", Response({"sentence": "x", "next": ["rmctl -n team-b logs hello/web -f"], **reasons}))
     assert rmctl("why", "job/hello/web", "-n", "team-b").out.splitlines()[2:] == [
         "Would fit if",
         "  1. it were small: rmctl -n team-b edit bundle/hello",
@@ -131,25 +131,34 @@ def test_a_suggested_command_includes_the_requested_project(api: FakeApi, rmctl:
     ]
 
 
+@pytest.fixture
+def context_of_team_b(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server omits `-n default` from the commands that it suggests, which this client needs."""
+    contexts = tmp_path / "contexts.toml"
+    contexts.write_text('current-context = "b"\n[contexts.b]\nproject = "team-b"\n', encoding="utf-8")
+    contexts.chmod(0o600)
+    monkeypatch.setenv("RMCTL_CONFIG", str(contexts))
+
+
+@pytest.mark.usefixtures("context_of_team_b")
 @pytest.mark.parametrize(
     "args",
-    ["get jobs -A", "events -A", *(f"{verb} job/hello/web -n team-b" for verb in ("get", "describe", "why", "wait"))],
+    ["get jobs -A", "events -A", *(f"{verb} job/hello/web -n default" for verb in ("get", "describe", "why", "wait"))],
 )
 def test_a_command_in_a_message_includes_the_resources_project(api: FakeApi, rmctl: Rmctl, args: str) -> None:
     message = "rmctl gave up; run `rmctl restart bundle/hello --failed`"
     stalled = a_condition("Stalled", "True", "Dropped", message)
     job = a_job("hello/primary/web", ("False", "Dropped", message), conditions=(stalled,))
-    job["metadata"]["namespace"] = "team-b"
-    path = f"{ROOT}/namespaces/team-b/jobs"
+    path = f"{ROOT}/namespaces/default/jobs"
     for collection in (JOBS, f"GET {path}"):
         api.on(collection, lambda request: Response(presented(request, {"kind": "List", "items": [job]})))
     api.on(f"GET {path}/hello.primary.web", lambda request: Response(presented(request, job)))
     api.on(f"GET {path}/hello.primary.web/why", Response({"sentence": message}))
-    api.on("GET events", Response({"items": [an_event("team-b", "hello.primary.web") | {"message": message}]}))
+    api.on("GET events", Response({"items": [an_event("default", "hello.primary.web") | {"message": message}]}))
     api.on("GET effects", Response({"items": []}))
     result = rmctl(*args.split())
     printed = result.out + result.err
-    assert "rmctl gave up; run `rmctl -n team-b restart bundle/hello --failed`" in printed
+    assert "rmctl gave up; run `rmctl -n default restart bundle/hello --failed`" in printed
     assert "`rmctl restart" not in printed
 
 
@@ -168,17 +177,18 @@ def test_a_failed_wait_suggests_commands_in_the_resources_project() -> None:
         assert error.hint == "rmctl -n team-b why job/hello/primary/web"
 
 
+@pytest.mark.usefixtures("context_of_team_b")
 def test_a_report_keeps_program_output_and_other_projects_commands_as_they_are(api: FakeApi, rmctl: Rmctl) -> None:
     output = {"title": "Output", "rows": ["| rmctl get jobs"]}
     tasks = {"title": "Tasks", "rows": [["1", "failed"], ["and 2 more: rmctl tasks hello"]]}
     report = {"sentence": "x", "sections": [output, tasks], "next": ["rmctl -n team-c why job/app/web"]}
-    api.on(f"GET {ROOT}/namespaces/team-b/jobs/hello.primary.web/why", Response(report))
-    assert rmctl("why", "job/hello/web", "-n", "team-b").out.splitlines()[2:] == [
+    api.on(f"GET {ROOT}/namespaces/default/jobs/hello.primary.web/why", Response(report))
+    assert rmctl("why", "job/hello/web", "-n", "default").out.splitlines()[2:] == [
         "Output",
         "  | rmctl get jobs",
         "Tasks",
         "  1  failed",
-        "  and 2 more: rmctl -n team-b tasks hello",
+        "  and 2 more: rmctl -n default tasks hello",
         "Next: rmctl -n team-c why job/app/web",
     ]
 
@@ -192,13 +202,8 @@ def test_a_suggested_command_includes_the_manifests_project(api: FakeApi, rmctl:
     assert rmctl("apply", "-f", str(file)).err == "Next: rmctl get resources -A\n"
 
 
-def test_a_suggested_command_includes_the_context_only_if_it_was_explicit(
-    api: FakeApi, rmctl: Rmctl, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    contexts = tmp_path / "contexts.toml"
-    contexts.write_text('current-context = "b"\n[contexts.b]\nproject = "team-b"\n', encoding="utf-8")
-    contexts.chmod(0o600)
-    monkeypatch.setenv("RMCTL_CONFIG", str(contexts))
+@pytest.mark.usefixtures("context_of_team_b")
+def test_a_suggested_command_includes_the_context_only_if_it_was_explicit(api: FakeApi, rmctl: Rmctl) -> None:
     api.on(f"PATCH {ROOT}/namespaces/team-b/jobs/hello.primary.web", Response(OTHERS[0]))
     assert rmctl("start", "hello/web").err == "Next: rmctl get job/hello/primary/web -w\n"
     named = rmctl("start", "hello/web", "--context", "b").err

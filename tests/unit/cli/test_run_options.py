@@ -107,17 +107,6 @@ def test_batch_options_become_fields_and_retain_the_output_for_a_week(api: FakeA
     assert retention == [3600, 60]
 
 
-def test_a_dependency_falls_back_to_its_name_on_an_older_server(api: FakeApi, rmctl: Rmctl) -> None:
-    cause = {"reason": "FieldValueUnknown", "field": "spec.jobs[0].afterUids", "message": "unknown field"}
-    rejection = {"kind": "Status", "code": 422, "reason": "Invalid", "message": "", "details": {"causes": [cause]}}
-    api.on("GET namespaces/default/bundles/data", Response(DATA))
-    api.on("POST namespaces/default/bundles", Response(rejection, code=422), Response({}))
-    result = rmctl("run", "--detach", "--pool=a", "--after=data", "--", "fit")
-    jobs = [request.body["spec"]["jobs"][0] for request in api.sent("POST", "namespaces/default/bundles")]
-    assert (result.code, ["afterUids" in job for job in jobs]) == (0, [True, False])
-    assert result.err.startswith("rmctl: warning: the server is too old to tie --after to one bundle")
-
-
 def test_only_an_arrays_own_references_are_substituted(api: FakeApi, rmctl: Rmctl) -> None:
     typed = "${task.index} ${param.lr} $${param.other} ${HOME}"
     (job,) = bundle_of(api, rmctl, "--pool=a", "--param=lr=1e-3,007", "--param=s=x", "--array=%4", "echo", typed)[
@@ -181,7 +170,10 @@ def output(text: str, **headers: str) -> Reply:
 def run_to_end(api: FakeApi, rmctl: Rmctl, code: int | None, *replies: Reply, **last_exit: Any) -> CliResult:
     ended = ("True", "Completed", "completed")
     api.lists("pools", a_pool())
-    api.lists("jobs", a_job("dump/primary/run", ended, phase="completed", lastExit={"code": code, **last_exit}))
+    api.lists(
+        "jobs",
+        a_job("dump/primary/run", ended, phase="completed", lastExit={"code": code, "cause": "exited", **last_exit}),
+    )
     api.on("POST namespaces/default/bundles", Response({}))
     api.on("GET jobs/dump.primary.run/log", *replies)
     return rmctl("run", "--name", "dump", "--", "pg_dump")
@@ -232,7 +224,6 @@ def test_an_evicted_command_fails_however_it_exits(api: FakeApi, rmctl: Rmctl, c
             {"cause": "outOfMemory", "reason": "over its 64 MiB"},
             "rmctl: over its 64 MiB; use --memory to raise the limit\n",
         ),
-        ({"reason": "out of memory"}, "rmctl: out of memory; use --memory to raise the limit\n"),
         ({"cause": "exited", "reason": "not out of memory"}, ""),
     ],
 )

@@ -90,8 +90,3 @@ def test_node_services_require_the_experimental_flag(tmp_path: Path, first: str)
 def test_node_services_in_the_settings_must_be_eager(tmp_path: Path) -> None:
     with pytest.raises(Invalid, match=r'settings.nodeServices\[0\].lifecycle: "lazy" is not one of eager'):
         with_settings(tmp_path, f'experimental.nodeServices = true\n{SHIP}lifecycle = "lazy"\n')
-
-
-@pytest.mark.parametrize("name", ["CI", "SSO", "PROVIDERS"])
-def test_a_variable_that_is_named_like_a_newer_table_is_still_ignored(name: str) -> None:
-    assert read({"data": "data"}, environment={f"RM_SERVER_{name}": "true"}) == read({"data": "data"}, environment={})

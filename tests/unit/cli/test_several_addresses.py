@@ -18,14 +18,14 @@ from rmctl.cli.errors import Unreachable, UsageError
 
 @contextmanager
 def a_server(path: Path, *, is_ready: bool = True, dies: bool = False) -> Iterator[list[str]]:
-    """Yield the methods of the requests other than readiness checks. With `dies`, it exits during the first one."""
+    """Yield the methods of the requests other than health checks. With `dies`, it exits during the first one."""
     methods: list[str] = []
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
 
         def respond(self) -> None:
-            if self.path != "/readyz":
+            if self.path not in ("/readyz", "/livez"):
                 methods.append(self.command)
             if dies and methods:
                 self.close_connection = True
@@ -34,7 +34,7 @@ def a_server(path: Path, *, is_ready: bool = True, dies: bool = False) -> Iterat
             self.send_header("Content-Length", "0")
             self.end_headers()
 
-        do_GET = do_POST = respond  # noqa: N815
+        do_GET = do_HEAD = do_POST = respond  # noqa: N815
 
     with ThreadingUnixStreamServer(str(path), Handler) as server:
         Thread(target=server.serve_forever, args=(0.01,)).start()

@@ -28,7 +28,7 @@ from tests.slurm.manuals import COMMANDS
 from tests.support.fake_api import Response, status
 
 SYNTAXES = {name: getattr(import_module(f"rmctl.cli.slurm.table.{name}"), name.upper()) for name in COMMANDS}
-ACCEPTED_BY_0_3_0 = {
+COMMON_OPTIONS = {
     "sbatch": """J,job-name=a comment=a D,chdir=a export=a wrap=a o,output=a e,error=a p,partition=a q,qos=a parsable
         exclusive requeue no-requeue n,ntasks=1 ntasks-per-node=1 ntasks-per-gpu=1 c,cpus-per-task=1 cpus-per-gpu=1
         N,nodes=1-2 w,nodelist=n[1] C,constraint=a&b mem=1G mem-per-cpu=1 mem-per-gpu=1 G,gpus=a:1 gpus-per-node=1
@@ -42,7 +42,7 @@ ACCEPTED_BY_0_3_0 = {
         M,clusters=a n,noheader P,parsable2""",
     "scancel": "s,signal=USR1 u,user=a n,name=a b,batch M,clusters=a",
 }
-FIELDS_OF_0_3_0 = {
+COMMON_FIELDS = {
     "squeue": "%i %j %u %P %T %t %M %l %D %R",
     "sinfo": "%P %a %l %D %t %N",
     "sacct": """jobid JobIDRaw JobName User Account Partition State Reason ExitCode Elapsed TimeLimit Start End NNodes
@@ -54,19 +54,20 @@ def flags(text):
     return merge(SBATCH.parse(text.split())[0])
 
 
-@pytest.mark.parametrize("command", ACCEPTED_BY_0_3_0)
-def test_every_option_letter_abbreviation_and_field_of_0_3_0_is_still_accepted(command):
+@pytest.mark.parametrize("command", COMMON_OPTIONS)
+def test_the_common_options_letters_abbreviations_and_fields_are_accepted(command):
     syntax = SYNTAXES[command]
-    words = [word.partition("=") for word in ACCEPTED_BY_0_3_0[command].split()]
+    spellings = syntax._names
+    words = [word.partition("=") for word in COMMON_OPTIONS[command].split()]
     names = [spelling.rpartition(",")[2] for spelling, _, _ in words]
     for (spelling, equals, text), name in zip(words, names, strict=True):
         prefixes = [name[:length] for length in range(1, len(name))]
-        unique = [prefix for prefix in prefixes if sum(each.startswith(prefix) for each in names) == 1]
+        unique = [prefix for prefix in prefixes if sum(each.startswith(prefix) for each in spellings) == 1]
         forms = [f"--{prefix}{equals}{text}" for prefix in unique if prefix not in syntax.entries]
         forms += [f"-{spelling[0]}{text}"] if "," in spelling else []
         expected = syntax.parse([f"--{name}{equals}{text}"])[0][0][:2]
         assert {form: syntax.parse([form])[0][0][:2] for form in forms} == dict.fromkeys(forms, expected)
-    for field in FIELDS_OF_0_3_0.get(command, "").split():
+    for field in COMMON_FIELDS.get(command, "").split():
         assert syntax.field("--format", field).row.treatment != "refused"
 
 
@@ -175,40 +176,6 @@ def test_more_nodes_can_be_excluded_than_one_expression_holds():
 def test_an_unreadable_exclusion_still_only_warns(capsys):
     assert read_request(flags("-xn[1")).excluded == []
     assert "--exclude=n[1: ignored: expected node names" in capsys.readouterr().err
-
-
-def test_exclude_only_warns_if_the_server_has_no_selectors(api, rmctl):
-    nodes = [node | {"spec": {"pool": "default"}} for node in a_partition().nodes]
-    api.on("GET pools", Response({"items": [{"metadata": {"name": "default"}, "spec": {}}]}))
-    api.on("GET nodes", Response({"items": nodes}))
-    cause = {"field": "spec.jobs[0].nodeSelector", "reason": "FieldValueUnknown", "message": "unknown field"}
-    api.on("POST plan", status(422, "Invalid", "invalid", causes=[cause]))
-    api.on("POST batch", status(422, "Invalid", "invalid", causes=[cause]), Response({"items": [{"name": "job-7"}]}))
-
-    result = rmctl("sbatch", "--parsable", "-xn1", "--wrap", "true")
-    entries = [each.body["documents"][0]["spec"]["jobs"][0] for each in api.requests if each.method == "POST"]
-    assert [entry.get("nodeSelector") for entry in entries] == ["rmctl/name notin (n1)"] * 2 + [None]
-    assert (result.out, "--exclude=n1: ignored, because the server is older" in result.err) == ("7\n", True)
-
-
-@pytest.mark.parametrize(
-    ("queue", "state", "code"),
-    [
-        ({}, {}, 1),
-        (None, {}, 1),
-        ({}, {"noSchedule": [{"reason": "cordoned"}]}, 0),
-        ({}, {"gpus": [{"healthy": False}]}, 0),
-        (None, {"capacity": {"vcpu": {"reserved": 4}}}, 0),
-    ],
-)
-def test_an_older_servers_plan_refuses_a_job_only_if_waiting_cannot_help(api, rmctl, queue, state, code):
-    (node,) = a_partition(1).nodes
-    api.on("GET pools", Response({"items": [{"metadata": {"name": "default"}, "spec": {"queue": queue}}]}))
-    api.on("GET nodes", Response({"items": [node | {"spec": {"pool": "default"}, "status": node["status"] | state}]}))
-    placement = {"job": "", "answer": "unschedulable", "sentence": "no node fits"}
-    api.on("POST plan", Response({"items": [{"placements": [placement]}]}))
-    api.on("POST batch", Response({"items": [{"name": "job-7"}]}))
-    assert rmctl("sbatch", "--wrap", "true").code == code
 
 
 def test_time_min_lets_a_members_limit_drop_to_the_maximum():

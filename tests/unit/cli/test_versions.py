@@ -10,7 +10,7 @@ import pytest
 
 from rmctl.cli.commit import find_commit
 from rmctl.cli.diagnosis import DoctorFinding, _redundancy, agents, server_clock
-from rmctl.resources.version import VERSION
+from rmctl.resources.version import MIN_VERSION, VERSION
 from tests.support.cli_objects import a_node, a_pool
 from tests.support.cli_runs import Rmctl
 from tests.support.fake_api import FakeApi, Response
@@ -47,7 +47,7 @@ def test_commits_are_appended_without_changing_existing_columns_and_fields(api: 
     assert versions == {"client": VERSION, "server": "0.9.0", "serverCommit": "abc-dirty"}
 
 
-@pytest.mark.parametrize("server", ["0.1.0", "0.2.0", "0.99.0"])
+@pytest.mark.parametrize("server", [MIN_VERSION, "0.99.0"])
 def test_a_server_of_another_minor_version_is_accepted(api: FakeApi, rmctl: Rmctl, server: str) -> None:
     api.on("GET pools", Response({"items": []}, headers={"Rmctl-Version": server}))
     assert rmctl("get", "pools").code == 0
