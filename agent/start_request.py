@@ -21,11 +21,9 @@ from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.copies import ref_from_wire
 from rmctl.api.proto.translate import (
     INTERACTIVE,
-    TOO_OLD_FOR_FILES,
-    TOO_OLD_FOR_HANDOVER,
+    MARKER_PREFIX,
     WRITABLE_DIRECTORY,
 )
-from rmctl.resources.agent_features import FEATURE_MARKERS
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import JobKey, job_key, label_problem
 from rmctl.resources.ports import is_host_port
@@ -77,7 +75,7 @@ class Container:
     """The IDs of the named volumes that belong to the job's replica, by name."""
     loopback_ports: tuple[str, ...] = ()
     mounts: Mapping[str, Mount] = field(default_factory=dict)
-    """The copies of the named volumes. An older server sends none."""
+    """The copies of the named volumes. A request that was stored before 0.3.0 has none."""
     keep_image_volumes: bool = False
     floating_ip: str = ""
     """An address on which the ports are published in addition to the node's."""
@@ -368,18 +366,8 @@ def files_from_wire(files: Iterable[wire.File]) -> tuple[JobFile, ...]:
 
 
 def _environment(start: wire.Start) -> dict[str, str]:
-    """Return the job's environment, including the scheduled run time and the member number.
-
-    Passing these as variables keeps the stored request free of fields that version 0.1 agents do not recognize.
-    """
-    understood = {
-        TOO_OLD_FOR_HANDOVER: start.takes_over,
-        TOO_OLD_FOR_FILES: bool(start.files),
-        **dict.fromkeys(FEATURE_MARKERS, True),
-        INTERACTIVE: True,
-        WRITABLE_DIRECTORY: True,
-    }
-    env = {name: text for name, text in start.env.items() if not understood.get(name)}
+    """Return the job's environment, including the scheduled run time and the member number."""
+    env = {name: text for name, text in start.env.items() if not name.startswith(MARKER_PREFIX)}
     extra = {RUN_TIME: start.run_time, MEMBER: str(start.member) if start.member > 1 else ""}
     return env | {name: value for name, value in extra.items() if value}
 

@@ -34,7 +34,6 @@ SYNCHRONIZE_CLOCKS = "synchronize the clocks with NTP"
 MAX_PINNED_FRAMES = 2000
 MAX_NAMED_AGENTS = 10
 MAX_NAMED_VOLUMES = 20
-LEARNS_ADDRESSES_SINCE = "0.4.0"
 DISCOVERY_SECONDS = 45.0
 """Long enough for an agent to probe a new server four times, and to report the result."""
 MIN_PYTHON = (3, 11)
@@ -145,11 +144,6 @@ def _redundancy(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
             )
         else:
             yield DoctorFinding("warn", "failover", f"agents that can reach only one server: {names}; {remedy}")
-    if old := [node for node, version in facts["agents"].items() if is_older(version, LEARNS_ADDRESSES_SINCE)]:
-        names = abridged(old, MAX_NAMED_AGENTS)
-        yield DoctorFinding(
-            "warn", "failover", f"agents that are too old to learn the servers' addresses: {names}; {remedy}"
-        )
 
 
 def _advise_link(link: dict[str, str], facts: dict[str, Any]) -> str:

@@ -86,6 +86,11 @@ def migrate_command(job: Job) -> str:
     return command("migrate", Name(job.ref))
 
 
+def old_agent(node: str) -> str:
+    """The node's own message has the remedy, which depends on the kind of node."""
+    return f"the agent on {node} is too old; see {quoted('why', f'node/{node}')}"
+
+
 def node_lost_command(node: str) -> str:
     """Return the command that declares a node permanently lost."""
     return quoted("node lost", node)

@@ -22,18 +22,12 @@ from rmctl.placement.request import (
 )
 from rmctl.placement.result import Outcome, Placed, Plan, Provision, Ranked, TierOutcome, Unschedulable
 from rmctl.placement.search.search import place
-from rmctl.resources.agent_features import BATCH, CONTAINER_LIMITS, CONTAINER_OPTIONS, ENV_REFERENCES, STREAMS
 
 __all__ = [
-    "BATCH",
     "CONTAINER",
-    "CONTAINER_LIMITS",
-    "CONTAINER_OPTIONS",
-    "ENV_REFERENCES",
     "LEXICOGRAPHIC",
     "NOTHING",
     "PROCESS",
-    "STREAMS",
     "WEIGHTED",
     "WHOLE",
     "Amounts",

@@ -9,7 +9,6 @@ from typing import Literal, NamedTuple
 from rmctl.placement.amounts import Amounts
 from rmctl.placement.devices.matching import Ask, DeviceRequest, device_request
 from rmctl.placement.errors import InvalidRequest
-from rmctl.resources.agent_features import FEATURE_DESCRIPTIONS
 from rmctl.resources.commands import quoted
 from rmctl.resources.ports import is_host_port
 from rmctl.resources.records.floating import ADDRESS_DRIVER_PREFIX
@@ -220,10 +219,8 @@ def label_text(key: str, value: str) -> str:
     if key.startswith(PERMISSION_PREFIX):
         name = key.removeprefix(PERMISSION_PREFIX)
         return f"permission {name} (start its agent with --allow {name})"
-    if key.startswith(DRIVER_PREFIX) and (feature := FEATURE_DESCRIPTIONS.get(key.removeprefix(DRIVER_PREFIX))):
-        return f"support for {feature} (upgrade its agent)"
     if key == driver_label(EDGE):
-        return "support for the edge (upgrade its agent; with --containers-only, add --allow edge)"
+        return "support for the edge (its agent has --containers-only; add --allow edge)"
     if key.startswith(prefix := driver_label(ADDRESS_DRIVER_PREFIX)):
         ip = key.removeprefix(prefix).replace("-", ".")
         return f"the setup for {ip} (run {quoted('node address', ip)} there, as root)"

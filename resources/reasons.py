@@ -215,7 +215,7 @@ NodeReason = (
     | Annotated[Literal["Provisioning", "Booting"], CHANGING]
     | Annotated[Literal["Unheard"], Meaning("blocked", is_quiet=True)]  # every node is, briefly, after a server restart
     | Annotated[Literal["ProvisionFailed", "NoInventory", "Silent", "Lost"], BLOCKED]
-    | Annotated[Literal["AgentFailed", "AddressChanged"], Meaning("needsOperator", needs_agent=True)]
+    | Annotated[Literal["AgentFailed", "AgentTooOld", "AddressChanged"], Meaning("needsOperator", needs_agent=True)]
     | Annotated[Literal["GpuFailed"], Meaning("needsOperator", stays_ready=True, needs_agent=True, alert_seconds=300)]
     | Annotated[Literal["StaleDatabase", "ForeignDatabase"], NEEDS_OPERATOR]
 )

@@ -13,7 +13,6 @@ import psutil
 from rmctl.agent.errors import InvalidSettings
 from rmctl.agent.settings import AgentSettings
 from rmctl.api.proto import agent_pb2 as wire
-from rmctl.resources.agent_features import FEATURE_DRIVERS
 from rmctl.resources.quantities import MIB, milli
 from rmctl.resources.records.images import ARCHITECTURE_DRIVER
 from rmctl.resources.records.permissions import EDGE
@@ -21,6 +20,11 @@ from rmctl.resources.version import VERSION
 
 DEVICE_LIMITS = "devices.limits"
 MACHINE_IDS = (Path("/etc/machine-id"), Path("/var/lib/dbus/machine-id"))
+FEATURE_DRIVERS = (
+    "batch", "control", "container-groups", "container-limits", "container-options", "env-references", "http-probes",
+    "streams", "traffic", "volumes",
+)  # fmt: skip
+"""A 0.7.0 server uses these features only on an agent that reports them. Later servers go by the agent's version."""
 
 
 def read_inventory(settings: AgentSettings) -> wire.Inventory:

@@ -213,8 +213,6 @@ class CommandExecutor:
                 return Applied()
             case "forget":
                 folder = command.forget.folder
-                if folder.volume:  # only a server that predates the volume kind sends this
-                    return CommandRejected(UNSUPPORTED, "this agent removes a volume only for a newer server")
                 return await self._supervisor.forget(folder.project, folder.job, folder.job_uid)
             case other:
                 return _unsupported(other or "(unknown type)")

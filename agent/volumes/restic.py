@@ -248,8 +248,6 @@ async def back_up(
     else:
         snapshot = await _save(helper, request, instance, note, find_omission)
     snapshot = replace(snapshot, is_first=created)
-    if snapshot.incomplete and not request.trigger:  # an older server would take it for a good one
-        raise OperationFailed(f"backup {snapshot.id[:8]} is incomplete: {snapshot.warning}")
     if snapshot.incomplete:
         return snapshot
     if request.survey:
@@ -307,7 +305,7 @@ async def tidy(helper: Helper, request: BackUp, snapshot: Snapshot, now: datetim
     except OperationFailed as failure:
         advice = _advise(failure, request.repository.url)
         snapshot = replace(snapshot, warning=join_clauses(snapshot.warning, failure.detail, advice))
-    return snapshot if request.trigger else replace(snapshot, expired=(), discarded=0)
+    return snapshot
 
 
 async def _remove_expired(helper: Helper, request: BackUp, now: datetime) -> tuple[tuple[str, float], ...]:

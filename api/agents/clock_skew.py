@@ -17,7 +17,7 @@ class SkewEstimate:
         self._reported: int | None = None
 
     def update(self, sent_at: float, now: float) -> int | None:
-        """Return the seconds by which the agent is ahead if that is news, or None. Older agents send no time."""
+        """Return the seconds by which the agent is ahead if that is news, or None. A time of 0 is unknown."""
         self._samples.append(sent_at - now if 0 < sent_at < MAX_UNIX_SECONDS else 0.0)
         if len(self._samples) < SAMPLES:
             return None

@@ -8,8 +8,7 @@ from typing import NamedTuple
 
 from rmctl.api.agents.join import Identified, PermissionDenied, Unauthenticated, identify, without_system_labels
 from rmctl.api.agents.messages import Hello, JobDirectory
-from rmctl.api.agents.old_agents import retry_refused_jobs
-from rmctl.api.agents.volumes import enqueue_new_volumes, forgets_volumes, store_copies
+from rmctl.api.agents.volumes import enqueue_new_volumes, store_copies
 from rmctl.controllers.cloud.instance_description import permission_labels
 from rmctl.controllers.fleet import refused_agents, restart_audit, restore_strays, survivors
 from rmctl.controllers.fleet.proxy_targets import surviving_strays
@@ -30,7 +29,7 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import ExitCause
 from rmctl.resources.records.task_rows import SLOT_KEY
 from rmctl.resources.resource import ManagedResource
-from rmctl.store import edge_reports, events, listing, nodes, pauses, queue, resource_rows, resources
+from rmctl.store import edge_reports, effects, events, listing, nodes, pauses, queue, resource_rows, resources
 from rmctl.store.capacity import device_bookings, ledger
 from rmctl.store.capacity.ledger import JobAllocation
 from rmctl.store.cluster import streams
@@ -42,6 +41,8 @@ REPORTED_PREFIXES = (CAPABILITY_PREFIX, DRIVER_PREFIX, DRIVER_KIND_PREFIX, PERMI
 """Each Hello replaces the labels with these prefixes."""
 UNCHANGED_NODE_DELAY_SECONDS = 5.0
 """How long to delay reconciling a node that reconnects unchanged, so that the server can accept all agents first."""
+REFUSAL_SECONDS = 3600.0
+"""How long a job avoids a node that rejected it."""
 REJOIN = 'stop the agent, delete the file "credential" in its data directory, and start it with a token from {issue}'
 """An agent with a valid credential ignores join tokens. Rejoining keeps the node's jobs and volumes."""
 ADDRESS_UNCHANGED = (
@@ -86,7 +87,6 @@ class Welcomed:
     """The UIDs of existing jobs that have a directory on the node."""
     heartbeat_seconds: float = Disconnect().heartbeat_interval_seconds
     """The longest interval between heartbeats that the node's pool allows."""
-    forgets_volumes: bool = False
 
 
 @dataclass(frozen=True)
@@ -153,14 +153,14 @@ def accept_hello(
         for instance in hello.instances:
             survivors.record(tx, instance, hello.stamps.get(instance.id, ""))
     superseded = _store_instances(tx, hello, allocations, missing)
-    retry_refused_jobs(tx, hello, before, is_joining=identity.joined)
+    _retry_refused_jobs(tx, hello, before, is_joining=identity.joined)
     enqueue_new_volumes(tx, hello, allocations)
     unchanged = before is not None and not restarted and before.inventory == hello.inventory
     is_current = unchanged and node.status.phase == "running" and not node.status.is_unheard
     queue.enqueue(tx, node.ref, tx.now + (UNCHANGED_NODE_DELAY_SECONDS if is_current else 0.0))
     existing_jobs, stale_directories = _partition_directories(tx, hello.directories, allocations)
-    is_old = forgets_volumes(tx, hello.node, hello.inventory)
-    stale_directories = () if is_old else stale_directories
+    # An old agent might remove a job's volumes along with its directory.
+    stale_directories = () if hello.inventory.is_too_old else stale_directories
     held = pauses.find_hold(tx) is not None
     unwanted = tuple(instance for instance in hello.instances if instance.id in superseded)
     if epoch.number:
@@ -176,8 +176,23 @@ def accept_hello(
         stale_directories=() if held else stale_directories,
         existing_jobs=existing_jobs,
         heartbeat_seconds=limits.heartbeat_interval_seconds,
-        forgets_volumes=is_old,
     )
+
+
+def _retry_refused_jobs(tx: Tx, hello: Hello, before: NodeFacts | None, *, is_joining: bool) -> None:
+    """If the agent was upgraded or has joined anew, let the jobs that its node rejected retry it immediately."""
+    is_upgraded = before is not None and before.inventory.agent_version != hello.inventory.agent_version
+    if not (is_upgraded or is_joining):
+        return
+    for uid in effects.owners_of_lacking_starts(tx, hello.node, tx.now - REFUSAL_SECONDS):
+        job = resources.by_uid(tx, uid)
+        # Writing the status would mark a new generation as observed. The controller clears its rejections anyway.
+        if job is None or job.status.observed_generation != job.generation:
+            continue
+        others = tuple(refusal for refusal in job.status.refusals if refusal.node != hello.node)
+        if others != job.status.refusals:
+            resources.replace_status(tx, job, job.status.model_copy(update={"refusals": others}))
+            queue.enqueue(tx, job.ref)
 
 
 def _record_mismatch(tx: Tx, facts: NodeFacts | None, mismatch: DatabaseMismatch) -> None:
@@ -194,7 +209,6 @@ def _announce_restore(tx: Tx, hello: Hello) -> Restored:
     allocations = ledger.list_job_allocations(tx, hello.node)
     running = {instance.id for instance in nodes.list_instances(tx, node=hello.node) if instance.alive}
     _, lost = _partition_directories(tx, hello.directories, allocations)
-    lost += tuple(directory for directory in hello.directories if directory.volume)  # so that no new ID deletes one
     return Restored(
         instances=tuple(sorted(running | {allocation.instance for allocation in allocations if allocation.instance})),
         lost_jobs=tuple(directory.uid for directory in lost if directory.uid),
@@ -370,8 +384,6 @@ def _partition_directories(
     existing_jobs, stale = [], []
     uids_on_node = {(allocation.project, allocation.job): allocation.uid for allocation in allocations}
     for directory in directories:
-        if directory.volume:
-            continue
         uid = uids_on_node.get((directory.project, directory.job)) or resource_rows.find_uid(
             tx, Ref("job", directory.job, directory.project)
         )

@@ -16,8 +16,6 @@ from rmctl.api.proto.translate import (
     FIRST_RUN,
     INTERACTIVE,
     MAX_HANDOVER_BYTES,
-    TOO_OLD_FOR_FILES,
-    TOO_OLD_FOR_HANDOVER,
     WRITABLE_DIRECTORY,
     instance_from_wire,
     inventory_from_wire,
@@ -46,11 +44,10 @@ from rmctl.controllers.providers.agent_commands import (
 )
 from rmctl.controllers.providers.slot_commands import SlotCommand
 from rmctl.controllers.providers.volume_commands import CopyCommand
-from rmctl.resources.agent_features import FEATURE_MARKERS, TOO_OLD_FOR_BATCH
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import instant, rfc3339
 from rmctl.resources.kinds.job import JobSpec
-from rmctl.resources.kinds.job_entry import MAX_READY_GRACE_SECONDS, Container, Probe, container_port, host_port
+from rmctl.resources.kinds.job_entry import Container, Probe, container_port, host_port
 from rmctl.resources.kinds.job_fields.gang import gang_variables
 from rmctl.resources.kinds.route import MAX_HOSTS
 from rmctl.resources.labels import pair_problem
@@ -59,7 +56,7 @@ from rmctl.resources.records import copy_requests
 from rmctl.resources.records.agent_report import MAX_DRIVER_NAMES, Instance, Inventory, LogTail
 from rmctl.resources.records.container_options import SIGNALS
 from rmctl.resources.records.copies import CopyReport
-from rmctl.resources.records.effect import NO_PROGRAM, Applied, ApplyResult, Deferred, Rejected
+from rmctl.resources.records.effect import Applied, ApplyResult, Deferred, Rejected
 from rmctl.resources.records.floating import Rank
 from rmctl.resources.records.images import DIGEST
 from rmctl.resources.records.task_report import SlotProgress, TaskOutput
@@ -82,15 +79,11 @@ class MalformedAgentMessage(Exception):
 
 @dataclass(frozen=True)
 class JobDirectory:
-    """A node's directory for a job (BUNDLE.ROLE.JOB). `uid` is empty if the agent does not know it.
-
-    An older agent also lists its bundle volumes: `job` is then BUNDLE.ROLE, and `uid` is the ID of `volume`.
-    """
+    """A node's directory for a job (BUNDLE.ROLE.JOB). `uid` is empty if the agent does not know it."""
 
     project: str
     job: str
     uid: str = ""
-    volume: str = ""
 
 
 @dataclass(frozen=True)
@@ -113,15 +106,15 @@ class Hello:
     orphans: frozenset[str] = frozenset()
     """IDs of instances running on the machine that this agent has no directory for. Some may belong to other nodes."""
     uptime: float = 0.0
-    """Seconds since the machine booted. Older agents send 0."""
+    """Seconds since the machine booted."""
     epoch: Epoch | None = None
     """The last epoch that the agent has seen, with an empty store ID if there was none. None for older agents."""
     progress: Mapping[str, SlotProgress] = field(default_factory=dict)
     """The progress of the instances that are slots, keyed by instance ID."""
     copies: tuple[CopyReport, ...] | None = None
-    """All copies of volumes on the node. None if the agent is too old to list them, or its engine is down."""
+    """All copies of volumes on the node. None if the agent has not listed them, as when its engine is down."""
     stamps: Mapping[str, str] = field(default_factory=dict)
-    """The stamps of the live instances' start commands, keyed by instance ID. Agents before 0.6.0 send none."""
+    """The stamps of the live instances' start commands, keyed by instance ID."""
     ranks: tuple[Rank, ...] = ()
 
 
@@ -186,8 +179,7 @@ def hello_of(message: wire.Hello, now: float) -> Hello:
 
 def directories_from_wire(directories: Sequence[wire.JobFolder]) -> tuple[JobDirectory, ...]:
     return tuple(
-        JobDirectory(directory.project, directory.job, directory.job_uid, directory.volume)
-        for directory in directories[:MAX_INSTANCES]
+        JobDirectory(directory.project, directory.job, directory.job_uid) for directory in directories[:MAX_INSTANCES]
     )
 
 
@@ -274,10 +266,6 @@ def parse_result(message: wire.Result, ref: str) -> ApplyResult:
             return Applied(ref, {"digests": list(message.image_digests)})
         case wire.Result.APPLIED:
             return Applied(ref, {"pid": message.pid} if message.pid else {})
-        case wire.Result.REJECTED if TOO_OLD_FOR_BATCH in message.detail:
-            return Rejected("its agent is too old to run batch jobs: upgrade it", NO_PROGRAM)
-        case wire.Result.REJECTED if TOO_OLD_FOR_FILES in message.detail:
-            return Rejected("its agent is too old to write files: upgrade it", NO_PROGRAM)
         case wire.Result.REJECTED:
             return Rejected(message.detail, message.code)
         case wire.Result.DEFERRED:
@@ -387,9 +375,6 @@ def _start(command: StartJob) -> wire.Start:
             **_gang_variables(command),
             **spec.env,
             **({FIRST_RUN: "1"} if command.is_first_run else {}),
-            **({TOO_OLD_FOR_HANDOVER: ""} if command.takes_over else {}),
-            **({TOO_OLD_FOR_FILES: ""} if command.files else {}),
-            **{marker: "" for marker, feature in FEATURE_MARKERS.items() if feature.is_needed_by(spec)},
             **({INTERACTIVE: ""} if spec.interactive else {}),
             **({WRITABLE_DIRECTORY: ""} if spec.writable_directory else {}),
         },
@@ -530,10 +515,9 @@ def _container_options(container: Container) -> wire.ContainerOptions:
 
 
 def _readiness(probe: Probe, unhealthy_after_seconds: float | None) -> wire.Probe:
-    """An older agent gets the longest grace period. Requiring a newer one would keep the job from restarting there."""
     message = _probe(probe)
     if unhealthy_after_seconds is not None:
-        message.startup_seconds, message.grace_seconds = probe.grace_seconds, MAX_READY_GRACE_SECONDS
+        message.startup_seconds = probe.grace_seconds
     return message
 
 

@@ -97,7 +97,7 @@ class AgentFacts:
         self._duplicates = DuplicateAgents()
         self._unresponsive: set[str] = set()
         self._old_nodes: set[str] = set()
-        """The nodes that must not be told to forget a job that may have had volumes."""
+        """The nodes whose agent is too old to be told that a job is gone: it might remove the job's volumes."""
         self._needed_images = frozenset[str]()
         self._image_changes = 0
         """Counts the writes after which an image may no longer be needed."""
@@ -122,7 +122,7 @@ class AgentFacts:
         if isinstance(result, Welcomed):
             if self._duplicates.connected(hello.node, now):
                 self._store.write_all([lambda tx: warn(tx, hello.node, "NodeContested", DUPLICATE_AGENT)])
-            (self._old_nodes.add if result.forgets_volumes else self._old_nodes.discard)(hello.node)
+            (self._old_nodes.add if hello.inventory.is_too_old else self._old_nodes.discard)(hello.node)
             self._strays[hello.node] = result.strays
             deleted = {directory.uid for directory in result.stale_directories}
             self._job_directories.add(hello.node, *({i.uid for i in hello.instances} - deleted), *result.existing_jobs)
@@ -281,9 +281,7 @@ class AgentFacts:
             if _images_of(deleted.resource):
                 self._forget_needed_images()
             for node in self._job_directories.remove(deleted.resource.uid):
-                had_volumes = isinstance(deleted.resource, Job) and deleted.resource.status.volumes
-                if not (had_volumes and node in self._old_nodes):
-                    self._forget(node, JobDirectory(ref.project, ref.name, deleted.resource.uid))
+                self._forget(node, JobDirectory(ref.project, ref.name, deleted.resource.uid))
 
     def _forget_node(self, node: str) -> None:
         """If the node joins again, its hello reports all of this anew."""

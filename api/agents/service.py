@@ -29,6 +29,7 @@ from rmctl.api.agents.messages import (
     Hello,
     JobDirectory,
     MalformedAgentMessage,
+    command_to_wire,
     directories_from_wire,
     directories_to_wire,
     hello_of,
@@ -43,7 +44,6 @@ from rmctl.api.agents.messages import (
     parse_report,
     parse_result,
 )
-from rmctl.api.agents.old_agents import Translator, translator_for
 from rmctl.api.agents.reports import AgentFacts, ReportResult, SequencedReport, SlotUpdate
 from rmctl.api.agents.streams import stream_command_to_wire
 from rmctl.api.listeners import InvalidListenAddress, listener
@@ -246,7 +246,7 @@ class AgentService:
 
     async def _session(self, requests: Requests, context: Context) -> None:
         hello = await self._hello(requests)
-        stream = _Stream(asyncio.get_running_loop(), context, translator_for(hello))
+        stream = _Stream(asyncio.get_running_loop(), context)
         lock = self._locks.setdefault(hello.node, asyncio.Lock())
         resyncs = self._resyncs
         failures: list[BaseException] = []
@@ -284,7 +284,7 @@ class AgentService:
         async with lock:
             welcome = self._welcome(hello, await self._hellos.store((hello, stream)))
             if not welcome.HasField("restored"):
-                self._connections.register(hello.node, stream)
+                self._connections.register(hello.node, stream, is_too_old=hello.inventory.is_too_old)
                 log.info("node connected", node=hello.node, instances=len(hello.instances))
         return welcome
 
@@ -523,9 +523,8 @@ class _Stream:
     handling one.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, context: Context, to_wire: Translator) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, context: Context) -> None:
         self._loop = loop
-        self._to_wire = to_wire
         self._context = context
         self._queue: asyncio.Queue[wire.Down | StreamEnded] = asyncio.Queue()
         self._inbox: deque[wire.Down | StreamEnded] = deque()
@@ -591,7 +590,9 @@ class _Stream:
 
     def deliver(self, command: Command) -> None:
         message = (
-            stream_command_to_wire(command) if isinstance(command, OpenStream | CloseStream) else self._to_wire(command)
+            stream_command_to_wire(command)
+            if isinstance(command, OpenStream | CloseStream)
+            else command_to_wire(command)
         )
         self._from_thread(wire.Down(command=message))
 

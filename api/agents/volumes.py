@@ -7,11 +7,9 @@ from dataclasses import replace
 
 from rmctl.api.agents.messages import Hello
 from rmctl.controllers.fleet.volumes.requests import ensure
-from rmctl.placement import CONTAINER
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, label_problem, volume_name
-from rmctl.resources.records.agent_report import Inventory
-from rmctl.resources.records.copies import VOLUMES_DRIVER, CopyRef, CopyReport, parse_legacy_name
+from rmctl.resources.records.copies import CopyRef, CopyReport, parse_legacy_name
 from rmctl.store import nodes, queue, resources
 from rmctl.store.capacity import ledger, volumes
 from rmctl.store.cluster import streams
@@ -50,9 +48,3 @@ def _volume_of(copy: CopyRef) -> Ref | None:
     if not name and (legacy := parse_legacy_name(copy.name)) is not None:
         project, name = legacy.project, ".".join(filter(None, legacy[1:]))
     return Ref("volume", name, project) if volume_name(name) == name and not label_problem(project) else None
-
-
-def forgets_volumes(tx: Tx, node: str, inventory: Inventory) -> bool:
-    """Return True for an older agent, which would remove a job's volumes along with its directory."""
-    drivers = {driver.id for driver in inventory.drivers}
-    return VOLUMES_DRIVER not in drivers and (CONTAINER in drivers or bool(volumes.list_refs_on(tx, node)))

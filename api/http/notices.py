@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.summary import counted
+from rmctl.controllers.messages import old_agent
 from rmctl.controllers.providers.agent_driver import ENDED
 from rmctl.resources.commands import quoted
 from rmctl.resources.durations import format_duration
@@ -19,6 +20,7 @@ from rmctl.resources.registry import stored_kind
 from rmctl.store import pauses, queue, resources
 from rmctl.store.cluster import roster, streams
 from rmctl.store.db.transaction import Tx
+from rmctl.store.nodes import facts_of
 
 RESUME = "rmctl resume server"
 MIN_WAIT_SECONDS = 1.0
@@ -107,3 +109,7 @@ def is_node_gone(tx: Tx, name: str) -> bool:
 
 def lost_output_warnings(tx: Tx, nodes: Sequence[str]) -> list[str]:
     return [f"{node} no longer exists, and the output that it held is lost" for node in nodes if is_node_gone(tx, node)]
+
+
+def old_agent_warnings(tx: Tx, names: Sequence[str]) -> list[str]:
+    return [old_agent(facts.node) for facts in facts_of(tx, names) if facts.inventory.is_too_old]

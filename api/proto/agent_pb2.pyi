@@ -228,7 +228,7 @@ class Hello(_message.Message):
 
     @_builtins.property
     def kept(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobFolder]:
-        """The jobs that have a directory or volumes on the node. Older agents omit jobs with a running instance."""
+        """The jobs that have a directory or volumes on the node."""
 
     @_builtins.property
     def orphans(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -239,7 +239,7 @@ class Hello(_message.Message):
 
     @_builtins.property
     def epoch(self) -> Global___Epoch:
-        """The epoch from the last Welcome that included one; empty if there was none. Older agents do not set it."""
+        """The epoch from the last Welcome that included one; empty if there was none."""
 
     @_builtins.property
     def copies(self) -> Global___Copies:
@@ -314,7 +314,7 @@ class JobFolder(_message.Message):
     job_uid: _builtins.str
     """Empty if the agent does not know it."""
     volume: _builtins.str
-    """Up to version 0.2, set for a bundle volume: `job` is then BUNDLE.ROLE, and `job_uid` is the volume's ID."""
+    """Ignored. Up to version 0.2, it was set for a bundle volume."""
     def __init__(
         self,
         *,
@@ -791,7 +791,7 @@ class Heartbeat(_message.Message):
     reachable_servers: _builtins.int
     """How many of several running servers the agent can reach, if it has a new result. Otherwise 0."""
     sent_at: _builtins.float
-    """The agent's current time, for `rmctl doctor`. Older agents do not set it."""
+    """The agent's current time, for `rmctl doctor`."""
     @_builtins.property
     def images(self) -> Global___Images:
         """Set if the node's images have changed since they were last reported in a Hello or heartbeat."""
@@ -1409,7 +1409,7 @@ class Command(_message.Message):
     @_builtins.property
     def check(self) -> Global___Start:
         """Check that the job's program could be executed, without starting it or writing its files. The result is APPLIED,
-        or DEFERRED with the code JOB_REJECTED_NO_PROGRAM. Sent only to agents of version 0.3 or later.
+        or DEFERRED with the code JOB_REJECTED_NO_PROGRAM.
         """
 
     @_builtins.property
@@ -1503,7 +1503,7 @@ class Probe(_message.Message):
     """Requires the driver `container-options`. 0 selects the agent's default."""
     startup_seconds: _builtins.float
     """For readiness. If set, the instance is never stopped for being unready, and after this long it is checked only once
-    per period. Older agents ignore it, and apply `grace_seconds`.
+    per period.
     """
     @_builtins.property
     def exec(self) -> Global___Argv: ...
@@ -1671,7 +1671,7 @@ class Start(_message.Message):
     working_dir: _builtins.str
     capacity_milli: _builtins.int
     cores: _builtins.int
-    """The number of logical CPUs to pin the instance to. Older agents use it only for admission."""
+    """The number of logical CPUs to pin the instance to."""
     memory_mib: _builtins.int
     stop_grace_seconds: _builtins.float
     on_disconnect: _builtins.str
@@ -1681,9 +1681,7 @@ class Start(_message.Message):
     defer_start: _builtins.bool
     """Prepare the instance, and wait for StartPrepared to run it."""
     takes_over: _builtins.bool
-    """The instance produces no output until a Handover `apply` gives it a start position. If set, `env` contains
-    RM_AGENT_TOO_OLD_FOR_HANDOVER, which agents that lack this field reject.
-    """
+    """The instance produces no output until a Handover `apply` gives it a start position."""
     log_mib: _builtins.int
     """The amount of output that the node retains. 0 selects the agent's default."""
     run_time: _builtins.str
@@ -1728,9 +1726,7 @@ class Start(_message.Message):
 
     @_builtins.property
     def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___File]:
-        """Files to write before the job starts. If there are any, `env` contains RM_AGENT_TOO_OLD_FOR_FILES, which agents
-        that lack this field reject.
-        """
+        """Files to write before the job starts."""
 
     @_builtins.property
     def unmasked_env(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1742,19 +1738,17 @@ class Start(_message.Message):
 
     @_builtins.property
     def after(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The jobs of the same replica, each as JOB, that a shutdown of the node stops only once this instance has exited.
-        Older agents stop all jobs concurrently.
-        """
+        """The jobs of the same replica, each as JOB, that a shutdown of the node stops only once this instance has exited."""
 
     @_builtins.property
     def required_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The directories, each ending in a slash, that the job must be able to enter, and the files that it must be able to
-        write. Older agents start the job regardless.
+        write.
         """
 
     @_builtins.property
     def routed_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The TCP host ports that routes lead to; see `Instance.listeners`. Older agents ignore them."""
+        """The TCP host ports that routes lead to; see `Instance.listeners`."""
 
     def __init__(
         self,
@@ -2080,17 +2074,15 @@ class Container(_message.Message):
     def options(self) -> Global___ContainerOptions: ...
     @_builtins.property
     def bundle_volumes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Maps each name in `volumes` that belongs to the job's replica to the volume's ID. An older agent first deletes a volume
-        of that name with another ID. Requires the driver `container-options`.
-        """
+        """Maps each name in `volumes` that belongs to the job's replica to the volume's ID."""
 
     @_builtins.property
     def loopback_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The entries of `ports` to publish on 127.0.0.1 instead of the node's address. Requires `container-options`."""
+        """The entries of `ports` to publish on 127.0.0.1 instead of the node's address."""
 
     @_builtins.property
     def mounts(self) -> _containers.MessageMap[_builtins.str, Global___Mount]:
-        """Maps names in `volumes` to their copies. Older agents ignore it, and derive the engine volumes from the names."""
+        """Maps names in `volumes` to their copies."""
 
     def __init__(
         self,
@@ -2341,7 +2333,7 @@ class Stop(_message.Message):
     """Send the instance's warning now, if it has one, and SIGTERM after `warning_seconds`, but within 120 seconds."""
     drain_seconds: _builtins.float
     """Delay SIGTERM until the TCP host ports in `drain_ports` have no open connection, for at most this long. A later
-    Stop can only shorten the wait. An older agent or shim does not wait.
+    Stop can only shorten the wait. An older shim does not wait.
     """
     restarts: _builtins.bool
     """For a proxy that drains: another instance follows, so new connections keep waiting after the exit."""
@@ -2425,7 +2417,7 @@ Global___SetTimeLimit: _TypeAlias = SetTimeLimit  # noqa: Y015
 @_typing.final
 class TryProbes(_message.Message):
     """Run changed probes against a ready instance, which keeps its own. The result is APPLIED if they pass, or DEFERRED with
-    the code PROBE_FAILED or PROBE_INCONCLUSIVE. Not journaled. Sent only to agents of version 0.5 or later.
+    the code PROBE_FAILED or PROBE_INCONCLUSIVE. Not journaled.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2499,9 +2491,9 @@ class ReadOutput(_message.Message):
     last_lines: _builtins.int
     last_bytes: _builtins.int
     timestamps: _builtins.bool
-    """Prefix each line with the time at which it was written. Older agents ignore this field."""
+    """Prefix each line with the time at which it was written."""
     route_uid: _builtins.str
-    """Read only this route's requests from a proxy's output. `last_lines` then counts those. Older agents ignore this."""
+    """Read only this route's requests from a proxy's output. `last_lines` then counts those."""
     @_builtins.property
     def folder(self) -> Global___JobFolder: ...
     @_builtins.property
@@ -3707,7 +3699,7 @@ class Rank(_message.Message):
     """In a report: the address's keepalived is not running."""
     close_seconds: _builtins.float
     """In a command, which then changes no rank: the edge's address is about to move. Give the proxies' open requests this
-    long, and respond once their connections are closed. An older agent responds immediately.
+    long, and respond once their connections are closed.
     """
     @_builtins.property
     def instances(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...

@@ -32,18 +32,13 @@ MAX_VERSION_LENGTH = 63
 MAX_STRING_LENGTH = 128
 MAX_PROBLEM_LENGTH = 512
 """Longer names, addresses and messages from a node are truncated."""
-TOO_OLD_FOR_HANDOVER = "RM_AGENT_TOO_OLD_FOR_HANDOVER"
-"""An environment variable that is set when starting a handover target.
-
-Agents without handover support reject the start, because the variable's prefix is reserved.
-"""
-TOO_OLD_FOR_FILES = "RM_AGENT_TOO_OLD_FOR_FILES"
-"""Like `TOO_OLD_FOR_HANDOVER`, but set when starting a job that has files."""
-INTERACTIVE = "RM_AGENT_TOO_OLD_FOR_INTERACTIVE_JOBS"
-WRITABLE_DIRECTORY = "RM_AGENT_TOO_OLD_FOR_WRITABLE_DIRECTORIES"
-"""Like `TOO_OLD_FOR_HANDOVER`. For an agent that knows them, these two variables also turn the feature on."""
+MARKER_PREFIX = "RM_AGENT_TOO_OLD_FOR_"
+"""Marks a start command's variables that are meant for the agent, not the job. A 0.7.0 server sends more of them."""
+INTERACTIVE = f"{MARKER_PREFIX}INTERACTIVE_JOBS"
+WRITABLE_DIRECTORY = f"{MARKER_PREFIX}WRITABLE_DIRECTORIES"
+"""The protocol has no field for these two features, so the variables turn them on."""
 FIRST_RUN = "RMCTL_FIRST_RUN"
-"""Tells a job that its earlier attempts were rejected starts. Older agents would refuse a name with `RM_`."""
+"""Tells a job that its earlier attempts were rejected starts."""
 CPU_LIST = re.compile(r"[0-9]{1,5}([-,][0-9]{1,5}){0,8191}")
 STATES: tuple[InstanceState, ...] = get_args(InstanceState)
 TO_WIRE = {name: wire.State.Value(name.upper()) for name in STATES}

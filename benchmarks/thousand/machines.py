@@ -10,7 +10,6 @@ from typing import NamedTuple
 from rmctl.agent.jobs.usage import HEARTBEATS_PER_SAMPLE
 from rmctl.agent.server.session import DIRECTORY_CHECK_SECONDS
 from rmctl.api.proto import agent_pb2 as wire
-from rmctl.resources.agent_features import FEATURE_DRIVERS
 from rmctl.resources.version import VERSION
 from tests.support.edge_traffic import SERVER
 from tests.support.fake_agents import HEARTBEAT_SECONDS
@@ -79,9 +78,7 @@ class Machine(Worker):
         inventory = hello.inventory
         inventory.zone, inventory.address = self.zone, self.address
         del inventory.drivers[:]
-        inventory.drivers.extend(
-            wire.Driver(id=name, version=VERSION) for name in ("process", "edge", *FEATURE_DRIVERS)
-        )
+        inventory.drivers.extend(wire.Driver(id=name, version=VERSION) for name in ("process", "edge"))
         return hello
 
     def heartbeat(self, seq: int) -> wire.Heartbeat:

@@ -132,9 +132,7 @@ def _read_platform(session: Session, bundle: Manifest) -> str:
     reported = (metadata(node).get("labels", {}).get(f"rmctl/driver.{ARCHITECTURE_DRIVER}") for node in nodes)
     architectures = sorted(set(filter(None, reported)))
     if not architectures:
-        raise UsageError(
-            f'no node in pool "{pool}" has reported its platform, which takes an agent from 0.6', hint=hint
-        )
+        raise UsageError(f'no node in pool "{pool}" has reported its platform', hint=hint)
     if len(architectures) > 1:
         raise UsageError(f'pool "{pool}" has nodes of several platforms: {", ".join(architectures)}', hint=hint)
     return f"linux/{architectures[0]}"

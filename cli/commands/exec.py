@@ -22,7 +22,7 @@ from rmctl.cli.client.fetching import find_job
 from rmctl.cli.client.kinds import JOB
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
-from rmctl.cli.client.transport.stream import ClientStream, StreamsUnsupported, open_stream, print_warning
+from rmctl.cli.client.transport.stream import ClientStream, open_stream, print_warning
 from rmctl.cli.errors import CliError, UsageError, WaitTimedOut
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit_json
@@ -65,12 +65,7 @@ def execute(
         raise UsageError(f"--timeout {timeout}: must be more than 0 and at most 10m with -o json")
     target = find_job(session, *names)
     if not is_json:
-        try:
-            return run_in_job(session, target, request, stdin=stdin, timeout=timeout or "")
-        except StreamsUnsupported as error:
-            if tty or (timeout is not None and not 0 < seconds <= MAX_BUFFERED_SECONDS):
-                raise
-            warn(f"{error.message}, so secrets are masked and the output is limited to 512 KiB; {error.hint}")
+        return run_in_job(session, target, request, stdin=stdin, timeout=timeout or "")
     request = request._replace(timeout_seconds=seconds or DEFAULT_TIMEOUT_SECONDS)
     return _run_buffered(session, target, request, timeout or "60s", stdin=stdin, is_json=is_json)
 

@@ -24,17 +24,12 @@ from rmctl.cli.slurm.options import Option, Options
 from rmctl.cli.slurm.sbatch import submit
 from rmctl.cli.views.wire import Document, ready, status
 
-OLD_AGENT_EXIT_CODE = 78
-SCRIPT = f"#!/bin/sh\nexit {OLD_AGENT_EXIT_CODE}\n"
-"""Only the launcher of 0.3.0 runs it."""
+SCRIPT = "#!/bin/sh\n"
+"""A placeholder: the launcher holds the allocation instead of running it."""
 TIME_LIMIT_EXIT_CODE = 124
 """As for `rmctl run`."""
 END_SECONDS = 45.0
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
-
-
-class OldAgent(CliError):
-    """The job's node cannot hold an allocation, and has run nothing."""
 
 
 def job_part(options: Options) -> Options:
@@ -154,8 +149,6 @@ class Allocation:
             self.say(f"job {self.id} has been allocated resources")
 
     def _raise_if_failed(self, job: Document) -> None:
-        if (status(job).get("lastExit") or {}).get("code") == OLD_AGENT_EXIT_CODE:
-            raise OldAgent(f"the agent on {status(job)['lastExit']['node']} is too old for this; upgrade it")
         if stalled_condition(job) or status(job).get("phase") in ("completed", "dropped"):
             raise CliError(f"job {self.id} {ready(job).message}", hint=self._session.command("why", self._bundle))
 

@@ -19,7 +19,7 @@ from rmctl.cli.slurm.exports import select_variables, server_variable
 from rmctl.cli.slurm.ledger import Ledger, StepClaim
 from rmctl.cli.slurm.options import Options
 from rmctl.cli.slurm.relay import Relay
-from rmctl.cli.slurm.request import merge, read_request
+from rmctl.cli.slurm.request import merge
 from rmctl.cli.slurm.table.srun import SRUN, TASK_OPTIONS
 
 UNBOUND = ("q", "quiet", "no", "none")
@@ -75,7 +75,7 @@ def _connect(session: Session, options: Options) -> Connection | None:
 
 
 def _run_in_new_job(session: Session, options: Options, command: list[str]) -> int:
-    from rmctl.cli.slurm.interactive import Allocation, OldAgent
+    from rmctl.cli.slurm.interactive import Allocation
 
     if "relative" in options:
         raise options.error("relative", "is supported only within a job")
@@ -86,29 +86,7 @@ def _run_in_new_job(session: Session, options: Options, command: list[str]) -> i
         with closing(allocation.connect()) as connection:
             return run_step(session, connection, step_options, command)
 
-    try:
-        return allocation.hold(work)
-    except OldAgent:
-        if step_options.keys() - {"pty", "unbuffered", "cpus-per-task"} or sum(read_request(options).tasks) > 1:
-            raise
-    from rmctl.cli.typer_app import call
-
-    SRUN.warn("the node's agent is too old to export the environment; running the command with `rmctl run`")
-    return call("run", [*one_off_flags(options), "--", *command], session)
-
-
-def one_off_flags(options: Options) -> list[str]:
-    request = read_request(options)
-    flags = {
-        "cpu": request.cpus,
-        "cores": request.cpus,
-        "memory": request.memory_mib,
-        "gpus": request.gpus and f"{request.gpu_model}:{request.gpus}".removeprefix(":"),
-        "node": request.node,
-        "pool": options.value("partition"),
-        "time": options.value("time") and f"{options.value('time')}s",
-    }
-    return ["-it" if "pty" in options else "-i", *(f"--{name}={value}" for name, value in flags.items() if value)]
+    return allocation.hold(work)
 
 
 def run_step(

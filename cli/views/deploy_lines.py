@@ -79,5 +79,5 @@ def explain_unreached(route: Document, job: str) -> str | None:
     if state in ("Reached", "NotReady") or (spec(route).get("listen") or "").endswith("udp"):
         return None
     if state == "Unchecked":
-        return "the edge is not responding in time, or its agents are older than 0.6"
+        return "the edge is not responding in time"
     return "the edge could not connect to its previous version either"

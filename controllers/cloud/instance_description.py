@@ -22,7 +22,6 @@ from rmctl.placement import (
     node_devices,
     permission_label,
 )
-from rmctl.resources.agent_features import FEATURE_DRIVERS
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.cloud_traits import traits_of
 from rmctl.resources.kinds.node import InstanceDescription, Node, NodeSpec
@@ -67,7 +66,6 @@ def planned_shape(shape: InstanceShape, machine: Machine | None) -> Shape:
     capacity = Amounts(int(shape.total_capacity * 1000), shape.total_cores, shape.memory_mib)
     enabled = {
         PROCESS: not machine.containers_only,
-        **dict.fromkeys(FEATURE_DRIVERS, True),
         EDGE: EDGE in machine.allow or not machine.containers_only,
         CONTAINER: machine.containers,
     }

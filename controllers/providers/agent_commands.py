@@ -360,7 +360,7 @@ class ReadOutput:
     task: TaskRow | None = None
     """If set, only this attempt's part of a slot's output is read."""
     route_uid: str = ""
-    """If set, only this route's requests are read from a proxy's output. An older agent returns every line."""
+    """If set, only this route's requests are read from a proxy's output."""
 
 
 Command = (

@@ -11,13 +11,17 @@ from typing import Any, Protocol
 
 from rmctl.controllers.fleet.node_loss import fenced, may_replace_lost_instance
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.messages import missing_secret
+from rmctl.controllers.messages import missing_secret, old_agent
 from rmctl.controllers.providers.agent_commands import (
     CheckProgram,
     Command,
     File,
+    Handover,
     RunTasks,
+    SetRank,
     StartSlots,
+    StopJob,
+    WriteFiles,
     control_command,
     handover_command,
     pull_command,
@@ -40,6 +44,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records import effect_kinds
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.effect import (
+    AGENT_TOO_OLD,
     CANCELLED,
     INVALID_SPEC,
     UNSUPPORTED,
@@ -82,6 +87,8 @@ CONTROLS = (SIGNAL_JOB, SET_TIME_LIMIT)
 RESPONSE_TIMEOUT_SECONDS = 20.0
 DISCONNECTED_RETRY_SECONDS = 5.0
 """The retry delay for a disconnected node. Pending effects are retried immediately when it reconnects."""
+OLD_AGENT_RETRY_SECONDS = 300.0
+"""An upgraded agent reconnects, which retries its effects immediately."""
 MISSING_SECRET_RETRY_SECONDS = 5.0
 """The retry delay for a start command that references a missing secret."""
 MAX_SECRET_BYTES = 1024 * 1024
@@ -128,10 +135,12 @@ class Connections:
         self._callbacks: dict[tuple[str, str], ResponseCallback] = {}
         self._awaiting_result: dict[str, set[str]] = {}
         self._reconnecting: set[str] = set()
+        self._too_old: set[str] = set()
 
-    def register(self, node: str, stream: NodeStream) -> None:
+    def register(self, node: str, stream: NodeStream, *, is_too_old: bool = False) -> None:
         """Route the node's commands through this stream, and close its previous stream."""
         with self._lock:
+            (self._too_old.add if is_too_old else self._too_old.discard)(node)
             previous = self._streams.get(node)
             self._reconnecting.discard(node)
             self._streams[node] = stream
@@ -146,6 +155,7 @@ class Connections:
             if self._streams.get(node) is not stream:
                 return False
             del self._streams[node]
+            self._too_old.discard(node)
             callbacks = self._pop_callbacks(node)
         _fail(callbacks)
         return True
@@ -182,6 +192,8 @@ class Connections:
                 return Deferred(f"{node} is reconnecting", DISCONNECTED_RETRY_SECONDS)
             if stream is None:
                 return Deferred(f"{node} is not connected", DISCONNECTED_RETRY_SECONDS)
+            if self._withholds(node, command):
+                return Deferred(old_agent(node), OLD_AGENT_RETRY_SECONDS, AGENT_TOO_OLD)
             if key in self._callbacks:
                 return Unknown("a command for this effect is already in flight")
             self._callbacks[key] = on_response
@@ -199,9 +211,9 @@ class Connections:
         return None if callback is None else Unknown(f"{node} did not respond within {format_duration(seconds)}")
 
     def notify(self, node: str, command: Command) -> None:
-        """Send a command without waiting for a response. A no-op if the node is not connected."""
+        """Send a command without waiting for a response. A no-op if the node is not connected, or too old for it."""
         with self._lock:
-            stream = self._streams.get(node)
+            stream = None if self._withholds(node, command) else self._streams.get(node)
         if stream is not None:
             stream.deliver(command)
 
@@ -232,9 +244,23 @@ class Connections:
         if stream is not None:
             stream.close(reason)
 
+    def _withholds(self, node: str, command: Command) -> bool:
+        return node in self._too_old and not _suits_any_agent(command)
+
     def _pop_callbacks(self, node: str) -> list[ResponseCallback]:
         self._awaiting_result.pop(node, None)
         return [self._callbacks.pop(key) for key in list(self._callbacks) if key[0] == node]
+
+
+def _suits_any_agent(command: Command) -> bool:
+    """Return True for the commands that even an agent below `MIN_VERSION` gets.
+
+    They let a job leave its node, or keep traffic flowing: a proxy whose files were frozen would lose every backend
+    that moves, so draining one old node would break the routes of another.
+    """
+    if isinstance(command, RunTasks):
+        return not any(slot.batch and slot.batch.tasks for slot in command.slots)  # an empty batch closes a slot
+    return isinstance(command, StopJob | Handover | WriteFiles | SetRank)
 
 
 def _fail(callbacks: list[ResponseCallback]) -> None:

@@ -31,7 +31,6 @@ from rmctl.placement import (
 )
 from rmctl.placement.gang import member_request
 from rmctl.placement.request import ANY_VALUE, NO_FORBID, OWNER, SparePreference
-from rmctl.resources.agent_features import AGENT_FEATURES, BATCH, CONTAINER_OPTIONS, CONTROL, TRAFFIC
 from rmctl.resources.counted import counts_of
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.instants import earliest, next_after, rfc3339
@@ -267,12 +266,7 @@ def runner_of(spec: JobSpec) -> str:
 def _agent_labels(*group: JobSpec) -> dict[str, str]:
     """Return the labels for the drivers and permissions that these jobs need."""
     labels = {driver_label(runner_of(spec)): ANY_VALUE for spec in group}
-    addresses = [address_driver(spec.floating_ip) for spec in group if spec.floating_ip]
-    needed = addresses + [feature.driver for feature in AGENT_FEATURES for spec in group if feature.is_needed_by(spec)]
-    # A node's rejection names only the first label that it lacks.
-    for driver in (TRAFFIC, *addresses, BATCH, CONTROL, CONTAINER_OPTIONS, *needed):
-        if driver in needed:
-            labels[driver_label(driver)] = ANY_VALUE
+    labels |= {driver_label(address_driver(spec.floating_ip)): ANY_VALUE for spec in group if spec.floating_ip}
     containers = (spec.container for spec in group if spec.container is not None)
     return labels | {permission_label(name): ANY_VALUE for container in containers for name in container.permissions}
 

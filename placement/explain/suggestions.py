@@ -38,7 +38,6 @@ from rmctl.placement.request import (
 from rmctl.placement.result import Placed, Unschedulable
 from rmctl.placement.search.search import place
 from rmctl.placement.wording import amount, expression_text
-from rmctl.resources.agent_features import FEATURE_DESCRIPTIONS
 from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
@@ -51,8 +50,7 @@ MAX_SUGGESTIONS = 5
 MAX_TRIALS_PER_KIND = 8
 """Maximum number of trials for each kind of change."""
 DEFAULT_POOL = "default"
-DEFAULT_DRIVERS = ("process", *FEATURE_DESCRIPTIONS)
-DEFAULT_LABELS = (*map(driver_label, DEFAULT_DRIVERS), permission_label("host"))
+DEFAULT_LABELS = (driver_label("process"), permission_label("host"))
 """The labels that a node has without any agent option, so suggestions do not mention them."""
 
 

@@ -36,7 +36,6 @@ from rmctl.resources.kinds.job_fields.tasks import MAX_SLOTS, TaskProgress, Task
 from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Number, Text, Timestamp
 from rmctl.resources.names import Ref, bundle_of
-from rmctl.resources.ports import is_range
 from rmctl.resources.reasons import meaning_of
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.exits import ExitCause, legacy_cause
@@ -215,12 +214,6 @@ class JobSpec(EntryFields, Work, Spec):
         return self.replica is not None and self.replica.state == "standby"
 
     @property
-    def needs_traffic_agent(self) -> bool:
-        """Whether the job has a port range, or files whose changes need an agent with the `traffic` driver."""
-        has_range = any(map(is_range, self.requirements.required_host_ports))
-        return has_range or any(file.replica or file.reload for file in self.files.values())
-
-    @property
     def rank(self) -> int:
         """The job's number within its gang, starting at 0."""
         return self.member - 1
@@ -303,30 +296,6 @@ class JobSpec(EntryFields, Work, Spec):
     def is_placed_early(self) -> bool:
         """Whether the job is placed before its dependencies are met, because other jobs cannot start until it is."""
         return (self.address_in_use and self.tasks is None) or bool(self.co_locate_with)
-
-    @property
-    def needs_batch_agent(self) -> bool:
-        """Whether the job uses a feature that only agents with the `batch` driver implement."""
-        has_blobs = any(file.blob for file in self.files.values())
-        return has_blobs or self.tasks is not None or self.time_limit_seconds is not None or self.gang_size is not None
-
-    @property
-    def needs_container_options(self) -> bool:
-        """Whether the job uses a feature that only agents with the `container-options` driver implement."""
-        return any(
-            (
-                self.container is not None and self.container.has_options,
-                self.image and (self.requirements.loopback_ports or any(self.container_only_variables())),
-                any(file.read_only for file in self.files.values()),
-                any(probe.has_timeout for probe in (self.readiness, self.liveness) if probe is not None),
-                self.container is not None and self.container.has_read_only_volume,
-                self.shares_replica,
-                any(not variable.mask for variable in self.secret_env.values()),
-                any(not file.mask for file in self.files.values()),
-                self.secret_env and self.referenced_secrets,
-                self.image and self.secret_env_from,  # a key may be valid only as a container's variable
-            ),
-        )
 
     @property
     def max_drain_seconds(self) -> float:
@@ -895,10 +864,10 @@ class JobStatus(Status):
     """Why the current instance is not pinned, although the job has `requiredCores`."""
     listeners: dict[str, Instant] | None = None
     """The TCP addresses that the instance listens on while its routed port is not open, and since when. A container's
-    are its inner ones. Agents before 0.7.0 report none."""
+    are its inner ones."""
     fallback_directories: dict[str, str] | None = None
     """Where the latest attempt, or any of an array's tasks, started because it could not enter `submitDir`, by node.
-    These directories are deleted with the job. Agents before 0.5.0 report none."""
+    These directories are deleted with the job."""
     reservation: TakenFrom | None = None
     """The reservation that supplies the job's capacity."""
     restarts: Restarts = Restarts()

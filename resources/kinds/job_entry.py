@@ -340,13 +340,8 @@ class Probe(Frozen):
         return self
 
     @property
-    def has_http_options(self) -> bool:
-        """Whether the probe needs an agent with the `http-probes` driver."""
-        return bool(self.headers) or (self.http or "").startswith("https://")
-
-    @property
     def has_timeout(self) -> bool:
-        """Whether the timeout differs from the one that older agents always apply."""
+        """Whether the timeout differs from the one that an agent applies by default."""
         return self.timeout_seconds != DEFAULT_PROBE_TIMEOUT_SECONDS
 
 
@@ -438,11 +433,6 @@ class Container(Frozen):
         return any(value for name, value in vars(self).items() if name not in BASIC_CONTAINER_FIELDS)
 
     @property
-    def has_limits(self) -> bool:
-        """Whether a field is set that requires the `container-limits` driver."""
-        return self.cpu_limit is not None or self.pids_limit is not None
-
-    @property
     def has_named_volumes(self) -> bool:
         """Whether the container has a named volume, which persists on its node."""
         return bool(self.named_volumes)
@@ -452,10 +442,6 @@ class Container(Frozen):
         """The distinct names of the mounted volumes, without `:ro`."""
         sources = (split_mode(source)[0] for source in self.volumes.values())
         return tuple(dict.fromkeys(source for source in sources if not source.startswith("/")))
-
-    @property
-    def has_read_only_volume(self) -> bool:
-        return any(not source.startswith("/") and split_mode(source)[1] for source in self.volumes.values())
 
     @property
     def writable_directories(self) -> tuple[str, ...]:
@@ -656,7 +642,7 @@ class Work(Declared):
         Annotated[Number, Field(gt=0, le=MAX_READY_GRACE_SECONDS)] | None, Use("nextStart", "revert", to_agent=True)
     ] = None
     """If set, a job that has not passed `readiness` keeps running, and is `NotReady` after this long. A rollout still
-    halts after `graceSeconds`. Agents before 0.5.0 stop the job after a day."""
+    halts after `graceSeconds`."""
     liveness: Annotated[Probe | None, Use("nextStart", "revert", to_agent=True)] = None
     """A probe whose failure restarts the job. Checks begin once the job is ready; until the first success, failures
     within `graceSeconds` are ignored."""
@@ -710,10 +696,6 @@ class Work(Declared):
     def referenced_secrets(self) -> tuple[str, ...]:
         """The variables that are referenced as `${env.NAME}`."""
         return referenced_variables(text for _, text in self.texts_with_references())
-
-    @property
-    def has_secrets_in_env(self) -> bool:
-        return bool(self.secret_env and referenced_variables(self.env.values()))
 
     def texts_with_references(self) -> Iterator[tuple[str, str]]:
         """Yield (field, text) for each string subject to `${…}` substitution. Strings with no `$` may be skipped."""

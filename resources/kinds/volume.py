@@ -126,7 +126,7 @@ class Copy(Frozen):
     lineage: str = ""
     """For a copy that was moved here, the ID of the first copy of the same data."""
     first_claim: str = ""
-    """The claim under which an older agent knows the copy. Cleared once a current agent has reported it."""
+    """The claim under which the copy was created before 0.3.0. Cleared once an agent has reported it."""
     size_bytes: int | None = None
     """The disk space that the copy used when it was last measured."""
     used_at: Instant | None = None

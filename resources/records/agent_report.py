@@ -13,6 +13,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.devices import Device
 from rmctl.resources.records.exits import ExitCause
 from rmctl.resources.records.floating import Rank
+from rmctl.resources.version import MIN_VERSION, is_older
 
 UNRESPONSIVE_PHASES = ("silent", "lost")
 """The phases of a node whose heartbeats have stopped."""
@@ -69,6 +70,11 @@ class Inventory:
     """The counted resources that the node offers."""
     cgroup_problem: str = ""
     """What is wrong with the limits of process jobs under systemd, with the remedy, or empty."""
+
+    @property
+    def is_too_old(self) -> bool:
+        """Whether the agent has reported a version below `MIN_VERSION`. Its jobs keep running, but it gets no more."""
+        return bool(self.agent_version) and is_older(self.agent_version, MIN_VERSION)
 
 
 DatabaseMismatch = Literal["StaleDatabase", "ForeignDatabase"]
@@ -174,9 +180,9 @@ class Instance:
     cpus: str | None = None
     """The logical CPUs that the instance is pinned to, such as `2-3,6`."""
     unpinned_reason: str | None = None
-    """Why the instance is not pinned despite requesting cores. Older agents report neither this nor `cpus`."""
+    """Why the instance is not pinned despite requesting cores."""
     image_volumes: tuple[str, ...] = ()
-    """The `VOLUME` paths of its image at which it mounts nothing else. Agents before 0.4.0 report none."""
+    """The `VOLUME` paths of its image at which it mounts nothing else."""
     cpu_seconds: float = field(default=0.0, compare=False)
     peak_memory_bytes: int = field(default=0, compare=False)
     """Both are set in the report of an exit. They are added to the job's totals, and not stored with the instance."""

@@ -23,7 +23,9 @@ UNREACHABLE = "unreachable"
 STOPPING = "stopping old instances"
 """The NoSchedule reason that takes over from `UNREACHABLE` until the instances that were given up have exited."""
 TERMINATING = "terminating"
-UNUSABLE = (UNREACHABLE, STOPPING, "no inventory", TERMINATING, "not ready")
+OLD_AGENT = "running an old agent"
+"""The NoSchedule reason of a node whose agent is below `MIN_VERSION`."""
+UNUSABLE = (UNREACHABLE, STOPPING, "no inventory", TERMINATING, "not ready", OLD_AGENT)
 """NoSchedule reasons that rule out all work. Node services run on any other node, even a drained one."""
 Tenure = Literal["borrowed", "adopted"]
 """`borrowed`: a reservation needs the capacity from `ends_at`, and the job gives way before then. `adopted`: the job is

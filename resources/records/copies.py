@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass
 from typing import Literal, NamedTuple
 
-VOLUMES_DRIVER, RESTIC, RSYNC = "volumes", "restic", "rsync"
+RESTIC, RSYNC = "restic", "rsync"
 """The drivers of an agent that manages copies, can back them up, and can move them."""
 ENGINE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,254}", re.ASCII)
 SHARED = "_shared"
@@ -22,7 +22,6 @@ MANUAL_TAG = "manual"
 """Marks a snapshot that `rmctl volume backup` requested."""
 REPOSITORY = re.compile(r"/[^\0\n]*|s3:(https?://)?\w[\w.:-]*/[\w./-]+|sftp:(\w[\w.-]*@)?\w[\w.-]*:[\w./-]+", re.ASCII)
 
-LISTS_BACKUPS_SINCE = "0.5.0"
 MAX_LISTED_ORIGINS = 20
 
 DRILL_SUFFIX = ".drill"
@@ -85,7 +84,7 @@ class CopyReport:
     problem: str = ""
     """Why the import into it failed."""
     used_at: float | None = None
-    """When a job last had it open. Agents before 0.4.0 do not report this."""
+    """When a job last had it open."""
 
 
 @dataclass(frozen=True)

@@ -42,6 +42,8 @@ NOT_ALLOWED = "JOB_REJECTED_NOT_ALLOWED"
 """The job needs a permission that the agent does not grant."""
 UNSUPPORTED = "UNSUPPORTED"
 """The driver or agent does not support the effect."""
+AGENT_TOO_OLD = "AGENT_TOO_OLD"
+"""The command is waiting for its node's agent to be upgraded."""
 NOT_CONNECTED = "HANDOVER_NOT_CONNECTED"
 """The job cannot hand over its output, because it has never connected to its socket."""
 NODE_SPECIFIC_ERRORS = (NO_PROGRAM, NO_IMAGE, NOT_SHARED, NO_PATH, NO_ACCOUNT)

@@ -25,7 +25,6 @@ EXCEPTIONS = {
     "resources/kinds/job.py: _convert_legacy_texts": "earlier releases stored only the messages",
     "resources/deletion.py: clause": "drops the prefix that it shares with the controllers",
     "controllers/workloads/expansion/service_jobs.py: in_service": "renames a field path in any text",
-    "api/agents/messages.py: parse_result": "an old agent can only reject files by quoting a marker",
     "api/http/operations/exec.py: _run": "this detail is a document",
     "api/http/operations/agent_log_reader.py: read": "this detail is a document",
     "api/http/explain/why.py: _without_reason": "drops a prefix that repeats the reason, whatever that is",

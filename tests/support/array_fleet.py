@@ -138,7 +138,7 @@ class ArrayFleet(ElasticFleet):
         welcome = self.facts.hello(replace(hello, progress={key: slot.progress for key, slot in agent.slots.items()}))
         assert isinstance(welcome, Welcomed), welcome
         self.agents[agent.name] = agent
-        self._connections.register(agent.name, agent)
+        self._connections.register(agent.name, agent, is_too_old=agent.inventory.is_too_old)
         for instance in welcome.superseded:
             if instance in agent.slots:
                 agent.end_slot(instance, "stopped")

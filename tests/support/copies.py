@@ -16,7 +16,6 @@ from rmctl.resources.records.copies import (
     OPERATION_FAILED,
     RESTIC,
     RSYNC,
-    VOLUMES_DRIVER,
     CheckResult,
     CopyRef,
     CopyReport,
@@ -39,9 +38,8 @@ from rmctl.resources.records.copy_requests import (
 )
 from rmctl.resources.records.effect import Applied, ApplyResult, Deferred, Rejected
 from rmctl.resources.records.image_volumes import MOUNT_PREFIX, find_job, mount_name, stored_name
-from rmctl.resources.version import VERSION
 
-COPY_DRIVERS = (Driver(VOLUMES_DRIVER, VERSION), Driver(RESTIC), Driver(RSYNC))
+COPY_DRIVERS = (Driver(RESTIC), Driver(RSYNC))
 BUSY = Deferred("the copy is still open", 1.0)
 
 

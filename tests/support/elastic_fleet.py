@@ -61,7 +61,7 @@ ZONES = tuple(f"eu-central-1{letter}" for letter in "abc")
 SMALL = {"instanceType": "m5.large", "totalCapacity": 2, "totalCores": 2, "memoryMiB": 4096, "pricePerHour": 0.1}
 FIXED = {"name": "own", "kind": "local-servers", "scaleOut": "fixed"}
 PROJECT_KINDS = ("app", "bundle", "job", "migration", "reservation", "route", "template", "volume")
-DRIVERS = (Driver("process"), Driver("batch"), Driver("container"), Driver("container-options"), *COPY_DRIVERS)
+DRIVERS = (Driver("process"), Driver("container"), *COPY_DRIVERS)
 
 
 def a_tier(name: str = "spot", **fields: Any) -> Document:
@@ -100,10 +100,6 @@ class Agent:
     def __post_init__(self) -> None:
         self.copies = FakeCopies(self.fleet.storage, self._has_open, lambda: self.fleet.clock.time)
 
-    @property
-    def is_old(self) -> bool:
-        return all(driver.id != COPY_DRIVERS[0].id for driver in self.inventory.drivers)
-
     def _has_open(self, name: str) -> bool:
         alive = (start for start in self.starts if start.instance in self.instances)
         mounts = (start.mounts.values() for start in alive if self.instances[start.instance].alive)
@@ -126,7 +122,7 @@ class Agent:
                 self.starts.append(command)
                 if refusal := self.fleet.refusal(self, command):
                     return refusal
-                if (command.spec.volumes or command.mounts) and not self.is_old:
+                if command.spec.volumes or command.mounts:
                     if unavailable := self.copies.open(command):
                         return unavailable
                     self.report_copies()
@@ -202,6 +198,8 @@ class ElasticFleet:
         """The `VOLUME` paths of each image."""
         self.storage = Storage(lambda name: self.agents[name].copies if name in self.agents else None)
         self.boot_seconds: float = BOOT_SECONDS
+        self.boots_version = ""
+        """The version of the agent on new instances."""
         self.becomes_ready = True
         self.applies_effects = True
         self.devices: Mapping[str, tuple[Device, ...]] = {}
@@ -345,17 +343,18 @@ class ElasticFleet:
         inventory = Inventory(
             int(shape.total_capacity * 1000), shape.total_cores, shape.memory_mib, name, drivers=DRIVERS
         )
-        return Agent(self, name, join_token(machine.tags[EFFECT_TAG]), replace(inventory, devices=devices), machine)
+        inventory = replace(inventory, devices=devices, agent_version=self.boots_version)
+        return Agent(self, name, join_token(machine.tags[EFFECT_TAG]), inventory, machine)
 
     def _connect(self, agent: Agent) -> None:
         credential = f"the-credential-of-{agent.name}-which-is-long-enough{agent.rejoins or ''}"
         instances = tuple(instance for instance in agent.instances.values() if instance.alive)
         hello = Hello(agent.name, "boot", agent.inventory, instances, credential, agent.token, report_seq=agent.reports)
         hello = replace(hello, stamps={start.instance: start.stamp for start in agent.starts})
-        welcome = self.facts.hello(replace(hello, copies=None if agent.is_old else agent.copies.reports()))
+        welcome = self.facts.hello(replace(hello, copies=agent.copies.reports()))
         assert isinstance(welcome, Welcomed), welcome
         self.agents[agent.name] = agent
-        self._connections.register(agent.name, agent)
+        self._connections.register(agent.name, agent, is_too_old=agent.inventory.is_too_old)
         hurry(self.facts, agent.name)
 
     def _execute_commands(self) -> None:

@@ -18,6 +18,7 @@ from rmctl.api.proto.agent_pb2_grpc import AgentsStub
 from rmctl.controllers.registry import WATCHES
 from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.names import Ref
+from rmctl.resources.version import VERSION
 from rmctl.store import resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.store import Store
@@ -163,4 +164,6 @@ class FakeAgents:
 def a_hello(name: str) -> wire.Hello:
     drivers = [wire.Driver(id="process")]
     inventory = wire.Inventory(capacity_milli=4000, cores=4, memory_mib=8192, drivers=drivers)
-    return wire.Hello(node=name, credential=credential_of(name), boot_id="boot", agent_version="0", inventory=inventory)
+    return wire.Hello(
+        node=name, credential=credential_of(name), boot_id="boot", agent_version=VERSION, inventory=inventory
+    )

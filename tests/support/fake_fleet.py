@@ -21,6 +21,7 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.transport.address import data_directory
 from rmctl.cli.flags import Flags
+from rmctl.resources.version import VERSION
 
 RNG = random.Random(7)
 
@@ -102,7 +103,7 @@ class Node:
         )
         return wire.Hello(
             node=self.name, credential=self._credential, join_token=self._token, pool=self._args.pool,
-            boot_id=self._boot, agent_version="fake", inventory=inventory, report_seq=self._seq,
+            boot_id=self._boot, agent_version=VERSION, inventory=inventory, report_seq=self._seq,
             instances=[job.to_wire() for job in self._jobs.values() if job.code is None],
         )  # fmt: skip
 

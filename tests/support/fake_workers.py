@@ -17,6 +17,7 @@ from rmctl.agent.server.connection import OPTIONS, reconnect_delays
 from rmctl.agent.server.session import until_heartbeat
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.agent_pb2_grpc import AgentsStub
+from rmctl.resources.version import VERSION
 from tests.support.fake_agents import credential_of
 
 Behavior = Literal["obeys", "refuses", "ends", "completes"]
@@ -48,12 +49,12 @@ class Worker:
 
     def hello(self) -> wire.Hello:
         capacity = {"capacity_milli": self._milli, "cores": self._milli // 1000, "memory_mib": 1 << 20}
-        inventory = wire.Inventory(**capacity, drivers=[wire.Driver(id="process"), wire.Driver(id="batch")])
+        inventory = wire.Inventory(**capacity, drivers=[wire.Driver(id="process")])
         return wire.Hello(
             node=self.name,
             credential=credential_of(self.name),
             boot_id="boot",
-            agent_version="0",
+            agent_version=VERSION,
             inventory=inventory,
             instances=self.instances.values(),
             report_seq=self._reports,

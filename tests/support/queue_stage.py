@@ -41,7 +41,7 @@ class QueueStage:
         inventory = Inventory(32_000, 32, 65_536, capabilities=("devices.limits",), drivers=DRIVERS, devices=devices)
         inventory = replace(inventory, counted=counted, address=f"{name}.test")
         if runs_owners:
-            inventory = replace(inventory, drivers=(*DRIVERS, Driver("owner"), Driver("control")))
+            inventory = replace(inventory, drivers=(*DRIVERS, Driver("owner")))
         fleet.write(lambda tx: node_credentials.issue_join(tx, f"join-{name}", name, pool="local", ttl=60))
         fleet._connect(Agent(fleet, name, f"join-{name}", inventory))
         fleet.write(lambda _tx: None)

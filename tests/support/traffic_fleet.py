@@ -21,7 +21,7 @@ from tests.support.cloud_stage import Clouds
 from tests.support.elastic_fleet import DRIVERS, FIXED, ElasticFleet
 
 IP = "192.0.2.10"
-TRAFFIC_DRIVERS = (*DRIVERS, Driver("traffic"), Driver("edge"), Driver(address_driver(IP), "1"))
+TRAFFIC_DRIVERS = (*DRIVERS, Driver("edge"), Driver(address_driver(IP), "1"))
 
 
 class RefusingAuthority:

@@ -48,7 +48,7 @@ def gap(count: int, mark: str, *, line_open: bool) -> bytes:
 
 
 class NodeOutput:
-    """Requests job output from agents. Version 0.1 agents do not support this."""
+    """Requests job output from agents."""
 
     def __init__(self, services: Services) -> None:
         self._services = services

@@ -39,7 +39,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
-from rmctl.resources.records.copies import RESTIC, RSYNC, VOLUMES_DRIVER
+from rmctl.resources.records.copies import RESTIC, RSYNC
 from rmctl.resources.records.problem import TASK_FAILING
 from rmctl.resources.records.restic_errors import describe_damage
 from rmctl.resources.status.health import SERVER_ERRORS, health_of
@@ -220,7 +220,7 @@ def _lacking(tx: Tx, agents: Sequence[NodeFacts], program: str) -> Iterator[str]
     """Yield the nodes that could hold volumes, but lack the program, if there is any volume."""
     for facts in agents if listing.list_refs(tx, "volume") else ():
         drivers = {driver.id for driver in facts.inventory.drivers}
-        if facts.connected and {CONTAINER, VOLUMES_DRIVER} <= drivers and program not in drivers:
+        if facts.connected and CONTAINER in drivers and program not in drivers:
             yield facts.node
 
 

@@ -26,7 +26,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
-from rmctl.resources.records.effect import Applied, Deferred, Rejected, Unknown
+from rmctl.resources.records.effect import AGENT_TOO_OLD, Applied, Deferred, Rejected, Unknown
 from rmctl.resources.streams import MAX_ARGUMENTS, MAX_COMMAND_BYTES
 from rmctl.store import nodes, resources
 from rmctl.store.db.transaction import Tx
@@ -78,6 +78,7 @@ class ExecRoutes(RouteGroup):
             outcome = await loop.run_in_executor(self._executor, run, instance.node, command, seconds + MARGIN_SECONDS)
             if (
                 not isinstance(outcome, Deferred)
+                or outcome.code == AGENT_TOO_OLD
                 or loop.time() > deadline
                 or not await self._threads.read(lambda tx: is_connecting(tx, instance.node))
             ):
@@ -88,6 +89,8 @@ class ExecRoutes(RouteGroup):
                 return messages.json_response(_result_document(instance, detail))
             case Rejected(error=error):
                 raise conflict(ref, error)
+            case Deferred(reason=reason, code=code) if code == AGENT_TOO_OLD:
+                raise conflict(ref, reason)
             case Deferred(reason=reason):
                 raise Problem(503, "ServiceUnavailable", reason, retry_after=5)
             case Unknown() if outcome == DISCONNECTED:

@@ -17,7 +17,7 @@ from starlette.routing import Route
 
 from rmctl.api.http import keepalive, messages, queries
 from rmctl.api.http.access import projects
-from rmctl.api.http.notices import lost_output_warnings, unreachable_server_warnings
+from rmctl.api.http.notices import lost_output_warnings, old_agent_warnings, unreachable_server_warnings
 from rmctl.api.http.operations import log_cursors
 from rmctl.api.http.operations.agent_log_reader import LogSource, NodeOutput, OutputReader, OutputUnavailable, gap
 from rmctl.api.http.operations.log_cursors import Cursor, Part
@@ -141,6 +141,7 @@ class LogRoutes:
         if missing:
             warnings += await self._threads.read(lambda tx: unreachable_server_warnings(tx, missing))
             warnings += await self._threads.read(lambda tx: lost_output_warnings(tx, missing))
+            warnings += await self._threads.read(lambda tx: old_agent_warnings(tx, missing))
         if not selected and isinstance(options.attempt, int) and not missing:
             attempts = ", ".join(str(source.attempt) for source in sources) or "none"
             raise Problem(404, "NotFound", f"{ref}: no output for attempt {options.attempt}; available: {attempts}")
@@ -267,7 +268,7 @@ class LogRoutes:
                     return
             else:
                 return
-        async for part in self._follow_stored(job_info.uid, None, b"", options):  # the agent may be too old to read
+        async for part in self._follow_stored(job_info.uid, None, b"", options):  # the node returns no output
             yield part
 
     async def _find_successor(

@@ -111,7 +111,7 @@ class PullRoutes(RouteGroup):
         command = PullImage(f"pull:{self._services.token()}", "", source.image, await self._read_login(source))
         before = await self._pull(source, command)
         if not (after := await self._pull(source, replace(command, always=True))):
-            raise _failure(source, "its agent is too old to report an image's digest; upgrade it")
+            raise _failure(source, "its container engine has reported no digest for the image")
         return Resolved(before, after)
 
     async def _read_login(self, source: PullSource) -> str:

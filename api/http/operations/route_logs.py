@@ -110,7 +110,7 @@ class RouteReader:
             yield f"[rmctl: {node} is not responding; its requests are missing]\n".encode()
 
     async def _read(self, source: LogSource) -> AsyncIterator[Line]:
-        """Filter the lines again, because an older agent returns those of every route."""
+        """Filter the lines again, because those of another route may belong to another project."""
         reader = self._readers[source.instance]
         try:
             async for data in reader.to_end():

@@ -60,23 +60,6 @@ def gpu_selections(tx: Tx) -> Iterator[str]:
             yield f"{_name(job)}: {CUDA_DEVICES}: {problem}"
 
 
-def unconfined_gpu_selections(tx: Tx) -> Iterator[str]:
-    """Report processes on agents of 0.3.0, which pass a job's own CUDA_VISIBLE_DEVICES on unchanged."""
-    for job in _current(tx, "job", CUDA_DEVICES):
-        spec, node = job.spec, job.status.node
-        if (
-            spec.image
-            or spec.owner
-            or not count_gpus(spec.requirements)
-            or CUDA_DEVICES not in spec.env | spec.secret_env
-        ):
-            continue
-        facts = nodes.facts(tx, node) if node else None
-        if facts is not None and facts.inventory.agent_version == "0.3.0":
-            problem = f"the agent on {node} lets its {CUDA_DEVICES} select another job's GPU"
-            yield f"{_name(job)}: {problem}; upgrade the agent, and then restart the job"
-
-
 def linked_mig_instances(tx: Tx) -> Iterator[str]:
     """Report requests for `nvlink-all` that rely on MIG instances, which satisfied it up to 0.2.0."""
     requests = [(job, job.spec.requirements.devices or ()) for job in _current(tx, "job", "topology")]
@@ -180,7 +163,6 @@ def exposed_secrets(tx: Tx) -> Iterator[str]:
 
 CHECKS: Mapping[str, Callable[[Tx], Iterator[str]]] = {
     "gpus": gpu_selections,
-    "gpu agents": unconfined_gpu_selections,
     "mig": linked_mig_instances,
     "invalid": unexpandable_specs,
     "types": unusable_instance_types,

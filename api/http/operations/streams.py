@@ -41,7 +41,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.copy_requests import VolumeStream
-from rmctl.resources.records.effect import UNSUPPORTED, Deferred, Rejected, Unknown
+from rmctl.resources.records.effect import AGENT_TOO_OLD, UNSUPPORTED, Deferred, Rejected, Unknown
 from rmctl.resources.streams import Connect, Exec, MalformedStream, Read, StreamError, StreamRequest, Write
 from rmctl.resources.validation import parse
 from rmctl.store import nodes, resources
@@ -188,6 +188,7 @@ class StreamRoutes(RouteGroup):
             await stack.aclose()  # voids the ticket, so the request has not run and is safe to repeat
             if (
                 not (isinstance(outcome, Deferred) or outcome == DISCONNECTED)
+                or (isinstance(outcome, Deferred) and outcome.code == AGENT_TOO_OLD)
                 or anyio.current_time() > deadline
                 or self._stopping.is_set()
                 or not await self._threads.read(partial(is_connecting, node=node))
@@ -293,9 +294,9 @@ def _not_opened(node: str, outcome: object, *, suspects_server: bool = False) ->
     if suspects_server:
         hint = "one server cannot reach another; see `rmctl doctor`"
     match outcome:
-        case Rejected(code=code) if code == UNSUPPORTED:
+        case Rejected(code=code) | Deferred(code=code) if code in (UNSUPPORTED, AGENT_TOO_OLD):
             message = f"the agent on {node} is too old for this request"
-            return Problem(409, streams.AGENT_TOO_OLD, message, hint=f"upgrade the agent on {node}")
+            return Problem(409, streams.AGENT_TOO_OLD, message, hint=hint)
         case Deferred(reason=reason):
             return Problem(503, "ServiceUnavailable", reason, hint=hint, retry_after=5)
         case Unknown(reason=reason) | Rejected(error=reason):

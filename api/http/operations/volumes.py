@@ -20,7 +20,7 @@ from rmctl.api.http.services import Caller
 from rmctl.api.http.write_rules.volumes import warn_of_retired_copies
 from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.controllers.fleet.volumes.image_volumes import describe_move
-from rmctl.controllers.fleet.volumes.lookup import Site, VolumeGroup, copy_ref, list_neighbors, list_users
+from rmctl.controllers.fleet.volumes.lookup import VolumeGroup, copy_ref, list_neighbors, list_users
 from rmctl.controllers.providers.volume_commands import Secrets, with_secrets
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.disruption.policy import find_start_problem
@@ -203,10 +203,9 @@ def locate(tx: Tx, ref: Ref, wanted: DataRequest, secrets: Secrets | None) -> tu
         if isinstance(access, Rejected):
             raise conflict(ref, access.error)
         node = wanted.node or _reading_node(tx, volume)
-        site = Site.of(node, resources.by_name(tx, Node, node), nodes.facts(tx, node), 0)
-        nothing, incomplete = CopyRef("", ref.project, ref.name), wanted.incomplete and site.is_current
-        own = volume.status.own_backups if wanted.snapshot == "latest" and site.is_current else ()
-        return volume, node, VolumeStream(wanted.action, nothing, wanted.snapshot or "", access, incomplete, own)
+        nothing = CopyRef("", ref.project, ref.name)
+        own = volume.status.own_backups if wanted.snapshot == "latest" else ()
+        return volume, node, VolumeStream(wanted.action, nothing, wanted.snapshot or "", access, wanted.incomplete, own)
     copy, operation = volume.status.current, volume.status.operation
     if wanted.action == "import":
         copy = volume.status.find_copy(operation.copy_id) if operation and operation.action == "import" else None

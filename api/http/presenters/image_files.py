@@ -34,7 +34,7 @@ def describe_fleet(tx: Tx) -> list[str]:
 
 
 def _describe(tx: Tx, job: Job) -> Iterator[str]:
-    """A kept path is named until its node reports it as empty, which an agent before 0.5.0 never does."""
+    """A kept path is named until its node reports it as empty."""
     for path in job.status.image_volumes if job.spec.drill is None else ():
         kept = resources.by_name(tx, Volume, ref_of(job, path).name, job.project)
         home = None if kept is None else kept.node

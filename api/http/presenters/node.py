@@ -26,7 +26,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.names import Ref
 from rmctl.resources.quantities import format_number
-from rmctl.resources.records.allocation import DRAINING
+from rmctl.resources.records.allocation import DRAINING, OLD_AGENT
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.messages import on_one_line
 from rmctl.store import effects, nodes, resources
@@ -58,6 +58,8 @@ class NodePresenter(Presenter[Node]):
         is_launching = spec.provider != "agent" and self.ready.reason in LAUNCH_REASONS
         if self.ready.reason in ("Silent", "Lost") or is_launching:
             causes.pop("unreachable", None)  # the message already says that its agent is not connected
+        if self.ready.reason == "AgentTooOld":
+            causes.pop(OLD_AGENT, None)  # the message says so too
         blocks = (f"{reason} ({joined(*by)})" if any(by) else reason for reason, by in causes.items())
         # A redacted node has neither a message nor a list of jobs.
         state = self._usage() if self.ready.reason == "Connected" and self.ready.message else self.ready.message

@@ -24,22 +24,10 @@ MAX_QUEUED_FRAMES = 16
 WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
-class StreamsUnsupported(ApiStatusError):
-    """The job's agent is too old for the request."""
-
-    def __init__(self, reason: str, message: str, hint: str) -> None:
-        super().__init__(409, reason, message, hint=hint)
-
-
 def open_stream(client: ApiClient, path: str, request: StreamRequest | Document) -> ClientStream:
-    """Open a stream on a connection of its own. Raises ApiStatusError, StreamsUnsupported or Unreachable."""
+    """Open a stream on a connection of its own. Raises ApiStatusError or Unreachable."""
     body = request if isinstance(request, dict) else streams.request_document(request)
-    try:
-        connection, headers = client.upgrade(f"{path}/stream", body, streams.PROTOCOL)
-    except ApiStatusError as error:
-        if error.reason == streams.AGENT_TOO_OLD:
-            raise StreamsUnsupported(error.reason, error.message, error.hint) from None
-        raise
+    connection, headers = client.upgrade(f"{path}/stream", body, streams.PROTOCOL)
     return ClientStream(connection, str(client.address), float(headers.get(streams.PING_HEADER, streams.PING_SECONDS)))
 
 

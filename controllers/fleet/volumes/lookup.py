@@ -17,18 +17,12 @@ from rmctl.resources.labels import BUNDLE_LABEL, USES_VOLUMES
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.copies import (
-    LISTS_BACKUPS_SINCE,
-    RESTIC,
     RSYNC,
-    SHARED,
-    VOLUMES_DRIVER,
     CopyRef,
     CopyReport,
-    legacy_name,
 )
 from rmctl.resources.records.image_volumes import find_job
 from rmctl.resources.status.endings import ending_of
-from rmctl.resources.version import is_older
 
 TIME_DIGITS = 11
 """A copy's ID begins with its creation time, in this many hexadecimal digits of milliseconds."""
@@ -49,30 +43,24 @@ class Site:
     """Whether the node has yet to connect after a restore of the server's database."""
     has_reported: bool = False
     """Whether its stored reports list all of its copies."""
-    is_current: bool = False
-    """Whether its agent accepts the requests that are new in 0.4.0, such as a backup's `trigger`."""
-    can_inspect: bool = False
-    """Whether its agent can tell if a copy has files, which is new in 0.5.0."""
-    lists_backups: bool = False
+    is_too_old: bool = False
+    """Whether its agent gets no commands for copies until it is upgraded."""
 
     @classmethod
     def of(cls, name: str, node: Node | None, facts: NodeFacts | None, epoch: int) -> Site:
         if node is None:
             return cls(name)
         is_stale = facts is not None and facts.epoch != epoch
-        versions = {driver.id: driver.version for driver in (() if facts is None else facts.inventory.drivers)}
         return cls(
             name,
             exists=True,
             connected=facts is not None and facts.connected and node.status.phase == "running" and not is_stale,
             lost_at=node.status.lost_at if node.status.phase == "lost" else None,
             abandoned=node.status.given_up,
-            drivers=frozenset(versions),
+            drivers=frozenset(driver.id for driver in (() if facts is None else facts.inventory.drivers)),
             is_stale=is_stale,
             has_reported=facts is not None and facts.reports_copies and not is_stale,
-            is_current=not is_older(versions.get(VOLUMES_DRIVER, ""), "0.4.0"),
-            can_inspect=not is_older(versions.get(VOLUMES_DRIVER, ""), "0.5.0"),
-            lists_backups=RESTIC in versions and not is_older(versions.get(VOLUMES_DRIVER, ""), LISTS_BACKUPS_SINCE),
+            is_too_old=facts is not None and facts.inventory.is_too_old,
         )
 
     @classmethod
@@ -91,11 +79,6 @@ class Site:
     def has_lost(self, copy: Copy, report: CopyReport | None) -> bool:
         """Return True if the node is lost, or its container engine no longer has the copy."""
         return self.is_lost or (copy.created and self.has_reported and (report is None or report.missing))
-
-    @property
-    def is_old(self) -> bool:
-        """Whether the agent predates copies. It has one engine volume per name, and takes no commands for it."""
-        return self.exists and VOLUMES_DRIVER not in self.drivers
 
 
 def retired_days(node_name: str | None, reader: Reader) -> float:
@@ -125,14 +108,6 @@ def copy_ref(volume: Volume, copy: Copy) -> CopyRef:
 def new_id(now: float, *salt: object) -> str:
     """Return an ID for a copy or an operation. A time of 0 is for a copy of unknown age."""
     return f"{int(now * 1000):0{TIME_DIGITS}x}{fingerprint([str(part) for part in salt])[:5]}"
-
-
-def old_engine_name(volume: Ref) -> str | None:
-    """Return the engine volume that an older agent mounts for this volume, or None if it cannot mount it."""
-    owner, _, name = volume.name.rpartition(".")
-    if not owner:
-        return None
-    return legacy_name(volume.project, owner if owner.count(".") == 2 else f"{owner}.{SHARED}", name)
 
 
 def list_users(volume: Ref, reader: Reader) -> list[Job]:
@@ -183,7 +158,7 @@ class VolumeGroup:
         """Return why the group cannot leave the node, or None."""
         if not source.connected:
             return f"{source.name} is not connected"
-        if source.is_old:
+        if source.is_too_old:
             return f"the agent on {source.name} is too old to move volumes; upgrade it"
         if RSYNC not in source.drivers:
             return f"rsync is not installed on {source.name}"

@@ -216,7 +216,7 @@ def _check_replaceable(ref: Ref, site: Site) -> None:
     if site.is_unheard:
         hint = f"{command('node lost', site.name)}   # if it will not come back"
         raise VolumeRefused(ref, f"may still be in use on {site.name}, which is not responding", hint)
-    if site.is_old and not site.abandoned:
+    if site.is_too_old and not site.abandoned:
         raise VolumeRefused(ref, f"is on {site.name}, whose agent is too old to replace its data; upgrade the agent")
 
 

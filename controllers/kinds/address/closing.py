@@ -73,7 +73,7 @@ def _find_leaving_holder(status: AddressStatus, address: Address, view: AddressV
 
 
 def _ask(state: State, node: str, seconds: float, view: AddressView) -> State:
-    """The rank stays as it is, so the command means nothing to an older agent."""
+    """The rank stays as it is."""
     rank, steps = view.reports[node], state.status.steps + 1
     request = {"ip": rank.ip, "rank": rank.rank, "instances": list(rank.instances), "closeSeconds": round(seconds, 3)}
     effect = Effect(SET_RANK, f"close/{steps}", effects.AGENTS, request, target=node)

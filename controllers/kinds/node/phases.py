@@ -21,6 +21,7 @@ from rmctl.resources.kinds.pool import Brake, Disconnect, PoolSpec
 from rmctl.resources.reasons import Reason
 from rmctl.resources.records.agent_report import UNRESPONSIVE_PHASES, DatabaseMismatch, NodeFacts
 from rmctl.resources.values import changed
+from rmctl.resources.version import MIN_VERSION
 from rmctl.store.capacity import unheard
 
 LOST_ANNOTATION = "rmctl/lost"
@@ -156,6 +157,8 @@ def ready_condition(node: Node, liveness: Liveness, silence: Silence, facts: Nod
         case "running" if facts is not None and facts.inventory.problem:
             remedy = f"Stop the agent and restart it with the command printed by {quoted('node join', node.name)}"
             return condition("Ready", False, "AgentFailed", f"cannot run jobs: {facts.inventory.problem}. {remedy}")
+        case "running" if facts is not None and facts.inventory.is_too_old:
+            return condition("Ready", False, "AgentTooOld", _describe_old_agent(node, facts.inventory.agent_version))
         case "running" if facts is not None and facts.address_problem:
             return condition("Ready", False, "AddressChanged", f"may be unreachable: {facts.address_problem}")
         case "running":
@@ -224,3 +227,13 @@ def interrupted_condition(node: Node, notice: Interruption | None) -> Condition 
     if notice is not None and notice.status.outcome == "lapsed":
         return condition(INTERRUPTED, False, "Lapsed", "was not reclaimed by its provider")
     return condition(INTERRUPTED, False, "Withdrawn", "is no longer due to be reclaimed")
+
+
+def _describe_old_agent(node: Node, version: str) -> str:
+    problem = f"keeps its jobs but gets no new work: its agent has version {version}, and needs {MIN_VERSION} or newer"
+    if node.spec.provider == "agent":
+        return f"{problem}. Upgrade it with {quoted('setup')}"
+    return (
+        f"{problem}. Check that its tier's image or machine.install has a newer one, "
+        f"and replace the instance with {quoted('drain', node.name)}"
+    )

@@ -14,12 +14,12 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.node import Amount, Node, NoSchedule
 from rmctl.resources.records.agent_report import NodeFacts
-from rmctl.resources.records.allocation import DRAINING, STOPPING
+from rmctl.resources.records.allocation import DRAINING, OLD_AGENT, STOPPING
 
 Reason = tuple[str, str]
 """A reason, as the placer reports it, and its source. The source is empty if this controller set the reason."""
 DRAINED: Final = "Drained"
-MANAGED_REASONS = ("unreachable", "terminating", "unhealthy", "not ready", "dedicated", STOPPING)
+MANAGED_REASONS = ("unreachable", "terminating", "unhealthy", "not ready", "dedicated", STOPPING, OLD_AGENT)
 """Reasons whose rows this controller manages. A cordon's row is written together with the spec instead."""
 
 
@@ -48,6 +48,8 @@ def unschedulable_reasons(
         reasons.append(("unhealthy", ""))
     if facts is not None and facts.inventory.problem:
         reasons.append(("not ready", ""))
+    if facts is not None and facts.inventory.is_too_old:
+        reasons.append((OLD_AGENT, ""))
     if has_leftovers:
         reasons.append((STOPPING, ""))
     if node.spec.cordoned:
@@ -117,6 +119,8 @@ def schedulable_condition(
             return condition(
                 "Schedulable", False, "AgentFailed", "is not accepting new jobs: its agent cannot start any"
             )
+        case (reason, _, _) if reason == OLD_AGENT:
+            return condition("Schedulable", False, "AgentTooOld", "is not accepting new jobs: its agent is too old")
         case ("no inventory", _, _):
             return condition("Schedulable", False, "NoInventory", "has not reported its capacity yet")
         case ("unreachable", _, _):

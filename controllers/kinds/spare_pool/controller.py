@@ -9,9 +9,9 @@ from rmctl.controllers.fleet.changes import AddNode, RequestDrain, RequireUncons
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.spares import spare_changed, spare_pool_of
 from rmctl.controllers.kinds.spare_pool import coverage, report
-from rmctl.controllers.kinds.spare_pool.refill import MAX_CONCURRENT_LAUNCHES, launch_spares
+from rmctl.controllers.kinds.spare_pool.refill import MAX_CONCURRENT_LAUNCHES, LaunchObstacle, launch_spares
 from rmctl.controllers.kinds.spare_pool.spares import ObservedSpare, surplus
-from rmctl.controllers.messages import counted
+from rmctl.controllers.messages import counted, old_agent
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.scheduling.provisioner import Provisioner
@@ -110,8 +110,13 @@ def _reconcile(resource: SparePool, view: SparePoolView, now: float) -> Decision
     provisioning = sum(not (spare.ready or spare.is_silent) for spare in retained)
     awaited = [seconds for spare in view.spares if (seconds := spare.seconds_to_await(now))]
     nodes = tuple(view.fleet.pool(spec.pool))
-    count = min(spec.target_count - len(retained) - len(awaited), MAX_CONCURRENT_LAUNCHES - provisioning)
+    # A replacement might boot the same old agent, and so would the next one.
+    too_old = [spare.node.name for spare in view.spares if spare.is_too_old]
+    missing = spec.target_count - len(retained) - len(awaited)
+    count = min(missing - len(too_old), MAX_CONCURRENT_LAUNCHES - provisioning)
     machines, obstacle = launch_spares(resource, status, view.provisioner, view.node_tiers, count, now, nodes=nodes)
+    if too_old and missing > 0 and obstacle is None:
+        obstacle = LaunchObstacle("AgentTooOld", old_agent(too_old[0]))
     if any(now < spare.node.created_at + HOUR for spare in excess):
         suggested = max(len(effective), status.suggested_target or 0)
         status = updated(status, replaced_at=(*status.replaced_at, now), suggested_target=suggested)

@@ -9,7 +9,7 @@ from rmctl.controllers.fleet.node_loss import is_reclaimed
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import PoolSpec
 from rmctl.resources.kinds.spare_pool import warmth
-from rmctl.resources.records.allocation import DRAINING
+from rmctl.resources.records.allocation import DRAINING, OLD_AGENT
 
 PROVISIONING_PHASES = ("prospective", "booting")
 START_SECONDS = 10.0
@@ -44,6 +44,12 @@ class ObservedSpare:
         if self.consumed or is_reclaimed(self.node):
             return False
         return self.node.status.phase == "lost" or not self.block_reasons.isdisjoint(("unhealthy", "not ready"))
+
+    @property
+    def is_too_old(self) -> bool:
+        """True if it is waiting for an operator to upgrade its agent, or to drain it."""
+        is_waiting = not (self.consumed or self.ending or self.node.status.phase == "lost")
+        return is_waiting and OLD_AGENT in self.block_reasons
 
     @property
     def is_managed(self) -> bool:

@@ -152,7 +152,7 @@ def _check_repository(builder: VolumeDecisionBuilder, repository: Repository) ->
         if RESTIC not in site.drivers:
             return _fail_check(builder, f"{site.name} does not have {RESTIC} installed")
     ref, host = copy_ref(builder.volume, copy), copy.lineage or copy.id
-    builder, record = builder.send(step, copy, BackUp(ref, repository, host, prepare_only=True, survey=site.is_current))
+    builder, record = builder.send(step, copy, BackUp(ref, repository, host, prepare_only=True, survey=True))
     if record is None:
         return builder
     if record.state == "rejected":

@@ -11,12 +11,12 @@ from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.kinds.volume import Backup, CatchUp
 from rmctl.resources.model import updated
 from rmctl.resources.reasons import meaning_of
-from rmctl.resources.records.copies import LISTS_BACKUPS_SINCE, CopyRef, LatestBackups
+from rmctl.resources.records.copies import CopyRef, LatestBackups
 from rmctl.resources.records.copy_requests import ListBackups, Repository
 
 URGENT_RETRY_SECONDS = 60.0
 RETRY_SECONDS = 600.0
-NO_NODE = f"no connected node in its pool has restic and an agent of {LISTS_BACKUPS_SINCE} or newer"
+NO_NODE = "no connected node in its pool has restic and a supported agent"
 
 
 def follow_repository(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:

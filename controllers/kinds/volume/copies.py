@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rmctl.controllers.fleet.volumes.lookup import TIME_DIGITS, copy_ref, new_id, old_engine_name
+from rmctl.controllers.fleet.volumes.lookup import TIME_DIGITS, copy_ref, new_id
 from rmctl.controllers.kinds.volume.decision import VolumeDecisionBuilder
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.volume import Copy
@@ -32,8 +32,6 @@ def follow_reports(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
 def _follow_report(builder: VolumeDecisionBuilder, copy: Copy) -> VolumeDecisionBuilder:
     site, report, operation = builder.site(copy), builder.view.report_of(copy), builder.status.operation
     if report is None:
-        if site.is_old and copy.state == "current" and any(start.state == "applied" for start in builder.view.starts):
-            return builder.with_copy(copy, created=True)
         if copy.first_claim and site.has_reported and copy.state == "current":  # it was only assumed to exist
             return builder.with_copy(copy, created=False, first_claim="")
         is_absent = not site.exists or (site.has_reported and site.connected)
@@ -188,9 +186,9 @@ def follow_users(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     site = builder.view.sites[starting[0]]
     if not site.connected:
         return builder.requeue_at(builder.now + DISCONNECTED_POLL_SECONDS)
-    if not (site.is_old or site.has_reported):
+    if not site.has_reported:
         return builder.requeue_at(builder.now + CONNECT_POLL_SECONDS)
-    return _create_on_old_agent(builder, site.name) if site.is_old else _create(builder, site.name)
+    return _create(builder, site.name)
 
 
 def _give_up(
@@ -200,7 +198,7 @@ def _give_up(
     site, starts = builder.site(copy), builder.view.starts
     may_be_starting = bool(builder.view.claim) and not is_wanted_elsewhere  # an old spec's start can be on its way
     if not (copy.created or is_wanted or may_be_starting):
-        is_known = site.connected and (site.has_reported or site.is_old)
+        is_known = site.connected and site.has_reported
         if is_known and all(start.state == "rejected" for start in starts):
             return builder.without_copy(copy)
         builder = builder.requeue_at(builder.now + RETRY_SECONDS if site.exists else None)
@@ -221,17 +219,6 @@ def _create(builder: VolumeDecisionBuilder, node: str) -> VolumeDecisionBuilder:
     return builder.with_status(last_backup=None, backups_since=None, chosen_in_epoch=None)
 
 
-def _create_on_old_agent(builder: VolumeDecisionBuilder, node: str) -> VolumeDecisionBuilder:
-    """An older agent has one engine volume per name, so a retired copy is reused rather than overwritten."""
-    name, claim = old_engine_name(builder.volume.ref), builder.view.claim
-    if name is None:
-        return builder.requeue_at(builder.now + RETRY_SECONDS)
-    if (known := builder.status.find_named(node, name)) is None:
-        return builder.with_copy(new_copy(builder, node), name=name, state="current", claim=claim, first_claim=claim)
-    message = f"reusing copy {known.id}, because the agent on {node} is too old to keep it apart from a new one"
-    return builder.with_copy(known.entering("current", builder.now), claim=claim).noting(message, warning=True)
-
-
 def command_nodes(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     """Have the nodes unseal the current copy, retire the replaced ones, and remove those whose removal is decided."""
     operation = builder.status.operation
@@ -239,9 +226,7 @@ def command_nodes(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
         site = builder.site(copy)
         if copy.state == "removing" and not site.exists:
             builder = builder.without_copy(copy)
-        elif site.is_old and copy.sealed:
-            builder = builder.with_copy(copy, sealed=False)
-        elif site.is_old or site.is_lost or site.is_stale:
+        elif site.is_lost or site.is_stale:
             continue
         elif copy.state == "removing":
             builder = _remove(builder, copy)

@@ -66,7 +66,7 @@ def advance(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
 def _inspect(builder: VolumeDecisionBuilder, operation: Operation, drill: DrillProgress) -> VolumeDecisionBuilder:
     """Compare a copy without files with the live data. A job that seeds an empty volume would pass any command."""
     current, live = builder.status.current, None
-    if current is not None and builder.site(current).connected and builder.site(current).can_inspect:
+    if current is not None and builder.site(current).connected and not builder.site(current).is_too_old:
         builder, record = builder.send(
             f"inspect/{operation.id}", current, InspectCopy(copy_ref(builder.volume, current))
         )

@@ -210,6 +210,6 @@ def _find_turn(ref: Ref, original: Job, reader: FleetReader) -> Turn | None:
 def _find_problem(site: Site) -> str | None:
     if not site.connected:
         return "it is not connected"
-    if not site.is_current:
-        return "its agent is too old to run drills"
+    if site.is_too_old:
+        return "its agent is too old"
     return None if RESTIC in site.drivers else f"it does not have {RESTIC} installed"

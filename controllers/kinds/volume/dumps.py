@@ -5,7 +5,7 @@ from __future__ import annotations
 import posixpath
 
 from rmctl.controllers.kinds.volume.decision import VolumeDecisionBuilder
-from rmctl.resources.kinds.volume import Copy, Volume
+from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.records.image_volumes import is_below
 from rmctl.resources.records.images import split_mode
 
@@ -24,10 +24,3 @@ def find_directory(builder: VolumeDecisionBuilder) -> str:
             if job.spec.volumes.get(split_mode(source)[0]) == builder.volume.name and is_below(path, point):
                 return posixpath.relpath(path, point)
     return ""
-
-
-def find_agent_problem(builder: VolumeDecisionBuilder, copy: Copy) -> str | None:
-    """An older agent would unpack the archive at the top of the volume."""
-    if path_of(builder.volume) and not builder.site(copy).is_current:
-        return f"the agent on {copy.node} is too old for dump.path; upgrade it"
-    return None

@@ -136,7 +136,7 @@ def _fill(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisio
     match operation.action:
         case "backup":
             return _back_up(builder, operation)
-        case "adopt" if copy.state == "current" or builder.site(copy).is_old:
+        case "adopt" if copy.state == "current":
             return _enter(builder, operation, "filled")
         case "adopt":
             request = SetCopy(ref, "sealed")
@@ -149,15 +149,13 @@ def _fill(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisio
             request = _transfer(builder, copy, final=False)
         case "restore" | "verify" if repository is None:
             return _fail(builder, operation, "spec.backup was removed")
-        case "restore" | "verify" if problem := dumps.find_agent_problem(builder, copy):
-            return _fail(builder, operation, problem)
         case "restore" | "verify":
             covered = () if operation.drill is None else drill_job.list_covered(builder.volume, builder.view.users)
             directory = dumps.find_directory(builder)
-            own = builder.status.own_backups if operation.snapshot == "latest" and builder.site(copy).is_current else ()
+            own = builder.status.own_backups if operation.snapshot == "latest" else ()
             own = () if _may_skip_a_backup(builder, operation) else own  # the origin is then checked afterwards
             request = FillCopy(ref, operation.snapshot, repository, directory=directory, covered=covered, own=own)
-            request = changed(request, inspect=operation.drill is not None and builder.site(copy).can_inspect)
+            request = changed(request, inspect=operation.drill is not None)
         case _:
             request = FillCopy(ref, final=operation.action == "reset")
     builder, record = builder.send(f"fill/{operation.id}", copy, request)
@@ -200,17 +198,11 @@ def _describe_unknown_origin(backup_id: str) -> str:
 
 
 def _find_origin_problem(builder: VolumeDecisionBuilder, operation: Operation, snapshot: Snapshot) -> str | None:
-    """A restored server, or an agent before 0.4.0, may have taken the newest backup, even that of another fleet."""
-    last, copy = builder.status.last_backup, _copy_of(builder, operation)
+    """A restored server may have taken the newest backup, even that of another fleet."""
     is_own = not {snapshot.id, snapshot.host}.isdisjoint(builder.status.own_backups)
     if builder.status.catch_up is not None and _restores_latest(builder, operation) and not is_own:
         return _describe_unknown_origin(snapshot.id)
-    if builder.site(copy).is_current or last is None or not snapshot.host:
-        return None
-    if is_own:
-        return None
-    remedy = f"upgrade the agent on {copy.node}, or use `--from {last.id[:8]}` for this volume's last backup"
-    return f"the newest backup, {snapshot.id[:8]}, is of other data; {remedy}"
+    return None
 
 
 def _await_archive(
@@ -415,17 +407,15 @@ def _back_up(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDeci
         keep=retention.flags(policy, operation),
         maintain=is_due,
         prepare_only=operation.stops_users and operation.phase == "filling",
-        trigger=retention.trigger(operation, builder.site(copy)),
+        trigger=retention.trigger(operation),
         failed_on=_list_failed_nodes(builder, copy),
-        must_exist=operation.automatic and builder.site(copy).is_current and _has_opened(builder, copy, repository),
+        must_exist=operation.automatic and _has_opened(builder, copy, repository),
     )
     if policy.dump is not None and not operation.stops_users and f"{copy.id}/{step}" not in builder.view.effects:
         running = (job for job in builder.view.users if job.status.phase == "running" and job.status.node == copy.node)
         instance = next((job.status.instance_id for job in running if job.spec.job_name == policy.dump.job), None)
         if instance is None:
             return _fail(builder, operation, f'dump.job "{policy.dump.job}" is not running with the volume mounted')
-        if problem := dumps.find_agent_problem(builder, copy):
-            return _fail(builder, operation, problem)
         request = changed(request, dump_instance=instance, dump_command=policy.dump.command, tar=policy.dump.tar)
         request = changed(request, dump_path=dumps.path_of(builder.volume))
     builder, record = builder.send(step, copy, request)
@@ -437,7 +427,7 @@ def _back_up(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDeci
         return _fail(builder, updated(operation, backup=backup_of(snapshot, record)), error)
     is_new = snapshot.is_first and builder.status.last_backup is not None
     warning = f"{repository.url} had to be created, so it lacks the earlier backups" if is_new else ""
-    warning = warning or retention.find_warning(policy, operation, builder.site(copy)) or _describe_sharing(builder)
+    warning = warning or _describe_sharing(builder)
     warning = _describe_repository(builder, repository_of(record)) or warning
     warning = "" if request.prepare_only and not is_new else warning  # the backup itself repeats it
     operation = updated(operation, warning=join_clauses(operation.warning, snapshot.warning, warning))
@@ -486,7 +476,7 @@ def _describe_sharing(builder: VolumeDecisionBuilder) -> str:
 def _list_failed_nodes(builder: VolumeDecisionBuilder, copy: Copy) -> tuple[str, ...]:
     """A failed backup has ended, or its node is lost. Its own node's restic recognizes the lock as stale."""
     failed = {past.node for past in builder.status.finished if past.action == "backup" and past.error and past.node}
-    return tuple(sorted(failed - {copy.node})) if builder.site(copy).is_current else ()
+    return tuple(sorted(failed - {copy.node}))
 
 
 def _transfer(builder: VolumeDecisionBuilder, copy: Copy, *, final: bool) -> FillCopy:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from rmctl.controllers.fleet.volumes import adoption
-from rmctl.controllers.fleet.volumes.lookup import describe_doubt, old_engine_name
+from rmctl.controllers.fleet.volumes.lookup import describe_doubt
 from rmctl.controllers.kinds.volume import backup_report, drill
 from rmctl.controllers.kinds.volume.automatic_restore import find_awaited_volume, restores_itself
 from rmctl.controllers.kinds.volume.decision import VolumeDecisionBuilder
@@ -122,8 +122,6 @@ def _state_of_image_volume(builder: VolumeDecisionBuilder, copy: Copy) -> tuple[
 
 def _loss(builder: VolumeDecisionBuilder, copy: Copy) -> str:
     site = builder.site(copy)
-    if site.is_old and not site.is_lost and copy.name != old_engine_name(builder.volume.ref):
-        return f"is on {site.name}, whose agent is too old to mount it; upgrade the agent"
     if not site.has_lost(copy, builder.view.report_of(copy)):
         return ""
     remedy = _remedy(builder)
@@ -200,8 +198,6 @@ def _activity(operation: Operation) -> str:
 
 def _removal(builder: VolumeDecisionBuilder, copy: Copy) -> str:
     site = builder.site(copy)
-    if site.is_old:
-        return f"the agent on {copy.node} is too old to remove its copy; upgrade it"
     if not site.connected:
         return f"waiting for {copy.node} to return, or to be deleted"
     return builder.waiting or f"removing its copy from {copy.node}"

@@ -21,7 +21,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.volume import Operation, Volume
 from rmctl.resources.model import updated
-from rmctl.resources.records.copies import RESTIC, RSYNC, VOLUMES_DRIVER
+from rmctl.resources.records.copies import RESTIC, RSYNC
 
 PROGRAMS = {"backup": RESTIC, "restore": RESTIC, "verify": RESTIC, "move": RSYNC}
 
@@ -121,16 +121,16 @@ def _find_arrival(volume: Volume, group: VolumeGroup) -> str | None:
 
 
 def _unsuitable(node: str, volume: Volume, operation: Operation, reader: FleetReader) -> str | None:
-    site, program = Site.read(node, reader), PROGRAMS.get(operation.action, VOLUMES_DRIVER)
+    site, program = Site.read(node, reader), PROGRAMS.get(operation.action)
     if operation.action == "move" and node == volume.node:
         return "already holds the volume"
     if site.is_lost or not (site.connected or operation.action == "backup"):
         return "is not connected"
-    if site.is_old:
+    if site.is_too_old:
         return "has an agent that is too old to manage volumes"
     if site.connected and CONTAINER not in site.drivers:
         return "has no container engine"
-    return None if program in site.drivers else f"does not have {program} installed"
+    return None if program is None or program in site.drivers else f"does not have {program} installed"
 
 
 def _place(

@@ -20,7 +20,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.volume import Copy, Operation, Volume
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.clock_jump import ClockJump
-from rmctl.resources.records.copies import CopyReport
+from rmctl.resources.records.copies import RESTIC, CopyReport
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
 from rmctl.resources.records.effect_kinds import INSTANCE_STARTS
 
@@ -139,7 +139,9 @@ def _list_reading_nodes(volume: Volume, users: Sequence[Job], reader: FleetReade
     pools = {job.spec.pool for job in users} | {node.spec.pool for node in homes}
     names = (node.name for node in (*homes, *reader.nodes(None)) if not pools or node.spec.pool in pools)
     sites = (Site.read(name, reader) for name in dict.fromkeys((volume.node, *names)) if name is not None)
-    able = (site.name for site in sites if site.connected and site.lists_backups and CONTAINER in site.drivers)
+    able = (
+        site.name for site in sites if site.connected and not site.is_too_old and {RESTIC, CONTAINER} <= site.drivers
+    )
     return list(islice(able, MAX_READING_NODES))
 
 

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from rmctl.agent.hardware.inventory import FEATURE_DRIVERS
 from rmctl.agent.notices import ENDPOINT_VARIABLE
 from rmctl.controllers.providers.machines.cloud import NODE_TAG
 from rmctl.controllers.runtime.environment import Threads
@@ -33,7 +34,7 @@ GPU = {"id": "gpu-0", "class": "gpu", "attributes": {"gpuModel": "T4"}}
 HALF_A_T4 = {"requiredGpuCapacity": 0.5, "requiredGpuModel": "T4"}
 SAME_AZ = {"resiliencePolicy": {"sameAz": "forbid"}}
 OPTIONAL_TOOLS = {"rmctl/driver.restic", "rmctl/driver.rsync"}
-UNPLANNED = {*OPTIONAL_TOOLS, "rmctl/driver.arch"}  # no job requires these
+UNPLANNED = {*OPTIONAL_TOOLS, *(f"rmctl/driver.{name}" for name in ("arch", *FEATURE_DRIVERS))}
 """These depend on the machine's image, and no job is placed by them."""
 
 
@@ -133,19 +134,9 @@ def test_the_booted_node_equals_the_planned_node(provider: Provider) -> None:
                 "zone": instance.request.zone,
                 "fast": True,
                 "drivers": [
-                    "rmctl/driver.batch",
                     "rmctl/driver.container",
-                    "rmctl/driver.container-groups",
-                    "rmctl/driver.container-limits",
-                    "rmctl/driver.container-options",
-                    "rmctl/driver.control",
                     "rmctl/driver.edge",
-                    "rmctl/driver.env-references",
-                    "rmctl/driver.http-probes",
                     "rmctl/driver.process",
-                    "rmctl/driver.streams",
-                    "rmctl/driver.traffic",
-                    "rmctl/driver.volumes",
                 ],
                 "labels": {"team": "video"},
                 "vcpu": 2,

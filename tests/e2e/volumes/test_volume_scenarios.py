@@ -37,8 +37,6 @@ night = pytest.mark.night
 JOB = "job/shop/db"
 SCOPED_RELEASE = "2f76bd06"
 """A release whose compose volumes were deleted with their bundle."""
-BACKUP_RELEASE = "864079f0"
-"""A release in which every backup applied `keep`."""
 
 
 def await_waiting(site: DatabaseSite) -> str:
@@ -323,19 +321,10 @@ def test_a_scheduled_backup_does_not_create_a_repository_that_has_disappeared(si
 
 
 @night
-@pytest.mark.parametrize("older", ["", "agent", "server"])
-def test_a_backup_after_an_accident_removes_no_other(empty: DatabaseSite, tmp_path: Path, older: str) -> None:
-    site, archive = (
-        empty,
-        subprocess.check_output(["git", "archive", BACKUP_RELEASE, *PACKAGES, "migrations"], cwd=ROOT),
-    )
-    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive, check=True)
-    for part, start in (("server", site.server), ("agent", lambda: site.add_node("a"))):
-        if part == older:
-            site.command, site.environment["PYTHONPATH"] = (sys.executable, "-P", "-m", "rmctl"), str(tmp_path)
-        start()
-        site.command = COMMAND
-        site.environment.pop("PYTHONPATH", None)
+def test_a_backup_after_an_accident_removes_no_other(empty: DatabaseSite) -> None:
+    site = empty
+    site.server()
+    site.add_node("a")
     site.apply(a_compose_file())
     site.insert(1000)
     policy = {"dump": {"job": "db", "command": ["/bin/sh", "-c", "echo rows"]}, "keep": {"daily": 1}}
@@ -344,15 +333,15 @@ def test_a_backup_after_an_accident_removes_no_other(empty: DatabaseSite, tmp_pa
     site.back_up_with(**policy)
     (good,) = snapshots_in(repository)
     old = add_snapshot(repository, datetime(2020, 1, 1, tzinfo=UTC), good["hostname"], "dump", "good")
-    assert ("too old to mark" in site.ok("volume", "backup", "shop/pg")) == (older == "agent")
+    site.ok("volume", "backup", "shop/pg")
     history = site.ok("volume", "history", "shop/pg")
-    assert (good["short_id"] in history, old in history) == (True, older != "server")
+    assert (good["short_id"] in history, old in history) == (True, True)
 
     site.back_up_with(**policy, schedule={"cron": "* * * * *"})
     site.ok("wait", "volume/shop/pg", "--for=jsonpath={.status.finished[0].automatic}=true", "--timeout=3m")
     first, second, *scheduled = snapshots_in(repository)
-    assert (first, "manual" in second["tags"], "manual" in scheduled[0]["tags"]) == (good, not older, False)
-    assert (f"no longer retains: {old} (2020-01-01T00:00:00Z)" in site.ok("events", "volume/shop/pg")) == (not older)
+    assert (first, "manual" in second["tags"], "manual" in scheduled[0]["tags"]) == (good, True, False)
+    assert f"no longer retains: {old} (2020-01-01T00:00:00Z)" in site.ok("events", "volume/shop/pg")
 
 
 @night

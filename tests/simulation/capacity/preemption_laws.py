@@ -126,7 +126,7 @@ class PreemptionLaws(Laws):
             if needed + staying > agent.inventory.capacity_milli:
                 yield f"needs {needed} on {name}, where {staying} stay"
             runner = "owner" if job.project in OWNERS else "container" if spec.image else "process"
-            if not agent.has_driver(runner) or (spec.warning is not None and not agent.has_driver("control")):
+            if not agent.has_driver(runner):
                 yield f"cannot run on {name}"
 
 

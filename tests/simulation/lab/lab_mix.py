@@ -18,7 +18,7 @@ from rmctl.resources.labels import PERSONAL_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Driver
 from rmctl.resources.resource import USER_ANNOTATION
-from rmctl.resources.version import VERSION
+from rmctl.resources.version import MIN_VERSION, VERSION
 from tests.simulation.batch.array_laws import ArrayLaws
 from tests.simulation.batch.dependency_laws import DependencyLaws
 from tests.simulation.batch.gang_laws import GangLaws
@@ -63,9 +63,8 @@ class LabMix(Mix):
     def drivers_of(self, node: str) -> tuple[Driver, ...]:
         """An owner node runs other projects' jobs only in containers."""
         is_owner_node = node == "node-a" or (node == "node-b" and "second_owner_node" in self.traits)
-        is_old = node == "node-c" and "old_agent" in self.traits
-        names = ("owner" if is_owner_node else "process", "batch", "container", *(() if is_old else ("control",)))
-        return tuple(Driver(name, VERSION) for name in names)
+        version = MIN_VERSION if node == "node-c" and "old_agent" in self.traits else VERSION
+        return tuple(Driver(name, version) for name in ("owner" if is_owner_node else "process", "container"))
 
     def await_startup(self) -> None:
         self.world.scheduler.sleep(1.0)

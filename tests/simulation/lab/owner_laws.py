@@ -23,8 +23,6 @@ class OwnerLaws(Laws):
         owner, starts = OWNERS.get(job.project), f"{job.ref} of {job.project} starts"
         if spec.owner != owner:
             self.world.fail(LimitPassed(f"{starts} as {spec.owner or 'the agent'}"))
-        if spec.warning is not None and not agent.has_driver("control"):
-            self.world.fail(f"{starts} on {agent.name}, which cannot warn it")
         if owner is None:
             if agent.has_driver("owner") and spec.image is None:
                 self.world.fail(LimitPassed(f"{starts} as root on {agent.name}"))

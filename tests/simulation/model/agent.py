@@ -82,7 +82,7 @@ class SimAgent:
         self.world = world
         self.name = name
         address = address or f"10.0.0.{ord(name[-1])}"
-        drivers = (Driver("process", VERSION), Driver("batch", VERSION), Driver("container"), *COPY_DRIVERS)
+        drivers = (Driver("process", VERSION), Driver("container"), *COPY_DRIVERS)
         self.inventory = Inventory(world.profile.capacity_milli, 4, 1024, address=address, zone=zone, drivers=drivers)
         if world.profile.lab:
             drivers = (*world.mix.drivers_of(name), *(COPY_DRIVERS if world.groups else ()))
@@ -90,11 +90,10 @@ class SimAgent:
         if world.profile.lab and charge_mix.TRAIT in world.mix.traits:
             self.inventory = replace(self.inventory, devices=charge_mix.devices_of(name))
         if world.profile.compose or world.profile.volumes:
-            drivers = (*drivers, Driver("container-options"))
             self.inventory = replace(self.inventory, drivers=drivers, allowed=(PERMISSION,) if world.nodes else ())
         if world.profile.traffic:
             edge = (Driver("edge"),) if self.has_driver("process") else ()  # an owner node runs no proxy
-            drivers = (*drivers, *edge, Driver("traffic"), Driver(address_driver(IP), "1"))
+            drivers = (*drivers, *edge, Driver(address_driver(IP), "1"))
             is_edge = edge and sum("edge" in node.inventory.labels for node in world.nodes) < EDGE_NODES
             labels = {"edge": "yes"} if is_edge else {}
             self.inventory = replace(self.inventory, drivers=drivers, labels=labels)
@@ -572,12 +571,10 @@ class SimAgent:
         return Applied(command.instance)
 
     def _control(self, command: SignalJob | SetTimeLimit) -> ApplyResult:
-        """An old agent can only signal a job. A shim accepts no new limit once it has begun to stop the process."""
+        """A shim accepts no new limit once it has begun to stop the process."""
         process = self.machine.processes.get(command.instance)
         if process is None or not process.running:
             return Rejected("this instance does not run here", NOT_RUNNING)
-        if not self.has_driver("control") and (isinstance(command, SetTimeLimit) or process.slot is not None):
-            return Rejected("this agent does not know the command", UNSUPPORTED)
         if isinstance(command, SignalJob):
             self.machine.signal(process, command.task)
         elif process.facts.state == "stopping":

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-from dataclasses import fields
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -127,11 +126,10 @@ async def test_a_scheduled_backup_reports_what_it_removes(shell: Shell) -> None:
 
 @pytest.mark.anyio
 @pytest.mark.needs("restic")
-async def test_under_an_older_server_recent_backups_stay_and_the_result_has_no_new_field(shell: Shell) -> None:
+async def test_recent_backups_stay_whatever_the_rules(shell: Shell) -> None:
     kept = {shell.add(days, "files", "good") for days in (0, 0.01, 1.9)}
     shell.add(3, "files", "good")
-    result = await restic.tidy(shell, a_request("--keep-last=1"), TAKEN, NOW)
-    assert list(json.loads(result.encode())) == [field.name for field in fields(Snapshot)][:7]
+    await restic.tidy(shell, a_request("--keep-last=1"), TAKEN, NOW)
     assert shell.ids() == kept
 
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from rmctl.agent.errors import InvalidSpec
 from rmctl.agent.jobs.environment import build
 from rmctl.agent.start_request import JobFile, ProbeRequest, files_from_wire, from_wire
 from rmctl.api.agents.messages import (
@@ -201,34 +200,24 @@ def test_a_start_command_round_trips_from_server_to_agent():
 
 
 @pytest.mark.req("F319")
-def test_agents_without_handover_support_reject_a_handover_target():
-    """Such agents ignore `takes_over`, but they reject reserved environment variable names."""
+def test_a_handover_target_reaches_the_agent():
     spec = JobSpec.model_validate(a_job_spec(env={"A": "b"}))
     message = command_to_wire(
         StartJob("default", "b.primary.web", "u", "i", "k", 1, spec, effect="e", fingerprint="f", takes_over=True)
     )
     request = from_wire(message.start)
     assert (request.takes_over, request.env) == (True, {"A": "b"})
-    message.start.ClearField("takes_over")
-    with pytest.raises(InvalidSpec, match=r"^env\.RM_AGENT_TOO_OLD_FOR_HANDOVER: names that start with RM_"):
-        build(from_wire(message.start), {}, {}, address="")
 
 
-def test_agents_without_file_support_reject_a_job_with_files():
+def test_files_reach_the_agent_and_the_markers_of_a_0_7_server_do_not_reach_the_job():
     spec = JobSpec.model_validate(a_job_spec(env={"A": "b"}))
     files = (File("a", "${x}", fill=True), File("b", "s", secret=True))
     message = command_to_wire(
         StartJob("default", "b.primary.web", "u", "i", "k", 1, spec, effect="e", fingerprint="f", files=files)
     )
+    message.start.env["RM_AGENT_TOO_OLD_FOR_FILES"] = ""
     assert from_wire(message.start).env == {"A": "b"}
     assert files_from_wire(message.start.files) == (JobFile("a", "${x}", fill=True), JobFile("b", "s", secret=True))
-    message.start.ClearField("files")
-    with pytest.raises(InvalidSpec, match=r"^env\.RM_AGENT_TOO_OLD_FOR_FILES: names that start with RM_") as raised:
-        build(from_wire(message.start), {}, {}, address="")
-    result = wire.Result(outcome=wire.Result.REJECTED, code=raised.value.code, detail=raised.value.detail)
-    assert parse_result(result, "") == Rejected(
-        "its agent is too old to write files: upgrade it", "JOB_REJECTED_NO_PROGRAM"
-    )
 
 
 def test_handover_payloads_are_limited_to_64_kib():

@@ -41,7 +41,7 @@ TOKEN = "t" * 43
 OWN = "c" * 43
 NODE = Ref("node", "node-a")
 JOB = Ref("job", "b.primary.web", "default")
-INVENTORY = Inventory(4000, 4, 1024, address="127.0.0.11", zone="zone-a", capabilities=("nvenc",), agent_version="1")
+INVENTORY = Inventory(4000, 4, 1024, address="127.0.0.11", zone="zone-a", capabilities=("nvenc",), agent_version="1.0")
 
 
 @pytest.fixture

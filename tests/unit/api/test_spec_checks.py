@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import httpx2
 import pytest
 
@@ -15,7 +13,7 @@ from rmctl.resources.kinds.pool import Tier
 from rmctl.resources.records.agent_report import Driver
 from rmctl.resources.records.floating import address_driver, router_id_driver
 from rmctl.resources.tier_catalog import Offering, TierCatalog, query_of
-from rmctl.store import catalogs, nodes, resources
+from rmctl.store import catalogs, resources
 from rmctl.store.specs import managed_fields
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.catalog_sites import AMI
@@ -59,19 +57,6 @@ def test_a_job_that_selects_fewer_gpus_than_it_holds_is_listed(fleet, value, exp
     assert problems(fleet) == (
         {"gpus": [f"job b/web in project default: CUDA_VISIBLE_DEVICES: {expected}"]} if expected else {}
     )
-
-
-@pytest.mark.parametrize(("version", "listed"), [("0.2.0", False), ("0.3.0", True), ("0.4.0", False)])
-def test_a_selection_is_listed_if_its_agent_does_not_confine_it(fleet, version, listed):
-    fleet.join("a", devices=GPUS)
-    fleet.apply("bundle/b", on_two_gpus(env={"CUDA_VISIBLE_DEVICES": "0,1"}))
-
-    def set_version(tx):
-        facts = nodes.facts(tx, "a")
-        nodes.put_facts(tx, replace(facts, inventory=replace(facts.inventory, agent_version=version)))
-
-    fleet.write(set_version)
-    assert list(problems(fleet)) == (["gpu agents"] if listed else [])
 
 
 def test_a_selection_among_unmanaged_gpus_is_not_listed(fleet):

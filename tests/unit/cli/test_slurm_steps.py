@@ -9,7 +9,7 @@ from rmctl.cli.slurm.layout import demand_of, tasks_of
 from rmctl.cli.slurm.ledger import Ledger, StepClaim
 from rmctl.cli.slurm.request import merge
 from rmctl.cli.slurm.sbatch import required_paths
-from rmctl.cli.slurm.srun import one_off_flags, read_programs
+from rmctl.cli.slurm.srun import read_programs
 from rmctl.cli.slurm.table.srun import SRUN
 
 
@@ -142,11 +142,6 @@ def test_multi_prog_gives_each_task_its_line():
 )
 def test_a_node_checks_what_is_known_of_the_paths_before_the_start(output, paths):
     assert required_paths({"directory": "/a", "output": output, "error": output}) == ["/a/", *paths]
-
-
-def test_for_an_older_agent_srun_becomes_a_one_off_command():
-    expected = ["-it", "--cpu=4", "--cores=4", "--memory=1024", "--gpus=h100:1", "--pool=gpu", "--time=3600s"]
-    assert one_off_flags(flags("--pty -c4 --mem=1G --gres=gpu:h100:1 -p gpu -t60")) == expected
 
 
 def test_a_step_that_excludes_a_node_that_it_needs_is_refused_instead_of_waiting():

@@ -13,6 +13,7 @@ import sqlite3
 import tarfile
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,7 @@ from rmctl.controllers.manager import Manager
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import BUILT_IN
+from rmctl.resources.version import VERSION
 from rmctl.resources.wire import status_document
 from rmctl.store import (
     catalogs,
@@ -135,7 +137,7 @@ class Upgraded:
         self.store.write(create_existing_volumes)
 
     def reconcile_everything(self) -> None:
-        """Reconciles with all agents connected. Effects are recorded, but no driver applies them."""
+        """Reconciles with all agents upgraded and connected. Effects are recorded, but no driver applies them."""
         manager = Manager(self.store, self.clock, {controller.kind: controller for controller in CONTROLLERS}, [])
         self.clock.time += RECONNECT_SECONDS + 0.001  # a new server schedules nothing until then, by its rounded clock
         manager.start()
@@ -180,6 +182,7 @@ def with_proxy_reload(upgraded: Upgraded, jobs: dict[Ref, tuple[Any, ...]]) -> d
 
 def _connect_and_enqueue(tx: Tx) -> None:
     for facts in nodes.all_facts(tx):
+        nodes.put_facts(tx, replace(facts, inventory=replace(facts.inventory, agent_version=VERSION)))
         nodes.set_connected(tx, facts.node, True)
         nodes.heartbeat(tx, facts.node)
     for kind in BUILT_IN:

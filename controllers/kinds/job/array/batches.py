@@ -17,7 +17,7 @@ from rmctl.placement.reservations import list_short_bookings
 from rmctl.resources.instants import is_new
 from rmctl.resources.kinds.job_fields.parameters import parameter_text
 from rmctl.resources.names import Ref
-from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.allocation import OLD_AGENT, Allocation
 from rmctl.resources.records.machine import are_planned
 from rmctl.resources.records.task_report import Task, TaskBatch
 from rmctl.resources.records.task_rows import MAX_STORED_OUTPUTS, Slot, TaskAttempt, TaskRow
@@ -115,6 +115,9 @@ def refill_slots(array: ArrayState, dispenser: Dispenser) -> None:
 
 def _must_close(array: ArrayState, slot: Slot) -> bool:
     if not array.may_assign or slot.version != array.version or slot.instance in array.view.yielding:
+        return True
+    node = array.builder.view.fleet.node(slot.node)
+    if node is not None and OLD_AGENT in node.no_schedule:  # it would never receive another batch
         return True
     return _would_cut_next_task(array, array.allocations.get(slot.instance))
 

@@ -15,15 +15,13 @@ from rmctl.controllers.scheduling import placement_requests
 from rmctl.controllers.scheduling.charges import is_charged_whole
 from rmctl.controllers.scheduling.conversions import claim_of
 from rmctl.controllers.scheduling.loans import earliest_return
-from rmctl.placement import FleetView, NodeView, Placed, Request, driver_label
+from rmctl.placement import FleetView, NodeView, Placed, Request
 from rmctl.placement.deadline import deadline
 from rmctl.placement.loans import find_booking
-from rmctl.resources.agent_features import BATCH
 from rmctl.resources.devices import Booking
 from rmctl.resources.instants import earliest
-from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, Refusal, TakenFrom
+from rmctl.resources.kinds.job import Job, JobStatus, Refusal, TakenFrom
 from rmctl.resources.kinds.reservation import names_as_holder
-from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.allocation import Allocation, Tenure
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import are_planned
@@ -252,11 +250,3 @@ def allocation_for(builder: DecisionBuilder, placed: Placed, instance: str) -> A
         service=spec.node_service,
         personal=is_charged_whole(job),
     )
-
-
-def unpinned_reason(spec: JobSpec, row: Instance, node: NodeView | None) -> str | None:
-    """Return why the instance is not pinned. Agents that predate the `batch` driver neither pin nor give a reason."""
-    is_old_agent = node is not None and node.label(driver_label(BATCH)) is None
-    if spec.requirements.required_cores and is_old_agent and not (row.cpus or row.unpinned_reason):
-        return f"the agent on {row.node} is too old to pin jobs; upgrade it, then restart the job"
-    return row.unpinned_reason

@@ -10,7 +10,7 @@ from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.place import tenure
 from rmctl.controllers.kinds.job.stop.stopping import kill_time
 from rmctl.controllers.workloads.disruption.policy import Request
-from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.records.allocation import OLD_AGENT, Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 
@@ -76,7 +76,9 @@ def leave_drained_node(builder: DecisionBuilder) -> DecisionBuilder:
         event = Event("JobUpdated", f"is stopped and is leaving {allocation.node}, which is draining")
         return gate.end_instance(builder, Request("stoppedJob"), event=event).builder
     is_booting = bool(builder.view.node(allocation.node).machine)  # start attempts cannot have reached it
-    if builder.wanted_life == "unsent" or (is_booting and isinstance(builder.wanted_state, StartSent)):
+    node = builder.view.fleet.node(allocation.node)
+    is_too_old = node is not None and OLD_AGENT in node.no_schedule  # the start would be deferred for good
+    if builder.wanted_life == "unsent" or ((is_booting or is_too_old) and isinstance(builder.wanted_state, StartSent)):
         event = Event("JobUpdated", f"has not started and is leaving {allocation.node}, which is draining")
         return gate.end_instance(builder, Request("notRunning"), event=event).builder
     return builder

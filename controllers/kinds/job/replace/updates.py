@@ -49,9 +49,7 @@ from rmctl.resources.records.effect_kinds import CHECK_PROGRAM, PULL_IMAGE
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.images import SHORT_DIGEST, short_reference
 from rmctl.resources.values import changed
-from rmctl.resources.version import is_older
 
-FIRST_VERSION_WITH_CHECK = "0.3.0"
 READY_REASON: dict[DeferralReason, JobReason] = {"Pulling": "Starting", "Moving": "Stopping"}
 REPLACEMENT_GOALS: dict[Strategy, str] = {
     "stopThenStart": "be prepared",
@@ -377,11 +375,11 @@ def _exclusions(refusals: list[Refusal]) -> dict[str, str]:
 
 
 def _ensure_program(builder: DecisionBuilder, cause: DisruptionCause, node: str) -> DecisionBuilder:
-    """Defer the update until the node has found the program, provided that its agent is able to look for it."""
+    """Defer the update until the node has found the program, unless its agent has yet to connect."""
     node_view = builder.view.fleet.node(node)
     label = driver_label(runner_of(builder.job.spec))
     version = (node_view and node_view.label(label)) or ""  # "1" until an agent reports its version
-    if builder.job.spec.image is not None or "." not in version or is_older(version, FIRST_VERSION_WITH_CHECK):
+    if builder.job.spec.image is not None or "." not in version:
         return builder
     check = check_program(builder.job, node)
     record = builder.view.effects.get(check.key)

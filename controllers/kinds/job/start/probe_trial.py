@@ -12,8 +12,6 @@ from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.controllers.workloads.rollout.proof import job_version, probes_of, program_version
-from rmctl.placement import driver_label
-from rmctl.resources.agent_features import BATCH
 from rmctl.resources.canonical_json import Document, fingerprint
 from rmctl.resources.commands import quoted
 from rmctl.resources.kinds.job_fields.probe_trial import ProbeTrial, TrialState
@@ -22,9 +20,7 @@ from rmctl.resources.records.effect import PROBE_FAILED, Effect, EffectRecord
 from rmctl.resources.records.effect_kinds import TRY_PROBES
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
-from rmctl.resources.version import is_older
 
-FIRST_VERSION_WITH_TRIALS = "0.5.0"
 RESULT_TIMEOUT_SECONDS = 30.0
 
 
@@ -137,7 +133,7 @@ def _try(builder: DecisionBuilder, trial: ProbeTrial, probes: Document) -> tuple
     state: TrialState
     if record is not None:
         state, message = _read_result(record, builder.now)
-    elif (obstacle := _find_obstacle(builder, effect.target)) is not None:
+    elif (obstacle := _find_obstacle(builder)) is not None:
         state = "unknown"
         message = obstacle
     else:
@@ -171,14 +167,10 @@ def _read_result(record: EffectRecord, now: float) -> tuple[TrialState, str]:
     return "trying", ""
 
 
-def _find_obstacle(builder: DecisionBuilder, name: str) -> str | None:
+def _find_obstacle(builder: DecisionBuilder) -> str | None:
     deferred = builder.status.deferred
     if builder.wanted_life != "serving" and not _awaits_old_probe(builder):
         return "the job is not ready"
     if deferred is not None and deferred.cause == "reload":
         return "the job has not reloaded its files yet"
-    node = builder.view.fleet.node(name)
-    version = (node and node.label(driver_label(BATCH))) or ""  # unlike a runner, every agent has this driver
-    if "." not in version or is_older(version, FIRST_VERSION_WITH_TRIALS):
-        return f"the agent on {name} is too old to try it"
     return None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rmctl.controllers.fleet.changes import Release
 from rmctl.controllers.kinds.job.core import instances, queue_fields, restart_fields
-from rmctl.controllers.kinds.job.core.conversions import reservation_around, unpinned_reason
+from rmctl.controllers.kinds.job.core.conversions import reservation_around
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.core.instances import InstanceState, Running, StartSent, StartUnknown
 from rmctl.controllers.kinds.job.core.messages import delayed_start
@@ -189,7 +189,7 @@ def _report_instance(builder: DecisionBuilder, allocation: Allocation, row: Inst
         instance_key=row.key,
         pid=row.pid,
         cpus=row.cpus,
-        unpinned_reason=unpinned_reason(builder.job.spec, row, node_view),
+        unpinned_reason=row.unpinned_reason,
         ports=row.ports,
         started_at=row.started_at,
         ready_at=row.ready_at,

@@ -17,8 +17,6 @@ from rmctl.controllers.kinds.job.core.instances import start_of
 from rmctl.controllers.kinds.job.core.life import REPLACEABLE
 from rmctl.placement import NodeView
 from rmctl.placement.loans import bookings_on
-from rmctl.placement.request import driver_label
-from rmctl.resources.agent_features import CONTROL
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job_entry import MAX_TIME_LIMIT_SECONDS
 from rmctl.resources.names import Ref
@@ -114,9 +112,7 @@ def _send_to_instance(
 
 def _find_obstacle(builder: DecisionBuilder, allocation: Allocation, ends_at: float) -> str | None:
     node = builder.view.fleet.node(allocation.node)
-    if node is None or node.label(driver_label(CONTROL)) is None:
-        return f"the agent on {allocation.node} is too old to change the limit of a running job"
-    return find_reservation(node, allocation, ends_at)
+    return None if node is None else find_reservation(node, allocation, ends_at)
 
 
 def find_reservation(node: NodeView, allocation: Allocation, ends_at: float) -> str | None:

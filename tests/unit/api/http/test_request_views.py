@@ -26,7 +26,7 @@ OUTPUT = {
 }
 
 
-def an_old_agent(node, command, _seconds):
+def an_unfiltered_agent(node, command, _seconds):
     """It ignores `route_uid`. The node `c` does not respond."""
     if node not in OUTPUT:
         return Unknown("not connected")
@@ -37,7 +37,7 @@ def an_old_agent(node, command, _seconds):
 
 @pytest.mark.parametrize(("since", "last_lines", "paths"), [(0, None, "1234"), (0, 3, "234"), (START + 3, None, "34")])
 def test_only_the_routes_own_lines_are_merged_by_time_and_sent_once(since, last_lines, paths):
-    reader = RouteReader(NodeOutput(SimpleNamespace(execute=an_old_agent, token=str)), "shop")
+    reader = RouteReader(NodeOutput(SimpleNamespace(execute=an_unfiltered_agent, token=str)), "shop")
 
     async def read():
         proxies = dict.fromkeys("abc", ReadOutput("", "default", "proxy", "uid"))

@@ -13,7 +13,6 @@ from rmctl.store.db import meta
 from tests.support.array_fleet import array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.disruptions import protect
-from tests.support.elastic_fleet import DRIVERS, Driver
 from tests.support.failover_bundle import switch
 
 KEY = ("default", "db", "word")
@@ -27,7 +26,7 @@ WEB, WEB_2 = "job/shop/primary/web", "job/shop/primary/web-2"
 def fleet(tmp_path, clouds):
     with array_fleet(tmp_path, clouds) as instance:
         instance.apply("pool/local", a_pool())
-        instance.join("n1", vcpu=8, drivers=(*DRIVERS, Driver("traffic")))
+        instance.join("n1", vcpu=8)
         set_secret(instance, "a")
         yield instance
 
@@ -182,7 +181,7 @@ def test_the_advised_restart_gives_a_wrong_value_to_only_one_job(fleet):
 @pytest.mark.parametrize("is_wrong", [False, True])
 @pytest.mark.parametrize("active", ["primary", "backup"])
 def test_the_advised_restart_spares_the_active_replica_until_the_standby_is_ready(fleet, active, is_wrong):
-    fleet.join("n2", vcpu=8, drivers=(*DRIVERS, Driver("traffic")))
+    fleet.join("n2", vcpu=8)
     entries = a_job_entry("web", **VARIABLE), a_job_entry("db")
     fleet.apply("bundle/tv", a_bundle(*entries, resiliencePolicy={"sameNode": "forbid"}, failover={}))
     fleet.advance(30)

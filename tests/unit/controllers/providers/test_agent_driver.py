@@ -438,7 +438,6 @@ def test_a_start_includes_file_contents_and_secret_values():
         ("plain", False, False),
         ("key", False, True),
     ]
-    assert sent.env["RM_AGENT_TOO_OLD_FOR_FILES"] == ""
 
 
 def test_a_missing_secret_for_a_file_defers_the_start():

@@ -15,7 +15,7 @@ from tests.support.builders import a_bundle, a_job_entry, a_pool
 from tests.support.elastic_fleet import ElasticFleet, a_tier
 
 JOB = "job/b/primary/web"
-CONTAINERS_ONLY = (Driver("container"), Driver("container-options"))
+CONTAINERS_ONLY = (Driver("container"),)
 MACHINE = {"image": "ami-12c6146b", "containers": True}
 
 
@@ -48,12 +48,6 @@ def obstacle(fleet: ElasticFleet) -> str:
             {"drivers": CONTAINERS_ONLY},
             "permission host (start its agent with --allow host)",
             {"allowed": ("host",)},
-        ),
-        (
-            {"network": "host", "init": True},
-            {"drivers": (Driver("process"), Driver("container"))},
-            "support for container options (upgrade its agent)",
-            {"drivers": (Driver("process"), *CONTAINERS_ONLY)},
         ),
         (
             {},

@@ -185,17 +185,7 @@ def test_a_pool_becomes_a_policy_tier_by_tier() -> None:
         {
             "rmctl/cap.x": "1",
             "rmctl/driver.process": "1",
-            "rmctl/driver.batch": "1",
-            "rmctl/driver.control": "1",
-            "rmctl/driver.container-groups": "1",
-            "rmctl/driver.container-limits": "1",
-            "rmctl/driver.container-options": "1",
             "rmctl/driver.edge": "1",
-            "rmctl/driver.env-references": "1",
-            "rmctl/driver.http-probes": "1",
-            "rmctl/driver.streams": "1",
-            "rmctl/driver.traffic": "1",
-            "rmctl/driver.volumes": "1",
         },
     )
     assert policy.ranking.top_n == 1

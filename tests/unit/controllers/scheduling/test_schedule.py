@@ -92,7 +92,7 @@ def test_a_gangs_decisions_are_replayed(fleet: ElasticFleet) -> None:
 
 
 def test_a_gang_gets_the_diagnosis_of_a_single_job(fleet: ElasticFleet) -> None:
-    fleet.join("a", 4, drivers=DRIVERS[:2])
+    fleet.join("a", 4, drivers=DRIVERS[:1])
     fleet.apply("bundle/g", a_bundle(job("t", count=2, gang=True, image="train:1")))
     fleet.advance(2)
     assert "install Docker or Podman on a node" in fleet.condition("job/g/primary/t")[1]

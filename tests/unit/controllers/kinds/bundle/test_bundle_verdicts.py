@@ -13,13 +13,12 @@ from rmctl.cli.views.summary import summary_from_condition
 from rmctl.controllers.kinds.bundle.controller import BundleController
 from rmctl.resources.conditions import find
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.records.agent_report import Driver
 from rmctl.resources.records.effect import NO_IMAGE, NO_PROGRAM, Rejected
 from rmctl.resources.status.health import health_of
 from rmctl.resources.wire import to_wire
 from tests.support.array_fleet import array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool
-from tests.support.elastic_fleet import DRIVERS, elastic_fleet
+from tests.support.elastic_fleet import elastic_fleet
 from tests.support.job_controls import control
 from tests.support.shop_bundle import DB, SHOP, declare_lost, deploy, running, service
 from tests.support.shop_volume import BACKUP, PG, run, shop_with_data
@@ -33,7 +32,7 @@ def fleet(tmp_path, clouds):
     with elastic_fleet(tmp_path, clouds) as fleet:
         fleet.secrets["default", "backups", "password"] = "hunter2"
         fleet.apply("pool/local", a_pool())
-        fleet.join("a", drivers=(*DRIVERS, Driver("control")))
+        fleet.join("a")
         yield fleet
 
 

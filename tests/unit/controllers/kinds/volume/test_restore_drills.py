@@ -9,14 +9,13 @@ import pytest
 from rmctl.api.agents.messages import command_to_wire
 from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.resources.kinds.volume import VolumeSpec, VolumeStatus
-from rmctl.resources.records.agent_report import Driver
-from rmctl.resources.records.copies import VOLUMES_DRIVER, CheckResult
+from rmctl.resources.records.copies import CheckResult
 from rmctl.resources.records.copy_requests import CheckCopy, FillCopy
 from rmctl.resources.records.effect import NO_IMAGE, Applied, Deferred, Rejected
 from rmctl.resources.validation import Invalid, parse
 from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
 from tests.support.builders import a_job_entry, a_pool
-from tests.support.elastic_fleet import DRIVERS, ElasticFleet, a_tier, ref_of
+from tests.support.elastic_fleet import ElasticFleet, a_tier, ref_of
 from tests.support.shop_bundle import declare_lost, deploy, running, service
 from tests.support.shop_volume import DATA, PG, YEARLY, copies, doctor, mounted, run, set_status, shop
 
@@ -186,18 +185,6 @@ def test_a_backup_is_proven_on_another_node_after_the_volumes_node_is_lost(fleet
     declare_lost(fleet, "a")
     drill = run(fleet, "verify")
     assert (drill.phase, drill.node, fleet.condition(PG)[0]) == ("done", "b", "Lost")
-
-
-def test_an_older_agent_runs_no_drill(fleet: ElasticFleet) -> None:
-    others = tuple(driver for driver in DRIVERS if driver.id != VOLUMES_DRIVER)
-    fleet.join("c", drivers=(*others, Driver(VOLUMES_DRIVER, "0.3.0")))
-    shop(fleet, node="c")
-    protect(fleet)
-    assert "its agent is too old to run drills" in run(fleet, "verify").error
-    fleet.apply(PG, {"backup": YEARLY})
-    run(fleet, "backup")
-    bytes_only = run(fleet, "verify")
-    assert (bytes_only.phase, bytes_only.drill, fleet.get(PG).status.last_proof) == ("done", None, None)
 
 
 def test_a_dump_that_cannot_be_restored_cannot_be_drilled() -> None:

@@ -12,15 +12,13 @@ from rmctl.cli.commands import volume as volume_commands
 from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.controllers.kinds.node.phases import LOST_ANNOTATION
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.records.agent_report import Driver
-from rmctl.resources.records.copies import VOLUMES_DRIVER
 from rmctl.resources.records.copy_requests import ListBackups
 from rmctl.resources.records.effect import Deferred, Rejected
 from rmctl.store import effects, resources
 from rmctl.store.capacity import capacity_audit
 from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
 from tests.fixtures.volume_cli import volume_cli  # noqa: F401
-from tests.support.elastic_fleet import DRIVERS, Agent, ElasticFleet, ref_of
+from tests.support.elastic_fleet import Agent, ElasticFleet, ref_of
 from tests.support.server_restores import back_up, restore_server, resume_server
 from tests.support.shop_bundle import DB, SHOP, deploy, running, service
 from tests.support.shop_volume import BACKUP, DATA, PG, YEARLY, copies, doctor, mounted, run, shop_with_data
@@ -149,23 +147,6 @@ def test_an_automatic_restore_waits_until_some_node_can_read_the_repository(flee
     fleet.join("c")
     fleet.advance(130, step=10)
     assert mounted(fleet).writes == NEWEST
-
-
-@pytest.mark.parametrize("is_known", [False, True])
-def test_with_only_older_agents_a_request_for_the_latest_backup_skips_none(fleet, tmp_path, is_known: bool) -> None:
-    begin(fleet, tmp_path)
-    others = (driver for driver in DRIVERS if driver.id != VOLUMES_DRIVER)
-    fleet.restart_agent("b", drivers=(*others, Driver(VOLUMES_DRIVER, "0.4.0")))
-    if not is_known:
-        run(fleet, "reset")
-    newest = write_and_back_up(fleet)
-    lose_server_and(fleet, tmp_path)
-    assert "0.5.0" in fleet.condition(PG, "Stalled")[1]
-    restore = run(fleet, "restore")
-    if is_known:
-        assert mounted(fleet).writes == NEWEST
-    else:
-        assert f"--from {newest}" in restore.error
 
 
 @pytest.mark.parametrize("action", ["restore", "reset", "delete"])

@@ -11,14 +11,13 @@ from rmctl.controllers.admission.volume import validate_volume
 from rmctl.controllers.fleet.volumes import requests as volume_requests
 from rmctl.resources.kinds.volume import VolumeSpec
 from rmctl.resources.model import updated
-from rmctl.resources.records.agent_report import Driver
-from rmctl.resources.records.copies import VOLUMES_DRIVER, Snapshot
+from rmctl.resources.records.copies import Snapshot
 from rmctl.resources.records.copy_requests import BackUp
 from rmctl.resources.records.effect import Deferred, Rejected
 from rmctl.resources.validation import parse
 from rmctl.store import resources
 from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
-from tests.support.elastic_fleet import DRIVERS, ElasticFleet, ref_of
+from tests.support.elastic_fleet import ElasticFleet, ref_of
 from tests.support.shop_bundle import DB, SHOP
 from tests.support.shop_volume import BACKUP, DATA, PG, YEARLY, doctor, mounted, run, shop, shop_with_data
 
@@ -96,16 +95,14 @@ def test_a_first_backup_gives_way_to_a_job_that_starts_meanwhile(fleet: ElasticF
     assert not any(past.stopped_at for past in fleet.get(PG).status.finished)
 
 
-@pytest.mark.parametrize(("version", "found"), [("0.4.0", "holds 1 backup"), ("0.3.0", "may hold backups")])
-def test_a_first_backup_does_not_displace_the_backups_of_other_data(fleet, version: str, found: str) -> None:
-    others = tuple(driver for driver in DRIVERS if driver.id != VOLUMES_DRIVER)
-    fleet.join("c", drivers=(*others, Driver(VOLUMES_DRIVER, version)))
+def test_a_first_backup_does_not_displace_the_backups_of_other_data(fleet) -> None:
+    fleet.join("c")
     fleet.storage.snapshots[URL] = [(Snapshot("1234abcd", 0, 5, "files", "old"), frozenset({7}))]
     shop(fleet, node="c")
     fleet.apply(PG, {"backup": YEARLY})
     fleet.advance(1200, step=300)
     assert (backups(fleet), fleet.get(PG).status.finished) == (1, ())
-    assert f"its repository {found} of other data, so its first backup is at " in fleet.condition(PG)[1]
+    assert "its repository holds 1 backup of other data, so its first backup is at " in fleet.condition(PG)[1]
     advance_to_next_backup(fleet)
     assert (backups(fleet), fleet.condition(PG)) == (2, ("InUse", "is on c, for 1 job"))
 
@@ -286,15 +283,13 @@ def test_scheduled_backups_go_on_after_a_move_away_from_a_local_repository(fleet
     assert (fleet.get(PG).node, backups(fleet), fleet.condition(PG)[0]) == ("b", before + 1, "InUse")
 
 
-@pytest.mark.parametrize(("version", "is_manual"), [("0.4.0", True), ("0.3.0", False)])
-def test_a_requested_backup_or_an_older_agent_creates_a_missing_repository(fleet, version: str, is_manual) -> None:
-    others = tuple(driver for driver in DRIVERS if driver.id != VOLUMES_DRIVER)
-    fleet.join("c", drivers=(*others, Driver(VOLUMES_DRIVER, version)))
+def test_a_requested_backup_creates_a_missing_repository(fleet) -> None:
+    fleet.join("c")
     shop(fleet, node="c")
     fleet.apply(PG, {"backup": YEARLY})
     run(fleet, "backup")
     before, fleet.storage.is_unmounted = backups(fleet), True
-    run(fleet, "backup") if is_manual else advance_to_next_backup(fleet)
+    run(fleet, "backup")
     assert (backups(fleet), fleet.condition(PG)[0]) == (before + 1, "InUse")
 
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from rmctl.api.agents.messages import JobDirectory
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.write_rules.deletion_checks import check_node_unused, check_volume_empty
 from rmctl.controllers.fleet.upgrades.volume_upgrade import create_existing_volumes
@@ -20,20 +19,19 @@ from rmctl.controllers.planning.sandbox import Sandbox
 from rmctl.controllers.providers.agent_commands import PullImage
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.volume import Action
-from rmctl.resources.records.agent_report import Driver
-from rmctl.resources.records.copies import VOLUMES_DRIVER, CopyRef, Snapshot
+from rmctl.resources.records.copies import CopyRef, Snapshot
 from rmctl.resources.records.copy_requests import BackUp, FillCopy
 from rmctl.resources.records.effect import PULL_REFUSED, Applied, Deferred, Rejected
 from rmctl.store import events, queue, resources
+from rmctl.store.capacity.volumes import replace_reports
 from rmctl.store.db.transaction import Tx
+from rmctl.store.nodes import facts, put_facts
 from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
 from tests.support.builders import a_pool
-from tests.support.copies import COPY_DRIVERS, FakeCopy
-from tests.support.elastic_fleet import DRIVERS, SMALL, ElasticFleet, a_tier, ref_of
+from tests.support.copies import FakeCopy
+from tests.support.elastic_fleet import SMALL, ElasticFleet, a_tier, ref_of
 from tests.support.shop_bundle import DB, SHOP, declare_lost, delay_stops, deploy, running, service
 from tests.support.shop_volume import BACKUP, DATA, PG, copies, failing, mounted, run, set_status, shop, shop_with_data
-
-OLD_DRIVERS = tuple(driver for driver in DRIVERS if driver not in COPY_DRIVERS)
 
 
 def is_last_pass(request: Any) -> bool:
@@ -270,12 +268,10 @@ def record_backups(fleet: ElasticFleet) -> list[BackUp]:
 
 
 @pytest.mark.parametrize("stop", [False, True])
-@pytest.mark.parametrize(("version", "triggers"), [("0.4.0", ("manual", "schedule")), ("0.3.0", ("", ""))])
 def test_only_a_scheduled_backup_removes_anything(
-    fleet: ElasticFleet, monkeypatch: pytest.MonkeyPatch, version: str, triggers: tuple[str, str], stop: bool
+    fleet: ElasticFleet, monkeypatch: pytest.MonkeyPatch, stop: bool
 ) -> None:
-    others = tuple(driver for driver in DRIVERS if driver.id != VOLUMES_DRIVER)
-    fleet.join("c", drivers=(*others, Driver(VOLUMES_DRIVER, version)))
+    fleet.join("c")
     shop(fleet, node="c")
     policy = {**BACKUP, "keep": {"daily": 7}, "stop": stop}
     fleet.apply(PG, {"backup": policy})
@@ -283,15 +279,15 @@ def test_only_a_scheduled_backup_removes_anything(
     monkeypatch.setattr(operations, "MAINTENANCE_SECONDS", 0)
     requests = record_backups(fleet)
     manual = run(fleet, "backup")
-    assert {(request.keep, request.maintain, request.trigger) for request in requests} == {((), False, triggers[0])}
-    assert (manual.phase, "too old to mark a backup as manual" in manual.warning) == ("done", version == "0.3.0")
+    assert {(request.keep, request.maintain, request.trigger) for request in requests} == {((), False, "manual")}
+    assert manual.phase == "done"
     requests.clear()
     fleet.apply(PG, {"backup": {**policy, "schedule": {"cron": "* * * * *"}}})
     fleet.advance(70, step=5)
     assert (requests[0].maintain, requests[-1].keep, requests[-1].trigger) == (
         True,
         ("--keep-daily=7", "--keep-within=48h"),
-        triggers[1],
+        "schedule",
     )
 
 
@@ -480,43 +476,21 @@ def test_a_lost_volume_that_fits_no_existing_node_says_what_would_help(fleet: El
     fleet.wait(fleet.is_running, 60)
 
 
-def test_an_older_agent_is_never_made_to_remove_a_volume(fleet: ElasticFleet) -> None:
-    forgotten: list[JobDirectory] = []
-    fleet.facts = type(fleet.facts)(fleet.store, lambda _node, directory: forgotten.append(directory))
-    fleet.join("old", drivers=OLD_DRIVERS)
-    for _ in range(2):
-        deploy(fleet, service("db", "pg", "own", node="old"), volumes=["pg"])
-        fleet.delete(SHOP)
-    first, second = fleet.agents["old"].starts
-    assert (first.spec.volume_ids, first.mounts["pg"].copy.name) == (second.spec.volume_ids, "shop.primary._shared.pg")
-    unknown = JobDirectory("default", "gone.primary.db", "a-uid")
-    assert (forgotten, fleet.facts.find_stale_directories("old", [unknown])) == ([], ())
-    assert fleet.facts.find_stale_directories("a", [unknown]) == (unknown,)
-
-
-def test_an_older_agent_whose_engine_is_down_is_not_told_to_forget_a_job_either(fleet: ElasticFleet) -> None:
-    fleet.join("old", drivers=OLD_DRIVERS)
-    deploy(fleet, service("db", "own", node="old"))
-    fleet.delete(SHOP)
-    agent = fleet.agents["old"]
-    agent.inventory = replace(agent.inventory, drivers=OLD_DRIVERS[:2])
-    fleet._connect(agent)
-    assert fleet.facts.find_stale_directories("old", [JobDirectory("default", "shop.primary.db", "a-uid")]) == ()
-
-
 def test_the_upgrade_gives_running_jobs_their_existing_engine_volumes(fleet: ElasticFleet) -> None:
-    fleet.join("old", drivers=OLD_DRIVERS)
+    """`test_released_data` checks that they do not restart, which takes start requests of that time."""
+    fleet.join("old")
     deploy(fleet, service("db", "pg", "own", node="old"), volumes=["pg"])
 
     def upgrade(tx: Tx) -> None:
         for volume in resources.list_all(tx, "volume"):
             resources.drop_finalizers(tx, volume)
+        replace_reports(tx, "old", {})
+        put_facts(tx, replace(facts(tx, "old"), reports_copies=False))
         create_existing_volumes(tx)
 
     fleet.write(upgrade)
     names = [(volume.status.state, volume.status.current.name) for volume in fleet.list("volume")]
     assert names == [("InUse", "shop.primary.db.own"), ("InUse", "shop.primary._shared.pg")]
-    assert len(fleet.agents["old"].starts) == 1
 
 
 def test_a_job_that_is_waiting_for_a_backup_reports_its_silent_node(fleet: ElasticFleet) -> None:

@@ -16,7 +16,6 @@ from rmctl.agent.start_request import JobFile, from_document, from_wire
 from rmctl.api.agents.messages import command_to_wire
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.providers.agent_commands import StartJob
-from rmctl.controllers.scheduling.placement_requests import _agent_labels
 from rmctl.controllers.workloads.expansion.bundle_jobs import expand, run_fingerprint
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import BundleSpec
@@ -88,17 +87,15 @@ def test_an_invalid_option_is_rejected_with_its_field(container: dict[str, Any],
     assert str(error).startswith(f"spec.jobs[0].container.{problem}")
 
 
-def test_options_at_their_defaults_need_no_new_agent_and_restart_nothing() -> None:
+def test_options_at_their_defaults_restart_nothing() -> None:
     plain, explicit = spec_of(container={"user": "7"}), spec_of(container={"user": "7", "capAdd": [], "init": False})
     assert run_fingerprint(plain) == run_fingerprint(explicit)
-    assert not explicit.needs_container_options
     assert "options" not in from_wire(start_of(explicit)).to_document()["container"]
 
 
 @pytest.mark.parametrize("name", EVERY_OPTION)
-def test_each_option_needs_a_new_agent_and_restarts_the_job(name: str) -> None:
+def test_each_option_restarts_the_job(name: str) -> None:
     spec = spec_of(container={name: EVERY_OPTION[name]})
-    assert "RM_AGENT_TOO_OLD_FOR_CONTAINER_OPTIONS" in start_of(spec).env
     assert run_fingerprint(spec) != run_fingerprint(spec_of(container={}))
 
 
@@ -213,25 +210,6 @@ def test_a_container_feature_is_rejected_where_it_cannot_work(fields: dict[str, 
     assert problem in str(error)
 
 
-@pytest.mark.parametrize(
-    "fields",
-    [
-        with_ports("127.0.0.1:80/tcp"),
-        {"env": {"discovery.type": "x"}},
-        {"liveness": {"tcp": 80, "timeoutSeconds": 30}},
-        {"files": {"/a.conf": {"text": "x", "readOnly": True}}},
-    ],
-)
-def test_a_feature_that_an_older_agent_would_ignore_needs_a_new_agent(fields: dict[str, Any]) -> None:
-    assert spec_of(**fields).needs_container_options
-
-
-@pytest.mark.parametrize(("text", "needs_driver"), [("u:${env.PW}", True), ("u:$${env.PW}", False)])
-def test_a_secret_in_env_needs_an_agent_that_substitutes_it(text: str, needs_driver: bool) -> None:
-    spec = spec_of(env={"URL": text}, secretEnv={"PW": {"secret": "s", "key": "k"}})
-    assert ("rmctl/driver.env-references" in _agent_labels(spec)) is needs_driver
-
-
 def test_a_probe_timeout_and_a_dotted_variable_reach_the_agent() -> None:
     request = from_wire(start_of(spec_of(env={"a.b-c": "x"}, liveness={"tcp": 80, "timeoutSeconds": 30})))
     assert request.liveness is not None
@@ -250,10 +228,8 @@ def test_a_read_only_file_is_mounted_read_only_and_a_reload_cannot_change_that(t
 
 
 @pytest.mark.parametrize("probe", [{"http": "https://localhost:8443/"}, {"http": "/", "headers": {"Host": "a.test"}}])
-def test_https_and_headers_reach_a_new_agent_and_no_old_one(probe: Document) -> None:
+def test_https_and_headers_reach_the_agent(probe: Document) -> None:
     spec = spec_of(liveness=probe)
-    assert "rmctl/driver.http-probes" in _agent_labels(spec)
-    assert "RM_AGENT_TOO_OLD_FOR_HTTP_PROBES" in start_of(spec).env
     request = from_wire(start_of(spec))
     assert (request.liveness.http, request.liveness.headers, request.env) == (
         probe["http"],
@@ -262,10 +238,8 @@ def test_https_and_headers_reach_a_new_agent_and_no_old_one(probe: Document) -> 
     )
 
 
-def test_limits_reach_both_engine_apis_of_a_new_agent_and_no_old_one() -> None:
+def test_limits_reach_both_engine_apis() -> None:
     spec = spec_of(image="app", container={"cpuLimit": 0.25, "pidsLimit": 20})
-    assert "rmctl/driver.container-limits" in _agent_labels(spec)
-    assert "RM_AGENT_TOO_OLD_FOR_CONTAINER_LIMITS" in start_of(spec).env
     request = from_wire(start_of(spec))
     assert translate_settings("a", settings_of(request, {}, [], "10.0.0.1"))["resource_limits"] == {
         "cpu": {"period": 100_000, "quota": 25_000},
@@ -275,13 +249,11 @@ def test_limits_reach_both_engine_apis_of_a_new_agent_and_no_old_one() -> None:
 
 def test_a_container_without_limits_needs_no_new_agent_and_can_be_adopted_by_an_old_one() -> None:
     spec = spec_of(image="app", container={"init": True})
-    assert "rmctl/driver.container-limits" not in _agent_labels(spec)
     assert from_wire(start_of(spec)).to_document()["container"]["options"] == {"init": True}
 
 
 def test_a_plain_http_probe_needs_no_new_agent() -> None:
     spec = spec_of(liveness={"http": "/", "headers": {}})
-    assert "rmctl/driver.http-probes" not in _agent_labels(spec)
     assert "headers" not in from_wire(start_of(spec)).to_document()["liveness"]
 
 

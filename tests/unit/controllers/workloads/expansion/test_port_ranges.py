@@ -42,7 +42,7 @@ def specs(*entries: dict[str, Any]) -> list[JobSpec]:
 )
 def test_a_range_is_stored_in_one_form(written: str, stored: str) -> None:
     (spec,) = specs(entry(written, image="app"))
-    assert (spec.requirements.required_host_ports, spec.needs_traffic_agent) == ((stored,), "-" in stored)
+    assert spec.requirements.required_host_ports == (stored,)
 
 
 @pytest.mark.parametrize(

@@ -43,7 +43,7 @@ def test_a_private_bundle_is_one_group_whose_containers_know_each_others_names()
         "backup": {},
     }
     assert all({job, *spec.co_locate_with} == specs.keys() for job, spec in specs.items())
-    assert all(spec.needs_container_options for spec in specs.values())
+    assert all(spec.shares_replica for spec in specs.values())
 
 
 def test_the_members_of_a_single_private_entry_share_a_node() -> None:
@@ -60,11 +60,6 @@ def test_only_the_jobs_that_mount_a_bundle_volume_are_co_located() -> None:
         "ship": (("logs",), (), ("db", "web")),
         "x": ((), ("own",), ()),
     }
-
-
-def test_a_read_only_volume_needs_a_current_agent() -> None:
-    specs = jobs(container("a", "data:ro"), container("b", "data", "/srv:ro"))
-    assert [spec.needs_container_options for spec in specs.values()] == [True, False]
 
 
 def test_a_job_restarts_to_join_the_network_or_share_a_volume_but_not_for_a_new_neighbor() -> None:

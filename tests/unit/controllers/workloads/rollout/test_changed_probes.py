@@ -8,9 +8,7 @@ from rmctl.api.http.operations.undo import history_document
 from rmctl.api.http.write_rules.hooks import hooks_of
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.model import updated
-from rmctl.resources.records.agent_report import Driver
 from rmctl.resources.records.effect import PROBE_FAILED, PROBE_INCONCLUSIVE, Deferred
-from rmctl.resources.version import VERSION
 from rmctl.store import effects, resources
 from tests.fixtures.controller_fleets import four_cpu_fleet  # noqa: F401
 from tests.support.api_user import ApiUser
@@ -29,13 +27,8 @@ def shop(probe, **fields):
     return a_bundle({"jobName": "web", **work(probe, **fields)})
 
 
-def set_agent_version(fleet, version):
-    fleet.restart_agent("n1", drivers=(Driver("process"), Driver("batch", version)))
-
-
 @pytest.fixture
 def user(fleet):
-    set_agent_version(fleet, VERSION)
     fleet.probe_result = Deferred(PROBLEM, 60, PROBE_FAILED)
     user = ApiUser(fleet)
     user.apply(SHOP, shop("check"))
@@ -137,15 +130,10 @@ def test_a_later_guarded_change_is_not_blamed(fleet, user, change):
 
 
 @pytest.mark.parametrize(
-    ("version", "result"),
-    [
-        ("0.4.0", Deferred("the agent on n1 is too old to try it", 60, PROBE_FAILED)),
-        (VERSION, Deferred("the old probe is failing too", 60, PROBE_INCONCLUSIVE)),
-        (VERSION, Deferred("n1 is not connected", 5)),
-    ],
+    "result",
+    [Deferred("the old probe is failing too", 60, PROBE_INCONCLUSIVE), Deferred("n1 is not connected", 5)],
 )
-def test_a_trial_without_a_result_fails_nothing(fleet, user, version, result):
-    set_agent_version(fleet, version)
+def test_a_trial_without_a_result_fails_nothing(fleet, user, result):
     fleet.probe_result = result
     user.apply(SHOP, shop("typo"), 600)
     fleet.advance(30, step=10)
@@ -155,14 +143,12 @@ def test_a_trial_without_a_result_fails_nothing(fleet, user, version, result):
 
 
 def test_a_probe_that_was_changed_before_the_upgrade_is_not_tried(fleet, user):
-    set_agent_version(fleet, "0.4.0")
     user.apply(SHOP, shop("typo"))
     bundle = fleet.get(SHOP)
     fleet.write(lambda tx: resources.replace_status(tx, bundle, updated(bundle.status, versions=None)))
     job = fleet.get(WEB)
     fleet.write(lambda tx: resources.replace_status(tx, job, updated(job.status, probe_trial=None, placed_with=None)))
     fleet.restart_server()
-    set_agent_version(fleet, VERSION)
     user.apply(SHOP, shop("typo") | {"priority": 1})
     assert pending(fleet) == [("readiness", "the new probe is untested: it was changed before the server was upgraded")]
     user.apply(SHOP, shop("another typo"))
@@ -243,11 +229,9 @@ def test_a_job_that_never_became_ready_gets_the_fixed_probe(fleet, user, remedy)
     assert marked_generations(fleet) == [4, 3]
 
 
-@pytest.mark.parametrize("version", ["0.4.0", VERSION])
-def test_without_a_passing_trial_the_halt_is_lifted_and_returns_with_advice(fleet, user, version):
+def test_without_a_passing_trial_the_halt_is_lifted_and_returns_with_advice(fleet, user):
     restart_with_typo(fleet, user)
     fleet.advance(700, step=100)
-    set_agent_version(fleet, version)
     fleet.probe_result = Deferred("the new probe is failing too", 600, PROBE_INCONCLUSIVE)
     instance = fleet.get(WEB).status.instance_id
     user.apply(SHOP, shop("fixed", count=2) | {"restartedAt": fleet.get(SHOP).document["restartedAt"]})

@@ -78,7 +78,7 @@ def test_a_gang_that_does_not_fit_holds_nothing_and_is_one_backlog_entry(fleet: 
 def test_each_member_gets_its_rank_and_the_leaders_endpoint(fleet: ElasticFleet) -> None:
     first, second = running(fleet)
     env = command_to_wire(fleet.agents[second].starts[0]).start.env
-    assert {name: value for name, value in env.items() if "TOO_OLD" not in name} == {
+    assert dict(env) == {
         **dict.fromkeys(("RM_RANK", "PET_NODE_RANK", "NODE_RANK"), "1"),
         **dict.fromkeys(("RM_GANG_SIZE", "PET_NNODES"), "2"),
         **dict.fromkeys(

@@ -39,7 +39,7 @@ def fleet(tmp_path, clouds):
     """One node with capacity for two tasks."""
     with array_fleet(tmp_path, clouds) as fleet:
         fleet.apply("pool/local", a_pool())
-        fleet.join("n1", drivers=(*DRIVERS, Driver("control")))
+        fleet.join("n1")
         fleet.hold_tasks()
         yield fleet
         assert memory_audit.verify(fleet.store.writer) == ()
@@ -366,14 +366,6 @@ def test_a_higher_limit_shows_once_it_is_confirmed_and_a_lower_one_immediately(f
 
 
 @pytest.mark.parametrize("kind", ["job", "array"])
-def test_an_old_agent_keeps_the_old_limit_in_force(fleet, kind):
-    fleet.apply("node/n1", {"cordoned": True})
-    fleet.join("old")
-    set_limit(fleet, 600, kind)
-    assert set_limit(fleet, 900, kind) == (600, "the agent on old is too old to change the limit of a running job")
-
-
-@pytest.mark.parametrize("kind", ["job", "array"])
 def test_no_extension_overlaps_a_reservation(fleet, kind):
     set_limit(fleet, 600, kind)
     start = rfc3339(int(fleet.clock.time) + 1000)
@@ -422,12 +414,6 @@ def test_a_signal_for_a_lost_node_does_not_block_deletion(fleet):
     assert fleet.get("bundle/a") is None
 
 
-def test_a_job_with_a_warning_waits_for_an_agent_that_sends_it(fleet):
-    fleet.join("old")
-    submit(fleet, node="old", warning={"signal": "USR1"})
-    assert "support for warning signals (upgrade its agent)" in fleet.condition(JOB)[1]
-
-
 def test_the_warning_must_come_after_the_start():
     spec = parse(BundleSpec, a_bundle(a_job_entry(timeLimitSeconds=60, warning={"signal": "USR1"})))
     with pytest.raises(Invalid, match=r"warning.seconds: must be less than timeLimitSeconds \(60\), got 60"):
@@ -437,7 +423,7 @@ def test_the_warning_must_come_after_the_start():
 @pytest.mark.parametrize("change", ["extension", "priority"])
 def test_an_adjustment_does_not_run_a_failed_sibling_again(fleet, change):
     bundle, small = Ref("bundle", "a", personal_project("ana")), {"requiredCapacity": 1, "essential": False, **DROP}
-    drivers = (*DRIVERS, Driver("control"), Driver("owner"))
+    drivers = (*DRIVERS, Driver("owner"))
     fleet.join("n2", drivers=drivers)
 
     def spec(seconds=60, **fields):

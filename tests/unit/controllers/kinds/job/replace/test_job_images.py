@@ -40,7 +40,7 @@ def with_cached_images(env: JobStage, node: str, *images: str) -> JobStage:
 
 def test_the_old_instance_runs_until_its_node_has_downloaded_the_new_blob() -> None:
     files = {".": {"blob": f"sha256:{'1' * 64}"}}
-    env = JobStage(a_job()).node("node-a", labels={"rmctl/driver.batch": ("1", "system")}).up()
+    env = JobStage(a_job()).node("node-a").up()
     env.spec(files=files).run()
     assert (env.effects[pull_on(env, "node-a")].request["files"], env.condition_tuple()) == (
         files,

@@ -68,11 +68,6 @@ def test_restarting_the_job_checks_the_program_too():
     assert (refuse(env, "node-a", "node-b").job.status.deferred.reason, stopped(env)) == ("NoProgram", [])
 
 
-def test_an_old_agent_is_not_asked():
-    env = mistyped("0.2.0")
-    assert (check_on(env, "node-a") in env.effects, stopped(env)) == (False, ["node-a"])
-
-
 def test_a_check_that_the_agent_rejects_does_not_block_the_update():
     env = mistyped()
     env.respond(check_on(env, "node-a"), "rejected", code=UNSUPPORTED).run()

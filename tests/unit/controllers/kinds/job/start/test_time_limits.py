@@ -24,13 +24,12 @@ from tests.support.builders import a_bundle, a_job_entry
 from tests.support.fake_environment import FakeClock
 from tests.support.job_stage import START, JobStage, a_job, a_peer
 
-BATCH_AGENT = {"rmctl/driver.batch": ("1", "system")}
 WHOLE_NODE = {"requiredCapacity": 4}
 
 
 def limited(seconds: float = 60, **spec: object) -> JobStage:
     job = a_job(timeLimitSeconds=seconds, stopGraceSeconds=5, **spec)
-    return JobStage(job).node("node-a", labels=BATCH_AGENT)
+    return JobStage(job).node("node-a")
 
 
 def whole_node(name: str, kind: str = "job", **window: float) -> Allocation:
@@ -60,12 +59,6 @@ def test_a_completed_job_has_the_complete_condition() -> None:
     stage = limited().up()
     assert stage.condition("Complete") is None
     assert stage.ended(code=0).condition_tuple("Complete") == ("True", "Completed", "completed: exit 0 after 2.5s")
-
-
-def test_a_job_with_a_limit_waits_for_an_agent_that_can_enforce_it() -> None:
-    stage = JobStage(a_job(timeLimitSeconds=60)).node("node-a")
-    stage.run()
-    assert "lacks support for batch jobs (upgrade its agent)" in stage.condition("Ready").message
 
 
 def test_changing_the_limit_does_not_restart_the_job() -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from rmctl.controllers.providers.agent_commands import StopJob
 from rmctl.resources.instants import utc_time
-from rmctl.resources.records.effect import Applied
+from rmctl.resources.records.effect import PROBE_INCONCLUSIVE, Applied, Deferred
 from rmctl.store.auth import secrets
 from tests.support.array_fleet import array_fleet
 from tests.support.builders import a_bundle, a_job_entry, a_pool
@@ -79,6 +79,7 @@ def test_why_has_the_grace_period_that_a_stopping_instance_started_with(fleet):
 @pytest.mark.parametrize(("probe", "seconds"), [({}, 60), ({"graceSeconds": 300}, 300)])
 def test_why_says_when_a_starting_job_fails(fleet, probe, seconds):
     fleet.becomes_ready = False
+    fleet.probe_result = Deferred("the new probe is failing too", 60, PROBE_INCONCLUSIVE)
     deploy(fleet, "1", readiness={"exec": ["true"], **probe})
     deploy(fleet, "1", readiness={"exec": ["true"], "graceSeconds": 7})  # takes effect at the next start
     deadline = utc_time(fleet.get(WORKER).status.started_at + seconds)

@@ -1,8 +1,7 @@
-"""Compatibility with older agents: variables set through a shell wrapper, and retries after an upgrade."""
+"""The jobs that a node has rejected try it again once its agent is upgraded."""
 
 from __future__ import annotations
 
-import subprocess
 from contextlib import closing
 from dataclasses import replace
 
@@ -10,10 +9,8 @@ import pytest
 
 from rmctl.api.agents.hello import Welcomed, accept_hello
 from rmctl.api.agents.messages import Hello
-from rmctl.api.agents.old_agents import translator_for
-from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.controllers.registry import WATCHES
-from rmctl.resources.kinds.job import JobSpec, JobStatus, Refusal
+from rmctl.resources.kinds.job import JobStatus, Refusal
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Inventory
 from rmctl.resources.records.effect import NO_PROGRAM, Effect, Rejected
@@ -26,32 +23,9 @@ from tests.support.builders import POOL, a_job_spec, a_pool
 from tests.support.fake_environment import FakeClock
 from tests.support.stores import bypass_writer
 
-FIRST = Hello("old", "boot", Inventory(4000, 4, agent_version="0.1.0"), credential="c" * 43, join_token="t" * 43)
-SECOND = replace(FIRST, uptime=5.0)
-UPGRADED = replace(SECOND, inventory=replace(FIRST.inventory, agent_version="0.2.0"))
+FIRST = Hello("old", "boot", Inventory(4000, 4, agent_version="0.7.0"), credential="c" * 43, join_token="t" * 43)
+UPGRADED = replace(FIRST, inventory=replace(FIRST.inventory, agent_version="0.8.0"))
 JOB = Ref("job", "b.primary.web", "default")
-
-
-def command_for(hello: Hello, run_time: str = "", **fields: object) -> list[str]:
-    spec = JobSpec.model_validate(a_job_spec(**{"command": ["env"], **fields}))
-    start = StartJob("default", JOB.name, "u", "i", "k", 1, spec, effect="e", fingerprint="f", run_time=run_time)
-    return list(translator_for(hello)(start).start.command)
-
-
-def variables(command: list[str]) -> set[str]:
-    lines = subprocess.run(command, env={"PATH": "/usr/bin:/bin"}, capture_output=True, text=True, check=True).stdout
-    return {line for line in lines.splitlines() if line.startswith("RM_")}
-
-
-def test_replicas_and_cron_runs_get_their_variables_on_the_oldest_agents() -> None:
-    needs = {"requiredCapacity": 1, "onRuntimeFailure": "drop", "essential": False, "requiredHostPorts": ["81/tcp"]}
-    assert variables(command_for(FIRST, member=2)) == {"RM_MEMBER=2"}
-    assert variables(command_for(FIRST, requirements=needs)) == {"RM_MEMBER=1", "RM_PORT=81"}
-    assert "RM_RUN_TIME=2026-01-31T10:00:00Z" in variables(command_for(FIRST, "2026-01-31T10:00:00Z"))
-
-
-def test_other_jobs_and_newer_agents_get_the_plain_command() -> None:
-    assert [command_for(FIRST), command_for(SECOND, member=2), command_for(UPGRADED, member=2)] == [["env"]] * 3
 
 
 @pytest.mark.parametrize(("again", "avoided", "due"), [(UPGRADED, ["other"], True), (FIRST, ["old", "other"], False)])
