@@ -210,6 +210,13 @@ def from_display_name(kind: str, name: str) -> str:
     return key.wire if key else name
 
 
+def stored_name(kind: str, name: str) -> str:
+    """Return the stored name for a built-in resource's display name, or a custom resource's key."""
+    if any(kind == built_in.name for built_in in BUILT_IN_KINDS):
+        return from_display_name(kind, name)
+    return to_wire_name(name)
+
+
 class Ref(NamedTuple):
     """A reference to a resource. `project` is empty for cluster-wide kinds."""
 

@@ -20,7 +20,6 @@ from unittest.mock import patch
 
 from rmctl.api.http.operations import batch
 from rmctl.api.http.operations.secrets import read_value
-from rmctl.api.http.owners.reads import resource_name
 from rmctl.api.http.owners.write_path import ApiWritePath
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
@@ -63,7 +62,7 @@ from rmctl.resources.conditions import Condition, custom_condition, find
 from rmctl.resources.defaults import DEFAULT_POOL, DEFAULT_POOL_SPEC
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.custom import status_of
-from rmctl.resources.names import Ref
+from rmctl.resources.names import Ref, stored_name
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.workflow_run import NESTED, Completion, RunRecord, is_nested
 from rmctl.resources.validation import FieldError, Invalid
@@ -413,7 +412,7 @@ class Trial:
             kind = registry.find_kind(word)
         if kind is None or not name:
             raise ValueError(f'expected KIND/NAME with a known kind, such as "bundle/web", got "{text}"')
-        return Ref(kind.name, resource_name(kind.name, name), self._project if kind.namespaced else "")
+        return Ref(kind.name, stored_name(kind.name, name), self._project if kind.namespaced else "")
 
     def _next_due(self) -> float | None:
         with self._store.read() as tx:

@@ -9,7 +9,7 @@ from pydantic import AfterValidator, Field
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.model import Frozen, Text
-from rmctl.resources.names import KIND, KIND_RULE, Ref, job_key, to_wire_name
+from rmctl.resources.names import KIND, KIND_RULE, Ref, stored_name
 
 PLACEHOLDER = re.compile(r"\$\{([A-Za-z0-9_\-]+(?:\.[A-Za-z0-9_\-]+)*)\}")
 INDEX = re.compile("[0-9]{1,6}")
@@ -34,8 +34,7 @@ class Wakes(Frozen):
 
 def ref_of(kind: str, key: str, project: str) -> Ref:
     """Return a reference to the resource. Pass an empty project for cluster-wide kinds."""
-    job = job_key(key) if kind == "job" else None
-    return Ref(kind, job.wire if job else to_wire_name(key), project)
+    return Ref(kind, stored_name(kind, key), project)
 
 
 def fill_placeholders(template: str, document: Document) -> str | None:

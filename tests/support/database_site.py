@@ -78,7 +78,7 @@ class DatabaseSite(ContainerFleet):
         result = self.rmctl("get", name, "-o", "json")
         return {} if result.code else json.loads(result.out)["status"]
 
-    def await_state(self, state: str, volume: str = "shop/pg") -> dict[str, Any]:
+    def await_state(self, state: str, volume: str = "shop/pg_data") -> dict[str, Any]:
         return until(lambda: self.status(f"volume/{volume}"), lambda status: status.get("state") == state)
 
     def sql(self, statement: str, job: str = "shop/db") -> str:
@@ -113,14 +113,14 @@ class DatabaseSite(ContainerFleet):
         return until(lambda: self.rmctl(*command), lambda result: result.code == 0).out
 
     def back_up_with(self, **backup: Any) -> Path:
-        """Configure backups of shop/pg, and return its repository, which exists already unless `to` is given."""
-        repository = Path(backup.get("to", self.backups)) / "default/shop.primary.pg"
+        """Configure backups of shop/pg_data, and return its repository, which exists already unless `to` is given."""
+        repository = Path(backup.get("to", self.backups)) / "default/shop.primary.pg_data"
         if "to" not in backup and not repository.exists():
             create_repository(repository)
         for key in ("password", *("accessKey", "secretKey") * backup.get("to", "").startswith("s3:")):
             self.ok("secret", "set", "backups", key, stdin=PASSWORD)
         spec = {"backup": {"to": str(self.backups), "secret": "backups", **backup}}
-        self.apply({"apiVersion": "rmctl/v1", "kind": "volume", "metadata": {"name": "shop/pg"}, "spec": spec})
+        self.apply({"apiVersion": "rmctl/v1", "kind": "volume", "metadata": {"name": "shop/pg_data"}, "spec": spec})
         return repository
 
     def serve_storage(self, scheme: str) -> str:
@@ -148,13 +148,13 @@ class DatabaseSite(ContainerFleet):
 
 
 def a_compose_file(project: str = "shop", service: str = "db", **volume: Any) -> dict[str, Any]:
-    database = {"image": IMAGE, "volumes": ["pg:/data", "/usr:/usr:ro"]}
-    return {"name": project, "services": {service: database}, "volumes": {"pg": volume}}
+    database = {"image": IMAGE, "volumes": ["pg_data:/data", "/usr:/usr:ro"]}
+    return {"name": project, "services": {service: database}, "volumes": {"pg_data": volume}}
 
 
 def a_bundle(**spec: Any) -> dict[str, Any]:
-    job = {"jobName": "db", "image": IMAGE, "container": {"volumes": {"/data": "pg", "/usr": "/usr:ro"}}}
-    spec = {"volumes": ["pg"], "network": "private", "jobs": [job], **spec}
+    job = {"jobName": "db", "image": IMAGE, "container": {"volumes": {"/data": "pg_data", "/usr": "/usr:ro"}}}
+    spec = {"volumes": ["pg_data"], "network": "private", "jobs": [job], **spec}
     return {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "shop"}, "spec": spec}
 
 

@@ -15,7 +15,7 @@ from tests.support.elastic_fleet import ref_of
 from tests.support.shop_bundle import service
 from tests.support.traffic_fleet import TRAFFIC_DRIVERS
 
-SHOP, DB, WEB, PG = "bundle/shop", "job/shop/primary/db", "job/shop/primary/web", "volume/shop/primary/pg"
+SHOP, DB, WEB, PG = "bundle/shop", "job/shop/primary/db", "job/shop/primary/web", "volume/shop/primary/pg_data"
 FAILOVER = {"resiliencePolicy": {"sameNode": "forbid"}, "failover": {"enabled": True}}
 NO_SECRET = {"secretEnv": {"KEY": {"secret": "absent", "key": "k"}}}
 
@@ -30,7 +30,7 @@ def process(name, *ports, vcpu=0.1, **fields):
 
 
 def shop(fleet, *others, db=None, **spec):
-    apply(fleet, service("db", "pg", **(db or {})), *others, volumes=["pg"], persistentVolumes=True, **spec)
+    apply(fleet, service("db", "pg_data", **(db or {})), *others, volumes=["pg_data"], persistentVolumes=True, **spec)
 
 
 def operate(fleet, action, **options):

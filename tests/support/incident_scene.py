@@ -16,7 +16,7 @@ from tests.support.http_serving import API, ApiServer, serving
 from tests.support.traffic_fleet import TRAFFIC_DRIVERS, TrafficFleet, traffic_fleet
 
 HOST = "tv.example.com"
-PG, DB = "volume/shop/primary/pg", "job/shop/primary/db"
+PG, DB = "volume/shop/primary/pg_data", "job/shop/primary/db"
 PRIMARY, BACKUP = "job/tv/primary/web", "job/tv/backup/web"
 CALLERS = {
     "operator": Caller("ben", "operator"),
@@ -53,8 +53,8 @@ def incident_scene(directory: Path, clouds: Clouds) -> Iterator[IncidentScene]:
     with traffic_fleet(directory, clouds) as fleet:
         fleet.secrets["default", "backups", "password"] = "hunter2"
         fleet.set_up(1)
-        database = a_job_entry("db", image="db:1", container={"volumes": {"/data": "pg"}})
-        fleet.apply("bundle/shop", a_bundle(database, volumes=["pg"], persistentVolumes=True))
+        database = a_job_entry("db", image="db:1", container={"volumes": {"/data": "pg_data"}})
+        fleet.apply("bundle/shop", a_bundle(database, volumes=["pg_data"], persistentVolumes=True))
         fleet.apply(PG, {"backup": {"to": "/backups", "secret": "backups"}})
         for name in "bc":
             fleet.join(name, 4, TRAFFIC_DRIVERS)

@@ -17,7 +17,7 @@ from tests.support.copies import FakeCopy
 from tests.support.elastic_fleet import ElasticFleet, ref_of
 from tests.support.shop_bundle import DB, deploy, service
 
-PG = "volume/shop/pg"
+PG = "volume/shop/pg_data"
 BACKUP = {"to": "/backups", "secret": "backups"}
 DATA = frozenset({1, 2, 3})
 YEARLY = {**BACKUP, "schedule": {"cron": "0 0 1 6 *"}, "maxAgeHours": 9000}
@@ -26,7 +26,7 @@ Rmctl = Callable[..., CliResult]
 
 
 def shop(fleet: ElasticFleet, *others: Any, persistent: bool = True, **fields: Any) -> None:
-    deploy(fleet, service("db", "pg", **fields), *others, volumes=["pg"], persistentVolumes=persistent)
+    deploy(fleet, service("db", "pg_data", **fields), *others, volumes=["pg_data"], persistentVolumes=persistent)
 
 
 def shop_with_data(fleet: ElasticFleet, *others: Any, **options: Any) -> None:
@@ -40,7 +40,7 @@ def mounted(fleet: ElasticFleet) -> FakeCopy:
     status = fleet.get(DB).status
     agent = fleet.agents[status.node]
     (start,) = {start.instance: start for start in agent.starts if start.instance == status.instance_id}.values()
-    return agent.copies.by_name[start.mounts["pg"].copy.name]
+    return agent.copies.by_name[start.mounts["pg_data"].copy.name]
 
 
 def copies(fleet: ElasticFleet, name: str = PG) -> list[tuple[str, str]]:

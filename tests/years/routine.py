@@ -19,7 +19,7 @@ from tests.support.owners import AppUser
 HOUR, DAY = 3600, 86_400
 NIGHTLY = {"cron": "0 3 * * *"}
 WEB, CRON, DATABASE = "job/shop/primary/web", "job/report/primary/run", "job/data/primary/db"
-VOLUME = "volume/data/primary/pg"
+VOLUME = "volume/data/primary/pg_data"
 RETAINED_REVISIONS = 1000
 """This fleet would need years to reach the default."""
 
@@ -48,8 +48,8 @@ class Routine:
         tiers = [FIXED, a_tier(launchMode="spot")]
         user.apply("pool/local", {"tiers": tiers, "disruption": {"improve": ["outdated"]}})
         fleet.join("own", 1)
-        database = _bundle("db", image="db:1", container={"volumes": {"/data": "pg"}})
-        user.apply("bundle/data", {**database, "volumes": ["pg"], "persistentVolumes": True})
+        database = _bundle("db", image="db:1", container={"volumes": {"/data": "pg_data"}})
+        user.apply("bundle/data", {**database, "volumes": ["pg_data"], "persistentVolumes": True})
         fleet.apply(VOLUME, {"backup": {"to": "/backups", "secret": "backups", "schedule": NIGHTLY}})
         user.apply("bundle/report", _bundle("run", schedule=NIGHTLY))
 

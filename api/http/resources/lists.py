@@ -14,7 +14,7 @@ from rmctl.api.http.queries import MAX_LIMIT, NODE_FIELD, ListQuery, continue_to
 from rmctl.controllers.fleet.status_index import StatusSnapshot
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Kind
-from rmctl.resources.names import Ref, to_wire_name
+from rmctl.resources.names import Ref, stored_name
 from rmctl.resources.selectors import Selector
 from rmctl.store import changes, listing, nodes
 from rmctl.store.db.transaction import Tx
@@ -114,7 +114,7 @@ def candidates(tx: Tx, kind: Kind, project: str | None, query: ListQuery) -> tup
         return listing.with_uids(tx, query.uids, project)
     by_name = next((e for e in query.fields.expressions if e.key in NAME_FIELDS and e.exact), None)
     if by_name is not None and (project is not None or not kind.namespaced):
-        row = listing.find(tx, Ref(kind.name, to_wire_name(str(by_name.values[0])), project or ""))
+        row = listing.find(tx, Ref(kind.name, stored_name(kind.name, str(by_name.values[0])), project or ""))
         return () if row is None else (row,)
     exact = next((e for e in query.labels.expressions if e.exact), None)
     if exact is None:

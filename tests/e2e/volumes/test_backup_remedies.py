@@ -20,8 +20,8 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.needs(*VOLUME_PROGRAMS), pytest.mark.timeout(600)]
 night = pytest.mark.night
 HOME, DATA = "/var/lib/postgresql", "/var/lib/postgresql/data"
-BACK_UP, RESTORE = ("volume", "backup", "shop/pg"), ("volume", "restore", "shop/pg", "--yes")
-DRILL = ("volume", "restore", "shop/pg", "--verify-only")
+BACK_UP, RESTORE = ("volume", "backup", "shop/pg_data"), ("volume", "restore", "shop/pg_data", "--yes")
+DRILL = ("volume", "restore", "shop/pg_data", "--verify-only")
 PASSES = {"command": ["/bin/busybox", "true"]}
 
 
@@ -48,7 +48,7 @@ def shell(site: DatabaseSite, script: str) -> str:
 
 def protect(site: DatabaseSite, **policy: Any) -> Path:
     repository = site.back_up_with(**policy)
-    until(lambda: site.status("volume/shop/pg").get("lastBackup"))
+    until(lambda: site.status("volume/shop/pg_data").get("lastBackup"))
     return repository
 
 
@@ -65,18 +65,18 @@ def stop(site: DatabaseSite) -> None:
 
 @pytest.mark.parametrize("is_kept", [True, pytest.param(False, marks=night)])
 def test_a_backup_of_a_mistyped_mount_warns_and_fails_its_drill(site: DatabaseSite, is_kept: bool) -> None:
-    deploy(site, {"/cahce": "pg"}, persistentVolumes=is_kept)
+    deploy(site, {"/cahce": "pg_data"}, persistentVolumes=is_kept)
     shell(site, "echo 1 >/cache/rows")
     protect(site, verify=PASSES)
     named = "shop/primary/db has files in its image's VOLUME /cache"
-    assert f"has no files; {named}" in site.status("volume/shop/pg")["finished"][0]["warning"]
+    assert f"has no files; {named}" in site.status("volume/shop/pg_data")["finished"][0]["warning"]
     assert f"has no files, but {named}" in fail(site, *DRILL)
     assert named in site.ok("describe", "bundle/shop")
 
 
 @night
 def test_a_drill_of_an_empty_volume_warns_until_the_volume_has_files(site: DatabaseSite) -> None:
-    deploy(site, {"/data": "pg"})
+    deploy(site, {"/data": "pg_data"})
     protect(site, verify=PASSES)
     assert "has no files" in site.ok(*DRILL)
     shell(site, ": >/data/1")
@@ -86,13 +86,13 @@ def test_a_drill_of_an_empty_volume_warns_until_the_volume_has_files(site: Datab
 
 @night
 def test_a_new_images_volume_is_named_by_apply_doctor_backup_and_drain(site: DatabaseSite) -> None:
-    assert "VOLUME" not in deploy(site, {DATA: "pg"}, "database:17", f": >{DATA}/old")
-    assert f"now has the VOLUME {HOME} " in deploy(site, {DATA: "pg"}, "database:18", f": >{HOME}/new")
+    assert "VOLUME" not in deploy(site, {DATA: "pg_data"}, "database:17", f": >{DATA}/old")
+    assert f"now has the VOLUME {HOME} " in deploy(site, {DATA: "pg_data"}, "database:18", f": >{HOME}/new")
     named = f"has files in its image's VOLUME {HOME},"
     until(lambda: site.rmctl("doctor").out, lambda printed: named in printed, timeout=120)
     protect(site)
     assert named in site.ok(*BACK_UP)
-    deploy(site, {DATA: "pg"})
+    deploy(site, {DATA: "pg_data"})
     site.add_node("b")
     for flags in (["--dry-run"], []):
         assert "leaves behind the data in its image's VOLUME /cache" in site.ok("drain", "a", "--move-volumes", *flags)
@@ -103,17 +103,17 @@ def test_the_data_of_an_images_volume_is_taken_over_by_a_new_named_volume(site: 
     deploy(site, {HOME: "high"}, "database:17", volumes=["high"])
     shell(site, f"echo 42 >{DATA}/rows")
     kept = stored_name("shop.primary.db", mount_name(DATA)).replace(".", "/")
-    hint = fail(site, "volume", "backup", kept, code=3).partition("hint: ")[2].replace("NAME", "shop/pg")
+    hint = fail(site, "volume", "backup", kept, code=3).partition("hint: ")[2].replace("NAME", "shop/pg_data")
     script = f'set -o pipefail; rmctl() {{ {" ".join(map(str, COMMAND))} "$@"; }}; {hint}'
     subprocess.run(["bash", "-c", script], env=site.environment, check=True)
-    deploy(site, {DATA: "pg"}, "database:17")
+    deploy(site, {DATA: "pg_data"}, "database:17")
     site.ok("start", "shop")
     assert shell(site, f"busybox cat {DATA}/rows") == "42\n"
 
 
 @night
 def test_files_outside_dump_path_are_named_everywhere(site: DatabaseSite) -> None:
-    deploy(site, {"/data": "pg"})
+    deploy(site, {"/data": "pg_data"})
     shell(site, "cd /data; busybox mkdir -p 18/db/base uploads none; busybox touch 18/db/base/1 uploads/1 '18/a, b'")
     dump = {"job": "db", "tar": True, "command": ["/bin/busybox", "tar", "-C/data/18/db", "-c", "."]}
     site.back_up_with(dump=dump)
@@ -129,13 +129,13 @@ def test_files_outside_dump_path_are_named_everywhere(site: DatabaseSite) -> Non
 
 @night
 def test_a_damaged_repository_is_replaced(site: DatabaseSite) -> None:
-    deploy(site, {"/data": "pg"}, first="busybox head -c99999 /dev/urandom >/data/rows")
+    deploy(site, {"/data": "pg_data"}, first="busybox head -c99999 /dev/urandom >/data/rows")
     repository = protect(site, verify=PASSES)
     damage_packs(repository, min_bytes=99999)
     advice = f"{repository} is damaged, and later backups can share the damage"
     assert advice in fail(site, *DRILL)
     assert advice in site.ok(*BACK_UP)
-    create_repository(site.backups / "new/default/shop.primary.pg")
+    create_repository(site.backups / "new/default/shop.primary.pg_data")
     site.back_up_with(to=str(site.backups / "new"), verify=PASSES)
     assert "warning" not in site.ok(*BACK_UP) + site.ok(*DRILL)
 
@@ -143,51 +143,51 @@ def test_a_damaged_repository_is_replaced(site: DatabaseSite) -> None:
 @night
 @pytest.mark.parametrize("directory", ["data", "index", "snapshots"])
 def test_a_repository_with_truncated_files_is_damaged(site: DatabaseSite, directory: str) -> None:
-    deploy(site, {"/data": "pg"}, first="echo 1 >/data/rows")
+    deploy(site, {"/data": "pg_data"}, first="echo 1 >/data/rows")
     repository = protect(site, verify=PASSES)
     for file in filter(Path.is_file, (repository / directory).rglob("*")):
         file.chmod(0o600)
         file.write_bytes(file.read_bytes()[:10])
     assert f"{repository} is damaged, and later backups can share the damage" in fail(site, *DRILL)
     if directory != "snapshots":  # without a backup to choose, no drill begins
-        assert site.status("volume/shop/pg")["repository"]["damaged"]
+        assert site.status("volume/shop/pg_data")["repository"]["damaged"]
 
 
 @night
 def test_an_older_backup_does_not_pass_for_an_unreadable_last_one(site: DatabaseSite) -> None:
-    deploy(site, {"/data": "pg"}, first="echo 1 >/data/rows")
+    deploy(site, {"/data": "pg_data"}, first="echo 1 >/data/rows")
     repository = protect(site, verify=PASSES)
-    older = site.status("volume/shop/pg")["lastBackup"]["id"]
+    older = site.status("volume/shop/pg_data")["lastBackup"]["id"]
     site.ok(*BACK_UP)
-    file = repository / "snapshots" / site.status("volume/shop/pg")["lastBackup"]["id"]
+    file = repository / "snapshots" / site.status("volume/shop/pg_data")["lastBackup"]["id"]
     file.chmod(0o600)
     file.write_bytes(b"truncated")
     assert f"{file.name[:8]}, is missing or unreadable" in site.ok(*DRILL)
     assert "unreadable" not in site.ok(*DRILL, "--from", older)
     # Like a scheduled drill, this leaves the choice of the backup to the agent, where nobody would see a warning.
     with httpx2.Client(transport=httpx2.HTTPTransport(uds=str(site.directory / "rmctl.sock"))) as client:
-        name = site.ok("get", "volume/shop/pg", "-o", "jsonpath={.metadata.name}").strip()
+        name = site.ok("get", "volume/shop/pg_data", "-o", "jsonpath={.metadata.name}").strip()
         url = f"http://rmctl/apis/rmctl/v1/namespaces/default/volumes/{name}/operation"
         client.post(url, json={"action": "verify"}).raise_for_status()
-    until(lambda: site.status("volume/shop/pg")["repository"].get("damaged"))
+    until(lambda: site.status("volume/shop/pg_data")["repository"].get("damaged"))
 
 
 @night
 @pytest.mark.needs("root")
 @pytest.mark.timeout(1500)  # since 0.17, restic retries a download for 15 minutes
 def test_downloads_that_are_cut_off_get_the_remedy_but_are_not_recorded_as_damage(site: DatabaseSite) -> None:
-    deploy(site, {"/data": "pg"}, first="busybox head -c99999 /dev/urandom >/data/rows")
+    deploy(site, {"/data": "pg_data"}, first="busybox head -c99999 /dev/urandom >/data/rows")
     protect(site, to=site.serve_storage("s3"), verify=PASSES)
     site.ok("secret", "set", "backups", "accessKey", stdin="cut-off")
     assert re.search("if this recurs while .* set backup.to to a new location", fail(site, *DRILL))
-    assert not site.status("volume/shop/pg")["repository"].get("damaged")
+    assert not site.status("volume/shop/pg_data")["repository"].get("damaged")
     site.ok("secret", "set", "backups", "accessKey", stdin="working")
     assert "warning" not in site.ok(*BACK_UP) + site.ok(*DRILL)
 
 
 @night
 def test_a_dump_is_checked_without_touching_the_volume(site: DatabaseSite) -> None:
-    deploy(site, {"/data": "pg"})
+    deploy(site, {"/data": "pg_data"})
     protect(site, dump={"job": "db", "command": ["/bin/busybox", "echo", "rows"]})
     error = fail(site, *DRILL, code=2)
     assert "reset" not in error
@@ -196,7 +196,7 @@ def test_a_dump_is_checked_without_touching_the_volume(site: DatabaseSite) -> No
 
 @night
 def test_a_job_that_cannot_run_alone_gets_a_standalone_drill(site: DatabaseSite) -> None:
-    deploy(site, {"/data": "pg"}, first="test -e /sys/class/net/eth0")
+    deploy(site, {"/data": "pg_data"}, first="test -e /sys/class/net/eth0")
     shell(site, "echo 1 >/data/1")
     verify = {"command": ["/bin/sh", "-c", "sleep 3; test -s /data/1"]}
     protect(site, verify=verify)
@@ -212,16 +212,16 @@ def test_a_volume_that_fills_most_of_its_disk_is_restored_in_place(site: Databas
     disk = Path(host.podman("info", "--format={{.Store.VolumePath}}").strip())
     disk.mkdir(exist_ok=True)
     host.mount_small_disk(disk, "10m")
-    deploy(site, {"/data": "pg"})
+    deploy(site, {"/data": "pg_data"})
     shell(site, "busybox head -c6000000 /dev/urandom >/data/big; echo old >/data/rows")
     protect(site)
-    status = site.status("volume/shop/pg")
+    status = site.status("volume/shop/pg_data")
     shell(site, "echo new >/data/rows")
     assert '"Restore on a full disk"' in fail(site, *RESTORE)
     stop(site)
-    saved = site.piped("volume", "export", "shop/pg").stdout
-    site.ok("volume", "reset", "shop/pg", "--yes")
-    site.ok("delete", "volume/shop/pg", "--copy", status["copies"][0]["id"], "--yes")
+    saved = site.piped("volume", "export", "shop/pg_data").stdout
+    site.ok("volume", "reset", "shop/pg_data", "--yes")
+    site.ok("delete", "volume/shop/pg_data", "--copy", status["copies"][0]["id"], "--yes")
     assert "other data" not in site.ok(*RESTORE, "--from", status["lastBackup"]["id"])
     site.ok("start", "shop")
     assert shell(site, "busybox cat /data/rows") == "old\n"
@@ -231,13 +231,13 @@ def test_a_volume_that_fills_most_of_its_disk_is_restored_in_place(site: Databas
 @night
 @pytest.mark.needs("root")
 def test_an_s3_store_gets_its_region_only_if_it_needs_it_and_a_wrong_key_is_named(site: DatabaseSite) -> None:
-    deploy(site, {"/data": "pg"}, first=": >/data/1")
+    deploy(site, {"/data": "pg_data"}, first=": >/data/1")
     location = site.serve_storage("s3")
     site.ok("secret", "set", "backups", "region", stdin="meant-for-another-program")
     site.back_up_with(to=location)
     site.ok(*BACK_UP)
     site.back_up_with(to=f"{location}-abroad")
-    assert "The region must be specified" in fail(site, "volume", "history", "shop/pg")
+    assert "The region must be specified" in fail(site, "volume", "history", "shop/pg_data")
     site.ok("secret", "set", "backups", "region", stdin="eu-west-1")
     site.ok(*BACK_UP)
     site.ok(*DRILL)
@@ -249,11 +249,11 @@ def test_an_s3_store_gets_its_region_only_if_it_needs_it_and_a_wrong_key_is_name
 
 @night
 def test_a_requested_backup_has_the_writes_before_the_request(site: DatabaseSite) -> None:
-    deploy(site, {"/data": "pg"})
+    deploy(site, {"/data": "pg_data"})
     protect(site)
     shell(site, "echo before-the-upgrade >/data/rows")
     site.back_up_with(request="db:18")
-    site.ok("wait", "volume/shop/pg", "--for=jsonpath={.status.lastBackup.request}=db:18")
+    site.ok("wait", "volume/shop/pg_data", "--for=jsonpath={.status.lastBackup.request}=db:18")
     shell(site, "echo after-the-upgrade >/data/rows")
     site.ok(*RESTORE)
     assert shell(site, "busybox cat /data/rows") == "before-the-upgrade\n"

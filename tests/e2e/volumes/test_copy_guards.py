@@ -46,7 +46,7 @@ async def ask_until_decided(world: World, request: CopyRequest) -> str:
 
 
 async def test_a_copy_that_a_job_has_opened_is_removed_only_by_name_or_once_it_is_sealed(world: World, site: Site):
-    copy = CopyRef("opened", "default", "pg", "1")
+    copy = CopyRef("opened", "default", "pg_data", "1")
     agent = await world.agent(engine=f"unix:{site.socket}")
     job = a_user(world, site, copy, create=True)
     assert outcome(await start(world, job)) == "Applied"
@@ -67,7 +67,7 @@ async def test_a_copy_that_a_job_has_opened_is_removed_only_by_name_or_once_it_i
 
 
 async def test_a_sealed_retired_or_missing_copy_is_never_mounted(world: World, site: Site):
-    copy = CopyRef("closed", "default", "pg", "2")
+    copy = CopyRef("closed", "default", "pg_data", "2")
     await world.agent(engine=f"unix:{site.socket}")
     await ask(world, FillCopy(copy, final=True))
     for state in ("sealed", "retired", "current"):

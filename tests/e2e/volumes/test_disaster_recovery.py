@@ -32,9 +32,9 @@ def deploy(site: DatabaseSite, name: str, **job: str) -> None:
 
 
 def set_policy(site: DatabaseSite, name: str) -> None:
-    create_repository(site.backups / f"default/{name}.primary.pg")
+    create_repository(site.backups / f"default/{name}.primary.pg_data")
     spec = SPECS[name] | {"backup": {"to": str(site.backups), "secret": "backups", **YEARLY, **SPECS[name]["backup"]}}
-    site.apply({"apiVersion": "rmctl/v1", "kind": "volume", "metadata": {"name": f"{name}/pg"}, "spec": spec})
+    site.apply({"apiVersion": "rmctl/v1", "kind": "volume", "metadata": {"name": f"{name}/pg_data"}, "spec": spec})
 
 
 def test_the_rows_from_after_the_servers_backup_come_back(empty: DatabaseSite, tmp_path: Path) -> None:
@@ -45,10 +45,10 @@ def test_the_rows_from_after_the_servers_backup_come_back(empty: DatabaseSite, t
     for name in SPECS:
         deploy(site, name, onDisconnect="stop")
         set_policy(site, name)
-    until(lambda: all(site.status(f"volume/{name}/pg").get("lastBackup") for name in ("auto", "restored")))
+    until(lambda: all(site.status(f"volume/{name}/pg_data").get("lastBackup") for name in ("auto", "restored")))
     site.add_node("b")
     deploy(site, "adopted", node="b")
-    site.ok("volume", "reset", "adopted/pg", "--yes")
+    site.ok("volume", "reset", "adopted/pg_data", "--yes")
 
     create_repository(repository)
     password.write_text(PASSWORD)
@@ -59,12 +59,12 @@ def test_the_rows_from_after_the_servers_backup_come_back(empty: DatabaseSite, t
     until(lambda: json.loads(site.rmctl("doctor", "-o", "json").out)["facts"]["lastBackup"])
     site.ok("wait", "node/a", "node/b")
 
-    site.ok("volume", "adopt", "adopted/pg", "--yes")
-    site.ok("volume", "restore", "restored/pg", "--yes")
+    site.ok("volume", "adopt", "adopted/pg_data", "--yes")
+    site.ok("volume", "restore", "restored/pg_data", "--yes")
     site.insert(23, "adopted/db")
     for name in SPECS:
         site.insert(23, f"{name}/db")
-        site.ok("volume", "backup", f"{name}/pg")
+        site.ok("volume", "backup", f"{name}/pg_data")
 
     server.popen.kill()
     server.popen.wait()
@@ -80,12 +80,12 @@ def test_the_rows_from_after_the_servers_backup_come_back(empty: DatabaseSite, t
     site.ok("resume", "server")
     until(lambda: site.rmctl("node", "lost", "a", "--reason", "fire").code == 0)
     site.ok("volume", "adopt", "--all")
-    until(lambda: site.status("volume/fresh/pg").get("lastBackup"))
+    until(lambda: site.status("volume/fresh/pg_data").get("lastBackup"))
     site.ok("volume", "restore", "bundle/fresh", "--yes")
     refused = site.rmctl("volume", "restore", "bundle/restored", "--yes")
     assert refused.code == 3, refused
     (newest,) = re.findall(r"--from (\w+)", refused.err)
-    site.ok("volume", "restore", "restored/pg", "--from", newest, "--yes")
+    site.ok("volume", "restore", "restored/pg_data", "--from", newest, "--yes")
     names = (*SPECS, "adopted")
     assert {name: site.rows(f"{name}/db") for name in names} == dict.fromkeys(names, 123)
 

@@ -20,8 +20,8 @@ from tests.support.database_site import (
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.needs(*VOLUME_PROGRAMS), pytest.mark.timeout(600)]
-JOB, VOLUME = "job/shop/db", "volume/shop/pg"
-VERIFY_ONLY = ("volume", "restore", "shop/pg", "--verify-only")
+JOB, VOLUME = "job/shop/db", "volume/shop/pg_data"
+VERIFY_ONLY = ("volume", "restore", "shop/pg_data", "--verify-only")
 COUNT = "psql -At -c 'SELECT count(*) FROM orders'"
 
 
@@ -37,10 +37,10 @@ def site() -> Iterator[DatabaseSite]:
             "jobName": "db",
             "image": IMAGE,
             "secretEnv": {"TOKEN": {"secret": "shop", "key": "token"}},
-            "container": {"volumes": {"/data": "pg", "/usr": "/usr:ro"}},
+            "container": {"volumes": {"/data": "pg_data", "/usr": "/usr:ro"}},
             "readiness": {"exec": ["pg_isready"]},
         }
-        spec = {"volumes": ["pg"], "persistentVolumes": True, "network": "private", "jobs": [job]}
+        spec = {"volumes": ["pg_data"], "persistentVolumes": True, "network": "private", "jobs": [job]}
         site.apply({"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "shop"}, "spec": spec}, "--wait")
         yield site
 
@@ -62,7 +62,7 @@ def assert_nothing_is_left(site: DatabaseSite, pid: int) -> None:
 def test_a_drill_catches_a_backup_of_an_empty_cluster_and_passes_on_a_good_one(site: DatabaseSite) -> None:
     pid = site.status(JOB)["pid"]
     assert "no backup policy" in site.ok("get", "volumes")
-    assert "no backup of volume/shop/primary/pg" in site.rmctl("doctor").out
+    assert "no backup of volume/shop/primary/pg_data" in site.rmctl("doctor").out
     drill_with(site, f"until pg_isready -q; do sleep 1; done; {COUNT}", timeoutSeconds=15)
     failed = site.rmctl(*VERIFY_ONLY)
     assert (failed.code, 'relation "orders" does not exist' in failed.err) == (8, True), failed.err
@@ -72,7 +72,7 @@ def test_a_drill_catches_a_backup_of_an_empty_cluster_and_passes_on_a_good_one(s
     site.insert(1000)
     surroundings = "ls /sys/class/net; test -e /usr/bin/restic || echo no host path; echo token $TOKEN"
     drill_with(site, f"seq 5000; {surroundings}; {COUNT}")
-    site.ok("volume", "backup", "shop/pg")
+    site.ok("volume", "backup", "shop/pg_data")
     assert "and the drill's command succeeded" in site.ok(*VERIFY_ONLY)
     output = site.status(VOLUME)["finished"][0]["drill"]["output"]
     assert (len(output), output.partition("\n5000\n")[2]) == (4096, "lo\nno host path\ntoken ***\n1000\n")

@@ -35,7 +35,7 @@ pytestmark = [pytest.mark.needs(*VOLUME_PROGRAMS), pytest.mark.timeout(600)]
 night = pytest.mark.night
 HOME, DATA = "/var/lib/postgresql", "/var/lib/postgresql/data"
 JOB = "job/shop/db"
-REPOSITORY = "default/shop.primary.pg"
+REPOSITORY = "default/shop.primary.pg_data"
 UNTRACKED_RELEASE = "864079f0"
 """A release that kept an image's `VOLUME` without listing it."""
 
@@ -48,11 +48,11 @@ def site() -> Iterator[DatabaseSite]:
 
 
 def deploy(site: DatabaseSite, version: int, mount_point: str = "", **environment: str) -> dict[str, Any]:
-    """Run the database on a, with 777 rows, and with the volume pg at `mount_point`."""
+    """Run the database on a, with 777 rows, and with the volume pg_data at `mount_point`."""
     site.add_node("a", f"database:{version}")
-    volumes = ["/usr:/usr:ro", *([f"pg:{mount_point}"] if mount_point else [])]
+    volumes = ["/usr:/usr:ro", *([f"pg_data:{mount_point}"] if mount_point else [])]
     database = {"image": f"database:{version}", "volumes": volumes, "environment": environment}
-    compose = {"name": "shop", "services": {"db": database}, "volumes": {"pg": {}} if mount_point else {}}
+    compose = {"name": "shop", "services": {"db": database}, "volumes": {"pg_data": {}} if mount_point else {}}
     site.apply(compose)
     site.insert(777)
     return compose
@@ -64,7 +64,7 @@ def image_volume(path: str) -> str:
 
 def back_up_in_vain(site: DatabaseSite) -> str:
     """Return the error of a backup that must be kept as incomplete."""
-    failed = site.rmctl("volume", "backup", "shop/pg")
+    failed = site.rmctl("volume", "backup", "shop/pg_data")
     assert (failed.code, "is incomplete" in failed.err) == (8, True), failed
     return failed.err
 
@@ -82,9 +82,9 @@ def test_a_database_below_the_mount_point_fails_the_backup_but_survives_a_move_a
     error = back_up_in_vain(site)
     assert (f"it lacks the data in {DATA}, " in error, "into a new named volume" in error) == (True, True)
     assert "BackupFailed" in site.ok("get", "volumes", "--problems")
-    assert "has no good backup" in site.rmctl("volume", "restore", "shop/pg", "--yes").err
+    assert "has no good backup" in site.rmctl("volume", "restore", "shop/pg_data", "--yes").err
     site.add_node("b", "database:17")
-    site.ok("migrate", "volume/shop/pg", "--to", "b")
+    site.ok("migrate", "volume/shop/pg_data", "--to", "b")
     assert (site.rows(), site.status(JOB)["node"]) == (777, "b")
     await_states(site, image_volume(DATA), ("b", "current"))
     assert f"VOLUME {DATA} (retired as {image_volume(DATA)})" in site.ok("delete", "bundle/shop")
@@ -105,8 +105,8 @@ def test_no_method_passes_for_a_backup_of_the_wrong_directory(
         assert f"it lacks the data in {lacking}, " in back_up_in_vain(site)
     assert not any("good" in snapshot.get("tags", ()) for snapshot in snapshots_in(repository))
     site.back_up_with(dump={"job": "db", "command": ["pg_dump"]})
-    site.ok("volume", "backup", "shop/pg")
-    exported = site.rmctl("volume", "export", "shop/pg", "--from", "latest")
+    site.ok("volume", "backup", "shop/pg_data")
+    exported = site.rmctl("volume", "export", "shop/pg_data", "--from", "latest")
     assert "which is not a tar archive" in exported.err
     site.sql("DROP TABLE orders")
     site.ok("exec", "-i", "--timeout", "0", "shop/db", "--", "psql", "-v", "ON_ERROR_STOP=1", stdin=exported.out)
@@ -138,8 +138,8 @@ def test_a_database_without_a_named_volume_is_retired_by_a_move_and_can_be_adopt
 @night
 def test_a_volume_that_is_not_kept_is_named_and_fails_a_backup_that_stops_its_job(site: DatabaseSite) -> None:
     site.add_node("a", "database:17")
-    job = {"jobName": "db", "image": "database:17", "container": {"volumes": {HOME: "pg", "/usr": "/usr:ro"}}}
-    spec = {"volumes": ["pg"], "network": "private", "jobs": [job]}
+    job = {"jobName": "db", "image": "database:17", "container": {"volumes": {HOME: "pg_data", "/usr": "/usr:ro"}}}
+    spec = {"volumes": ["pg_data"], "network": "private", "jobs": [job]}
     site.apply({"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "shop"}, "spec": spec})
     site.insert(777)
     assert f"{DATA} is not kept" in site.ok("describe", JOB)
@@ -160,17 +160,17 @@ def test_an_archive_of_a_subdirectory_needs_dump_path(
     assert f"set dump.path to {pgdata}" in error
     site.back_up_with(dump=BASE_BACKUP | {"path": pgdata})
     site.insert(1)
-    site.ok("volume", "backup", "shop/pg")
+    site.ok("volume", "backup", "shop/pg_data")
     site.insert(2)
-    site.ok("volume", "restore", "shop/pg", "--yes")
+    site.ok("volume", "restore", "shop/pg_data", "--yes")
     assert site.rows() == 778
     if version == 17:
-        archive = site.piped("volume", "export", "shop/pg", "--from", "latest").stdout
-        assert "tar (incomplete)" in site.ok("volume", "history", "shop/pg")
+        archive = site.piped("volume", "export", "shop/pg_data", "--from", "latest").stdout
+        assert "tar (incomplete)" in site.ok("volume", "history", "shop/pg_data")
         incomplete = re.search(r"backup (\w+) is incomplete", error)[1]
-        assert "is incomplete" in site.ok("volume", "restore", "shop/pg", "--from", incomplete, "--yes")
+        assert "is incomplete" in site.ok("volume", "restore", "shop/pg_data", "--from", incomplete, "--yes")
         assert site.rows() == 777
-        assert site.piped("volume", "import", "shop/pg", "--yes", data=archive).returncode == 0
+        assert site.piped("volume", "import", "shop/pg_data", "--yes", data=archive).returncode == 0
         assert site.rows() == 778
 
 
@@ -232,7 +232,7 @@ def describe_tree(top: Path) -> dict[str, tuple[Any, ...]]:
 
 
 def current_directory(site: DatabaseSite) -> Path:
-    (copy,) = (copy for copy in site.status("volume/shop/pg")["copies"] if copy["state"] == "current")
+    (copy,) = (copy for copy in site.status("volume/shop/pg_data")["copies"] if copy["state"] == "current")
     return Path(site.hosts[copy["node"]].podman("volume", "inspect", "--format={{.Mountpoint}}", copy["name"]).strip())
 
 
@@ -247,17 +247,17 @@ def test_every_way_to_copy_a_volume_preserves_the_same_tree(site: DatabaseSite) 
     plant_tree(current_directory(site))
     tree = describe_tree(current_directory(site))
 
-    site.ok("migrate", "volume/shop/pg", "--to", "b")
+    site.ok("migrate", "volume/shop/pg_data", "--to", "b")
     assert describe_tree(current_directory(site)) == tree
-    archive = site.piped("volume", "export", "shop/pg").stdout
-    assert site.piped("volume", "import", "shop/pg", "--yes", data=archive).returncode == 0
+    archive = site.piped("volume", "export", "shop/pg_data").stdout
+    assert site.piped("volume", "import", "shop/pg_data", "--yes", data=archive).returncode == 0
     assert describe_tree(current_directory(site)) == tree
     site.back_up_with(stop=True)
-    until(lambda: site.status("volume/shop/pg").get("lastBackup"))
-    site.ok("volume", "restore", "shop/pg", "--yes")
+    until(lambda: site.status("volume/shop/pg_data").get("lastBackup"))
+    site.ok("volume", "restore", "shop/pg_data", "--yes")
     assert describe_tree(current_directory(site)) == tree
-    archive = site.piped("volume", "export", "shop/pg", "--from", "latest").stdout
-    assert site.piped("volume", "import", "shop/pg", "--yes", data=archive).returncode == 0
+    archive = site.piped("volume", "export", "shop/pg_data", "--from", "latest").stdout
+    assert site.piped("volume", "import", "shop/pg_data", "--yes", data=archive).returncode == 0
     assert describe_tree(current_directory(site)) == tree
 
 
@@ -265,7 +265,7 @@ def test_every_way_to_copy_a_volume_preserves_the_same_tree(site: DatabaseSite) 
 @pytest.mark.needs("root")
 def test_no_way_to_copy_a_volume_carries_an_selinux_label(site: DatabaseSite) -> None:
     """The files are named like the attributes, so that a filter that takes one for the other drops them."""
-    run_idle_job(site, {"/data": "pg"})
+    run_idle_job(site, {"/data": "pg_data"})
     site.add_node("b")
     names, label = ("security.selinux", "system.conf"), b"system_u:object_r:etc_t:s0\0"
 
@@ -279,17 +279,17 @@ def test_no_way_to_copy_a_volume_carries_an_selinux_label(site: DatabaseSite) ->
         return [name for name in names if tree[name][-1].get("security.selinux") == label]
 
     add_labels()
-    site.ok("migrate", "volume/shop/pg", "--to", "b")
+    site.ok("migrate", "volume/shop/pg_data", "--to", "b")
     assert list_labelled() == []
     add_labels()
     archive = subprocess.check_output(["tar", "-c", "--selinux", "--xattrs", "-C", current_directory(site), "."])
-    assert label[:-1] not in site.piped("volume", "export", "shop/pg", "--live").stdout
-    assert site.piped("volume", "import", "shop/pg", "--yes", data=archive).returncode == 0
+    assert label[:-1] not in site.piped("volume", "export", "shop/pg_data", "--live").stdout
+    assert site.piped("volume", "import", "shop/pg_data", "--yes", data=archive).returncode == 0
     assert list_labelled() == []
     add_labels()
     site.back_up_with()
-    until(lambda: site.status("volume/shop/pg").get("lastBackup"))
-    site.ok("volume", "restore", "shop/pg", "--yes")
+    until(lambda: site.status("volume/shop/pg_data").get("lastBackup"))
+    site.ok("volume", "restore", "shop/pg_data", "--yes")
     if b"--exclude-xattr" in subprocess.check_output(["restic", "restore", "--help"]):
         assert list_labelled() == []
 
@@ -302,26 +302,26 @@ def opens(repository: Path, password: str) -> bool:
 
 @night
 def test_a_backup_does_not_initialize_a_repository_that_has_lost_its_config(site: DatabaseSite) -> None:
-    run_idle_job(site, {"/data": "pg"})
+    run_idle_job(site, {"/data": "pg_data"})
     repository = site.back_up_with()
-    until(lambda: site.status("volume/shop/pg").get("lastBackup"))
+    until(lambda: site.status("volume/shop/pg_data").get("lastBackup"))
     keys, config = list(repository.glob("keys/*")), (repository / "config").rename(site.backups / "config")
-    failed = site.rmctl("volume", "backup", "shop/pg")
+    failed = site.rmctl("volume", "backup", "shop/pg_data")
     assert (list(repository.glob("keys/*")), (repository / "config").exists()) == (keys, False)
     assert (failed.code, f"{repository}/config is missing" in failed.err) == (8, True), failed
     config.rename(repository / "config")
-    site.ok("volume", "backup", "shop/pg")
+    site.ok("volume", "backup", "shop/pg_data")
 
 
 @night
 @pytest.mark.needs("root", "ssh", "sshd")
 def test_a_backup_does_not_initialize_an_sftp_repository_that_has_lost_its_config(site: DatabaseSite) -> None:
-    run_idle_job(site, {"/data": "pg"})
+    run_idle_job(site, {"/data": "pg_data"})
     create_repository(repository := site.backups / REPOSITORY)
     site.back_up_with(to=site.serve_storage("sftp"))
-    site.ok("volume", "backup", "shop/pg")
+    site.ok("volume", "backup", "shop/pg_data")
     (repository / "config").unlink()
-    failed = site.rmctl("volume", "backup", "shop/pg")
+    failed = site.rmctl("volume", "backup", "shop/pg_data")
     assert (len(list(repository.glob("keys/*"))), (repository / "config").exists()) == (1, False)
     assert (failed.code, f"{repository}/config is missing" in failed.err) == (8, True), failed
 
@@ -329,30 +329,30 @@ def test_a_backup_does_not_initialize_an_sftp_repository_that_has_lost_its_confi
 @night
 @pytest.mark.needs("root")
 def test_a_backup_does_not_initialize_an_s3_repository_that_has_lost_its_config(site: DatabaseSite) -> None:
-    run_idle_job(site, {"/data": "pg"})
+    run_idle_job(site, {"/data": "pg_data"})
     location = site.serve_storage("s3")
     url = f"{location}/{REPOSITORY}/config"
     site.back_up_with(to=location)
-    site.ok("volume", "backup", "shop/pg")
+    site.ok("volume", "backup", "shop/pg_data")
     endpoint, _, bucket = location.removeprefix("s3:").rpartition("/")
     client = f"boto3.client('s3', endpoint_url={endpoint!r}, aws_access_key_id='a', aws_secret_access_key='b')"
     delete = f"import boto3; {client}.delete_object(Bucket={bucket!r}, Key='{REPOSITORY}/config')"
     assert site.hosts["a"].run(sys.executable, "-c", delete).returncode == 0
-    failed = site.rmctl("volume", "backup", "shop/pg")
+    failed = site.rmctl("volume", "backup", "shop/pg_data")
     assert (failed.code, f"{url} is missing" in failed.err) == (8, True), failed
 
 
 @night
 def test_a_backup_that_meets_a_foreign_lock_says_how_to_remove_it(site: DatabaseSite) -> None:
-    run_idle_job(site, {"/data": "pg"})
+    run_idle_job(site, {"/data": "pg_data"})
     repository = site.back_up_with()
-    until(lambda: site.status("volume/shop/pg").get("lastBackup"))
+    until(lambda: site.status("volume/shop/pg_data").get("lastBackup"))
     add_lock(repository, datetime.now(UTC), "laptop", exclusive=True)
-    failed = site.rmctl("volume", "backup", "shop/pg")
+    failed = site.rmctl("volume", "backup", "shop/pg_data")
     assert (failed.code, f"`restic -r {repository} unlock --remove-all`" in failed.err) == (8, True), failed
     unlock = ["restic", "-r", repository, "unlock", "--remove-all"]
     subprocess.run(unlock, env={**os.environ, "RESTIC_PASSWORD": PASSWORD}, check=True)
-    site.ok("volume", "backup", "shop/pg")
+    site.ok("volume", "backup", "shop/pg_data")
 
 
 def run_idle_job(site: DatabaseSite, volumes: dict[str, str], image: str = IMAGE) -> None:
@@ -365,20 +365,20 @@ def run_idle_job(site: DatabaseSite, volumes: dict[str, str], image: str = IMAGE
 
 @night
 def test_neither_a_drill_nor_a_dump_passes_on_files_that_another_mount_covers(site: DatabaseSite) -> None:
-    run_idle_job(site, {"/data": "pg"})
+    run_idle_job(site, {"/data": "pg_data"})
     site.ok("exec", "shop/db", "--", "/bin/sh", "-c", "busybox mkdir /data/sub; echo 1 >/data/sub/old; : >/data/top")
-    run_idle_job(site, {"/data": "pg", "/data/sub": "own"})
+    run_idle_job(site, {"/data": "pg_data", "/data/sub": "own"})
     listing = ["/bin/busybox", "find", "/data", "-type", "f"]
     site.back_up_with(verify={"command": listing})
-    until(lambda: site.status("volume/shop/pg").get("lastBackup"))
-    site.ok("volume", "restore", "shop/pg", "--verify-only")
-    assert site.status("volume/shop/pg")["finished"][0]["drill"]["output"] == "/data/top\n"
-    site.ok("volume", "restore", "shop/pg", "--yes")
+    until(lambda: site.status("volume/shop/pg_data").get("lastBackup"))
+    site.ok("volume", "restore", "shop/pg_data", "--verify-only")
+    assert site.status("volume/shop/pg_data")["finished"][0]["drill"]["output"] == "/data/top\n"
+    site.ok("volume", "restore", "shop/pg_data", "--yes")
     assert until(lambda: site.rmctl("exec", "shop/db", "--", *listing).out) == "/data/top\n"
 
     command = ["/bin/busybox", "tar", "-C/data/sub", "-c", "."]
     site.back_up_with(dump={"job": "db", "tar": True, "path": "/data/sub", "command": command})
-    failed = site.rmctl("volume", "backup", "shop/pg")
+    failed = site.rmctl("volume", "backup", "shop/pg_data")
     assert (failed.code, "mounts something else at /data/sub" in failed.err) == (8, True), failed
 
 
@@ -388,16 +388,16 @@ def test_a_drill_sees_what_a_restore_gives_a_job_whose_image_has_a_volume_below_
 ) -> None:
     """The archive has a file in the `VOLUME`, which a job without its old copy does not get back."""
     site.add_node("a", "database:17")
-    run_idle_job(site, {HOME: "pg"}, "database:17")
+    run_idle_job(site, {HOME: "pg_data"}, "database:17")
     site.ok("exec", "shop/db", "--", "/bin/sh", "-c", f": >{HOME}/top; : >{DATA}/rows")
     listing = ["/bin/busybox", "find", HOME, "-type", "f"]
     dump = {"job": "db", "tar": True, "command": ["/bin/busybox", "tar", f"-C{HOME}", "-c", "."]}
     site.back_up_with(dump=dump, verify={"command": listing})
     backup = re.search(r"backup (\w+) is incomplete", back_up_in_vain(site))[1]
-    site.ok("volume", "restore", "shop/pg", "--verify-only", "--from", backup)
-    assert site.status("volume/shop/pg")["finished"][0]["drill"]["output"] == f"{HOME}/top\n"
+    site.ok("volume", "restore", "shop/pg_data", "--verify-only", "--from", backup)
+    assert site.status("volume/shop/pg_data")["finished"][0]["drill"]["output"] == f"{HOME}/top\n"
     site.ok("exec", "shop/db", "--", "/bin/busybox", "rm", f"{DATA}/rows")
-    assert f"does not apply to {DATA}" in site.ok("volume", "restore", "shop/pg", "--from", backup, "--yes")
+    assert f"does not apply to {DATA}" in site.ok("volume", "restore", "shop/pg_data", "--from", backup, "--yes")
     assert until(lambda: site.rmctl("exec", "shop/db", "--", *listing).out) == f"{HOME}/top\n"
 
 
@@ -405,14 +405,14 @@ def test_a_drill_sees_what_a_restore_gives_a_job_whose_image_has_a_volume_below_
 def test_the_next_backup_changes_the_password(site: DatabaseSite) -> None:
     deploy(site, 17, DATA)
     repository = site.back_up_with(dump={"job": "db", "command": ["/bin/sh", "-c", "echo rows"]})
-    site.ok("volume", "backup", "shop/pg")
+    site.ok("volume", "backup", "shop/pg_data")
     site.ok("secret", "set", "backups", "password", stdin="new")
-    assert "oldPassword" in site.rmctl("volume", "history", "shop/pg").err
+    assert "oldPassword" in site.rmctl("volume", "history", "shop/pg_data").err
     site.ok("secret", "set", "backups", "oldPassword", stdin=PASSWORD)
-    assert site.rmctl("volume", "export", "shop/pg", "--from", "latest").out == "rows\n"
-    site.ok("volume", "backup", "shop/pg")
+    assert site.rmctl("volume", "export", "shop/pg_data", "--from", "latest").out == "rows\n"
+    site.ok("volume", "backup", "shop/pg_data")
     assert (opens(repository, PASSWORD), opens(repository, "new")) == (False, True)
-    assert site.rmctl("volume", "export", "shop/pg", "--from", "latest").out == "rows\n"
+    assert site.rmctl("volume", "export", "shop/pg_data", "--from", "latest").out == "rows\n"
 
 
 @night
@@ -421,10 +421,10 @@ def test_the_lock_of_a_lost_node_does_not_block_the_next_backup(site: DatabaseSi
     site.add_node("b", "database:17")
     script = "test ! -e /tmp/hang || sleep 4242; exec pg_basebackup -D- -Ft -Xfetch -cfast"
     repository = site.back_up_with(dump=BASE_BACKUP | {"command": ["/bin/sh", "-c", script]})
-    site.ok("volume", "backup", "shop/pg")
+    site.ok("volume", "backup", "shop/pg_data")
     site.ok("exec", "shop/db", "--", "touch", "/tmp/hang")
     with ThreadPoolExecutor(1) as thread:
-        backup = thread.submit(site.rmctl, "volume", "backup", "shop/pg")
+        backup = thread.submit(site.rmctl, "volume", "backup", "shop/pg_data")
         until(lambda: "sleep 4242" in site.hosts["a"].podman("top", site.status(JOB)["instanceId"], "args"))
         until(lambda: list(repository.glob("locks/*")))
         site.hosts["a"].podman("pause", "--all")
@@ -432,6 +432,6 @@ def test_the_lock_of_a_lost_node_does_not_block_the_next_backup(site: DatabaseSi
         site.hosts["a"].podman("rm", "--all", "--force", "--time=0")
         site.ok("node", "lost", "a", "--reason", "gone")
         assert backup.result().code == 8
-    site.ok("volume", "restore", "shop/pg", "--yes")
+    site.ok("volume", "restore", "shop/pg_data", "--yes")
     assert (site.rows(), len(list(repository.glob("locks/*")))) == (777, 1)
-    site.ok("volume", "backup", "shop/pg")
+    site.ok("volume", "backup", "shop/pg_data")

@@ -30,31 +30,31 @@ def a_policy(site: DatabaseSite, name: str) -> dict:
 
 
 def test_a_new_server_adopts_the_copy_that_was_current_and_not_the_newest(site: DatabaseSite) -> None:
-    site.ok("volume", "reset", "shop/pg", "--yes")
-    site.ok("volume", "adopt", "shop/pg", "--yes")
+    site.ok("volume", "reset", "shop/pg_data", "--yes")
+    site.ok("volume", "adopt", "shop/pg_data", "--yes")
     site.insert(5)
     replace_server(site)
     site.add_node("a")
     site.await_state("Unclaimed")
-    assert re.findall(r"unclaimed, was (\w+)", site.ok("describe", "volume/shop/pg")) == ["current", "retired"]
+    assert re.findall(r"unclaimed, was (\w+)", site.ok("describe", "volume/shop/pg_data")) == ["current", "retired"]
     site.ok("volume", "adopt", "--all")
     site.apply(a_compose_file())
     assert site.rows() == 1005
 
 
 def test_a_copy_whose_node_joins_after_the_job_has_started_empty_is_unclaimed(site: DatabaseSite) -> None:
-    real = site.status("volume/shop/pg")["copies"][0]["id"]
+    real = site.status("volume/shop/pg_data")["copies"][0]["id"]
     replace_server(site)
     site.add_node("b")
     site.apply(a_compose_file())
     assert site.rows() == 0
     site.add_node("a")
     site.await_state("Unclaimed")
-    assert "volume/shop/primary/pg" in site.rmctl("get", "resources", "--problems").out
+    assert "volume/shop/primary/pg_data" in site.rmctl("get", "resources", "--problems").out
     refused = site.rmctl("volume", "adopt", "--all", "--yes")
     listed = re.findall(r" on (\w) \([^,]+, last used 2\S+\)", refused.err)
     assert (refused.code, real in refused.err, listed) == (3, True, ["a", "b"]), refused
-    site.ok("volume", "adopt", "shop/pg", "--copy", real, "--yes")
+    site.ok("volume", "adopt", "shop/pg_data", "--copy", real, "--yes")
     assert site.rows() == 1000
 
 
@@ -97,7 +97,7 @@ def test_deleting_a_bundle_with_its_backup_policy_retires_the_data(empty: Databa
     site.server()
     site.add_node("a")
     (tmp_path / "bundle.json").write_text(json.dumps(a_bundle(persistentVolumes=True)))
-    (tmp_path / "volume.json").write_text(json.dumps(a_policy(site, "shop/pg")))
+    (tmp_path / "volume.json").write_text(json.dumps(a_policy(site, "shop/pg_data")))
     site.ok("apply", "-f", str(tmp_path))
     site.insert(1000)
     deleted = site.rmctl("delete", "-f", str(tmp_path), "--yes")

@@ -49,19 +49,19 @@ def await_waiting(site: DatabaseSite) -> str:
 
 def test_a_database_survives_its_bundle_and_is_restored_from_a_backup(site: DatabaseSite) -> None:
     site.back_up_with(dump=BASE_BACKUP)
-    snapshot = json.loads(site.rmctl("volume", "backup", "shop/pg", "-o", "json").out)["backup"]["id"][:8]
+    snapshot = json.loads(site.rmctl("volume", "backup", "shop/pg_data", "-o", "json").out)["backup"]["id"][:8]
     site.insert(5)
-    assert site.rmctl("delete", "volume/shop/pg", "--yes").code == 3
-    assert "keeping volume/shop/primary/pg" in site.ok("delete", "-f", "-", stdin=json.dumps(a_compose_file()))
+    assert site.rmctl("delete", "volume/shop/pg_data", "--yes").code == 3
+    assert "keeping volume/shop/primary/pg_data" in site.ok("delete", "-f", "-", stdin=json.dumps(a_compose_file()))
     site.await_state("Unused")
-    assert site.rmctl("delete", "volume/shop/pg").code == site.rmctl("volume", "restore", "shop/pg").code == 2
-    restored = site.ok("volume", "restore", "shop/pg", "--yes")
+    assert site.rmctl("delete", "volume/shop/pg_data").code == site.rmctl("volume", "restore", "shop/pg_data").code == 2
+    restored = site.ok("volume", "restore", "shop/pg_data", "--yes")
     assert f"was restored from backup {snapshot} on a" in restored
-    assert "To go back: rmctl volume adopt volume/shop/primary/pg --copy " in restored
+    assert "To go back: rmctl volume adopt volume/shop/primary/pg_data --copy " in restored
     assert "reusing volume/shop/" in site.apply(a_compose_file())
     assert site.rows() == 1000
     assert "backed up " in site.ok("get", "volumes")
-    assert 'rm_volume_last_backup_seconds{name="shop/primary/pg",project="default"} 1' in site.ok("metrics")
+    assert 'rm_volume_last_backup_seconds{name="shop/primary/pg_data",project="default"} 1' in site.ok("metrics")
     site.ok("delete", "-f", "-", "--delete-volumes", stdin=json.dumps(a_compose_file()))
     until(site.hosts["a"].volumes, lambda names: not names)
 
@@ -106,11 +106,11 @@ def test_a_scoped_volume_starts_empty_until_undo_or_adopt_brings_its_data_back(e
     site.ok("delete", "bundle/shop")
     assert "retired" in site.apply(a_bundle())
     assert site.rows() == 0
-    site.ok("volume", "adopt", "shop/pg", "--yes")
+    site.ok("volume", "adopt", "shop/pg_data", "--yes")
     assert site.rows() == 1000
-    (retired,) = (copy["id"] for copy in site.status("volume/shop/pg")["copies"] if copy["state"] == "retired")
-    site.ok("delete", "volume/shop/pg", "--copy", retired, "--yes")
-    until(lambda: site.status("volume/shop/pg")["copies"], lambda copies: len(copies) == 1)
+    (retired,) = (copy["id"] for copy in site.status("volume/shop/pg_data")["copies"] if copy["state"] == "retired")
+    site.ok("delete", "volume/shop/pg_data", "--copy", retired, "--yes")
+    until(lambda: site.status("volume/shop/pg_data")["copies"], lambda copies: len(copies) == 1)
 
 
 @night
@@ -122,7 +122,7 @@ def test_a_node_is_not_deleted_with_a_persistent_volume_by_accident(site: Databa
     site.ok("node", "lost", "a", "--reason", "gone")
     site.ok("delete", "node/a", "--abandon-volumes")
     site.await_state("Lost")
-    site.ok("delete", "volume/shop/pg", "--yes")
+    site.ok("delete", "volume/shop/pg_data", "--yes")
 
 
 @night
@@ -186,7 +186,7 @@ def test_a_drain_moves_every_acknowledged_row(site: DatabaseSite, victim: str) -
 
     def kill_in_new_phase() -> bool:
         """Polling can miss the removal of the source, so its agent stays frozen or down until that is seen."""
-        status = site.status("volume/shop/pg")
+        status = site.status("volume/shop/pg_data")
         phase = status.get("operation", {}).get("phase")
         phase = "removing" if any(copy["state"] == "removing" for copy in status["copies"]) else phase
         if phase and phase not in phases:
@@ -212,10 +212,10 @@ def test_a_drain_moves_every_acknowledged_row(site: DatabaseSite, victim: str) -
         finally:
             done.set()
         inserting.result()
-    assert [past["phase"] for past in site.status("volume/shop/pg")["finished"]] == ["done"], phases
+    assert [past["phase"] for past in site.status("volume/shop/pg_data")["finished"]] == ["done"], phases
     assert (site.rows() >= 1000 + len(acknowledged), site.status(JOB)["node"]) == (True, "b")
     assert set(acknowledged) <= set(site.sql("SELECT id FROM orders").split())
-    until(lambda: [copy["node"] for copy in site.status("volume/shop/pg")["copies"]], lambda nodes: nodes == ["b"])
+    until(lambda: [copy["node"] for copy in site.status("volume/shop/pg_data")["copies"]], lambda nodes: nodes == ["b"])
     assert site.hosts["a"].podman("ps", "--quiet") == ""
     assert victim == "nobody" or {"filling", "stopping", "copying", "starting", "removing"} <= set(phases)
     assert [name for name in site.hosts["a"].volumes() if ".IMAGE-" not in name] == []
@@ -240,10 +240,10 @@ def test_a_job_moves_with_its_owners_links_and_holes(site: DatabaseSite) -> None
 def test_a_lost_node_is_replaced_from_a_backup_and_its_copy_can_be_adopted_later(site: DatabaseSite) -> None:
     site.add_node("b")
     site.back_up_with(dump=BASE_BACKUP)
-    site.ok("volume", "backup", "shop/pg")
+    site.ok("volume", "backup", "shop/pg_data")
     site.insert(5)
     site.cut_off("a")
-    early = site.rmctl("volume", "restore", "shop/pg", "--yes")
+    early = site.rmctl("volume", "restore", "shop/pg_data", "--yes")
     assert (early.code, "node lost a" in early.err) == (3, True), early
     site.ok("node", "lost", "a", "--reason", "cut off")
     assert "volume restore" in await_waiting(site)
@@ -251,8 +251,8 @@ def test_a_lost_node_is_replaced_from_a_backup_and_its_copy_can_be_adopted_later
     assert (site.rows(), site.status(JOB)["node"]) == (1000, "b")
     site.restart_agent("a", *site.flags)
     until(lambda: site.hosts["a"].podman("ps", "--quiet"), lambda running: not running)
-    (old,) = (copy["id"] for copy in site.status("volume/shop/pg")["copies"] if copy["node"] == "a")
-    site.ok("volume", "adopt", "shop/pg", "--copy", old, "--yes")
+    (old,) = (copy["id"] for copy in site.status("volume/shop/pg_data")["copies"] if copy["node"] == "a")
+    site.ok("volume", "adopt", "shop/pg_data", "--copy", old, "--yes")
     assert (site.rows(), site.status(JOB)["node"]) == (1005, "a")
 
 
@@ -260,37 +260,37 @@ def test_a_lost_node_is_replaced_from_a_backup_and_its_copy_can_be_adopted_later
 def test_a_failing_dump_adds_no_backup_and_raises_an_alert(site: DatabaseSite) -> None:
     dump = {"job": "db", "command": ["/bin/sh", "-c", "echo half; echo no such table >&2; exit 1"]}
     repository = site.back_up_with(dump=dump, maxAgeHours=0.001)
-    failed = site.rmctl("volume", "backup", "shop/pg")
+    failed = site.rmctl("volume", "backup", "shop/pg_data")
     assert (failed.code, "no such table" in failed.err) == (8, True), failed
     assert "the last backup failed" in site.ok("get", "volumes")
     assert not any(snapshot.get("tags") and "good" in snapshot["tags"] for snapshot in snapshots_in(repository))
     with a_hook() as (url, calls):
         site.ok("secret", "set", "chat", "hook", stdin=url)
         spec = {"to": [{"url": {"secret": "chat", "key": "hook"}}]}
-        until(lambda: "should have one every" in site.ok("why", "volume/shop/pg"))
+        until(lambda: "should have one every" in site.ok("why", "volume/shop/pg_data"))
         site.apply({"apiVersion": "rmctl/v1", "kind": "alert", "metadata": {"name": "ops"}, "spec": spec})
         assert [item["condition"] for item in calls.get(timeout=60)[1]["items"]] == ["BackupOverdue"]
 
     site.back_up_with(dump={"job": "db", "command": ["pg_dump"]})
-    site.ok("volume", "backup", "shop/pg")
-    refused = site.rmctl("volume", "restore", "shop/pg", "--yes")
-    assert (refused.code, "volume export volume/shop/primary/pg --from " in refused.err) == (2, True), refused
-    assert "CREATE TABLE public.orders" in site.ok("volume", "export", "shop/pg", "--from", "latest")
+    site.ok("volume", "backup", "shop/pg_data")
+    refused = site.rmctl("volume", "restore", "shop/pg_data", "--yes")
+    assert (refused.code, "volume export volume/shop/primary/pg_data --from " in refused.err) == (2, True), refused
+    assert "CREATE TABLE public.orders" in site.ok("volume", "export", "shop/pg_data", "--from", "latest")
 
 
 def test_a_damaged_backup_or_a_wrong_password_leaves_the_job_untouched(site: DatabaseSite) -> None:
     repository = site.back_up_with(stop=True)
-    site.ok("volume", "backup", "shop/pg")
-    assert "only its bytes were checked" in site.ok("volume", "restore", "shop/pg", "--verify-only")
-    assert (site.rows(), len(site.ok("volume", "history", "shop/pg").splitlines())) == (1000, 2)
+    site.ok("volume", "backup", "shop/pg_data")
+    assert "only its bytes were checked" in site.ok("volume", "restore", "shop/pg_data", "--verify-only")
+    assert (site.rows(), len(site.ok("volume", "history", "shop/pg_data").splitlines())) == (1000, 2)
     pid = site.status(JOB)["pid"]
     damage_packs(repository)
-    assert site.rmctl("volume", "restore", "shop/pg", "--yes").code == 8
+    assert site.rmctl("volume", "restore", "shop/pg_data", "--yes").code == 8
     site.ok("secret", "set", "backups", "password", stdin="wrong")
-    failed = site.rmctl("volume", "restore", "shop/pg", "--yes")
+    failed = site.rmctl("volume", "restore", "shop/pg_data", "--yes")
     assert (failed.code, "wrong password" in failed.err) == (8, True), failed
     assert (site.rows(), site.status(JOB)["pid"]) == (1000, pid)
-    until(lambda: site.status("volume/shop/pg")["copies"], lambda copies: len(copies) == 1)
+    until(lambda: site.status("volume/shop/pg_data")["copies"], lambda copies: len(copies) == 1)
 
 
 @night
@@ -299,24 +299,24 @@ def test_the_first_backup_creates_the_repository_and_a_killed_one_does_not_block
     repository = site.back_up_with(to=str(site.backups / "new"), dump=slow, keep={"last": 1})
     until(lambda: "sleep 4242" in site.hosts["a"].podman("top", site.status(JOB)["instanceId"], "args"))
     until(lambda: list(repository.glob("locks/*")))
-    assert "the backup of volume/shop/primary/pg was aborted" in site.ok("volume", "abort", "shop/pg")
+    assert "the backup of volume/shop/primary/pg_data was aborted" in site.ok("volume", "abort", "shop/pg_data")
     until(lambda: "sleep 4242" not in site.hosts["a"].podman("top", site.status(JOB)["instanceId"], "args"))
     for _ in range(2):
-        assert "warning" not in site.ok("volume", "backup", "shop/pg")
+        assert "warning" not in site.ok("volume", "backup", "shop/pg_data")
     assert [set(snapshot["tags"]) for snapshot in snapshots_in(repository)] == [
         {"good", "dump", "bytes=3", "manual"}
     ] * 2
     shutil.rmtree(repository)
-    assert "lacks the earlier backups" in site.ok("volume", "backup", "shop/pg")
+    assert "lacks the earlier backups" in site.ok("volume", "backup", "shop/pg_data")
 
 
 @night
 def test_a_scheduled_backup_does_not_create_a_repository_that_has_disappeared(site: DatabaseSite) -> None:
     repository = site.back_up_with(to=str(site.backups / "new"))
-    site.ok("volume", "backup", "shop/pg")
+    site.ok("volume", "backup", "shop/pg_data")
     shutil.rmtree(repository)
     site.back_up_with(to=str(site.backups / "new"), schedule={"cron": "* * * * *"})
-    failure = until(lambda: site.status("volume/shop/pg").get("backupFailure"), timeout=150)
+    failure = until(lambda: site.status("volume/shop/pg_data").get("backupFailure"), timeout=150)
     assert ("check that its file system is mounted" in failure["error"], list(repository.iterdir())) == (True, [])
 
 
@@ -329,19 +329,19 @@ def test_a_backup_after_an_accident_removes_no_other(empty: DatabaseSite) -> Non
     site.insert(1000)
     policy = {"dump": {"job": "db", "command": ["/bin/sh", "-c", "echo rows"]}, "keep": {"daily": 1}}
     repository = site.back_up_with(stop=True, keep=policy["keep"])  # so that the policy takes no first backup
-    site.ok("volume", "backup", "shop/pg")
+    site.ok("volume", "backup", "shop/pg_data")
     site.back_up_with(**policy)
     (good,) = snapshots_in(repository)
     old = add_snapshot(repository, datetime(2020, 1, 1, tzinfo=UTC), good["hostname"], "dump", "good")
-    site.ok("volume", "backup", "shop/pg")
-    history = site.ok("volume", "history", "shop/pg")
+    site.ok("volume", "backup", "shop/pg_data")
+    history = site.ok("volume", "history", "shop/pg_data")
     assert (good["short_id"] in history, old in history) == (True, True)
 
     site.back_up_with(**policy, schedule={"cron": "* * * * *"})
-    site.ok("wait", "volume/shop/pg", "--for=jsonpath={.status.finished[0].automatic}=true", "--timeout=3m")
+    site.ok("wait", "volume/shop/pg_data", "--for=jsonpath={.status.finished[0].automatic}=true", "--timeout=3m")
     first, second, *scheduled = snapshots_in(repository)
     assert (first, "manual" in second["tags"], "manual" in scheduled[0]["tags"]) == (good, True, False)
-    assert f"no longer retains: {old} (2020-01-01T00:00:00Z)" in site.ok("events", "volume/shop/pg")
+    assert f"no longer retains: {old} (2020-01-01T00:00:00Z)" in site.ok("events", "volume/shop/pg_data")
 
 
 @night
@@ -350,7 +350,7 @@ def test_files_may_vanish_during_a_backup(site: DatabaseSite) -> None:
     site.back_up_with()
     site.hosts["a"].podman("exec", "--detach", site.status(JOB)["instanceId"], "/bin/sh", "-c", churn)
     for _ in range(4):
-        site.ok("volume", "backup", "shop/pg")
+        site.ok("volume", "backup", "shop/pg_data")
 
 
 @night
@@ -361,7 +361,7 @@ def test_a_repository_that_cannot_be_used_leaves_the_job_untouched(site: Databas
     repository, pid = site.back_up_with(**{"to": to, "stop": True} if to else {}), site.status(JOB)["pid"]
     if to is None:
         site.hosts["a"].mount_small_disk(repository / "data")
-    failed = site.rmctl("volume", "backup", "shop/pg")
+    failed = site.rmctl("volume", "backup", "shop/pg_data")
     assert (failed.code, problem in failed.err, site.status(JOB)["pid"]) == (8, True, pid), failed
 
 
@@ -370,9 +370,9 @@ def test_a_repository_that_cannot_be_used_leaves_the_job_untouched(site: Databas
 @pytest.mark.parametrize("scheme", ["s3", "sftp"])
 def test_a_backup_is_restored_from_remote_storage(site: DatabaseSite, scheme: str) -> None:
     site.back_up_with(to=site.serve_storage(scheme), stop=True)
-    site.ok("volume", "backup", "shop/pg")
+    site.ok("volume", "backup", "shop/pg_data")
     site.insert(5)
-    site.ok("volume", "restore", "shop/pg", "--yes")
+    site.ok("volume", "restore", "shop/pg_data", "--yes")
     assert site.rows() == 1000
 
 
@@ -382,9 +382,9 @@ def contents(archive: bytes) -> dict[str, tuple]:
 
 
 def test_an_export_is_imported_with_its_bytes_and_owners_unless_it_is_cut(site: DatabaseSite) -> None:
-    assert site.rmctl("volume", "export", "shop/pg").code == 3
+    assert site.rmctl("volume", "export", "shop/pg_data").code == 3
     site.ok("delete", "bundle/shop")
-    archive = site.piped("volume", "export", "shop/pg").stdout
+    archive = site.piped("volume", "export", "shop/pg_data").stdout
     external = json.dumps(a_compose_file("copy", external=True, name="orders"))
     assert "does not exist" in site.rmctl("apply", "-f", "-", stdin=external).err
     assert (imported := site.piped("volume", "import", "orders", data=archive)).returncode == 0, imported.stderr
@@ -407,7 +407,7 @@ def test_a_docker_volume_is_adopted_and_a_named_volume_belongs_to_its_compose_fi
     site.server()
     site.add_node("a")
     site.hosts["a"].podman("volume", "create", "legacy")
-    site.ok("volume", "adopt", "old/pg", "--node", "a", "--engine-volume", "legacy")
+    site.ok("volume", "adopt", "old/pg_data", "--node", "a", "--engine-volume", "legacy")
     assert site.rmctl("volume", "adopt", "other", "--node", "a", "--engine-volume", "typo").code == 8
     assert "volume/orders created" in site.apply(named)
     site.insert(1000)

@@ -107,7 +107,7 @@ def shell(tmp_path: Path) -> Shell:
 
 
 def a_request(*keep: str, **options: object) -> BackUp:
-    return BackUp(CopyRef("pg"), Repository("/backups", "backups"), "origin", keep, **options)
+    return BackUp(CopyRef("pg_data"), Repository("/backups", "backups"), "origin", keep, **options)
 
 
 @pytest.mark.anyio

@@ -6,13 +6,13 @@ from tests.support.cli_objects import an_object
 from tests.support.fake_api import Response
 
 FORCED = {"action": "move", "force": True, "reason": "bad disk"}
-OPERATION = "volumes/pg/operation"
+OPERATION = "volumes/pg_data/operation"
 
 
 def migrate(api, rmctl):
-    api.lists("volumes", an_object("volume", "pg", ("True", "Unused")))
+    api.lists("volumes", an_object("volume", "pg_data", ("True", "Unused")))
     api.on(f"POST {OPERATION}", Response({"id": "1"}, 202))
-    result = rmctl("migrate", "volume/pg", "--force", "--reason", "bad disk", "--no-wait")
+    result = rmctl("migrate", "volume/pg_data", "--force", "--reason", "bad disk", "--no-wait")
     return result.code, result.err, [request.body for request in api.sent("POST", OPERATION)]
 
 

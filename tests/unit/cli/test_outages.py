@@ -29,7 +29,7 @@ WAITING = ("False", "Starting", "")
 SHOP = a_bundle("shop", WAITING, active={"role": "primary", "request": {"to": "backup"}})
 RUN = a_job("shop/primary/run", WAITING, phase="pending")
 LIMITED = a_running_job("shop/primary/run", "node-a", 7, spec={"timeLimitSeconds": 60})
-VOLUME = an_object("volume", "pg", WAITING, operation={"id": "o1", "action": "backup", "phase": "copying"})
+VOLUME = an_object("volume", "pg_data", WAITING, operation={"id": "o1", "action": "backup", "phase": "copying"})
 DRAIN = an_object("drain", "node-a", WAITING)
 MIGRATION = a_migration("3f9c1e2a", "shop/primary/run", "pending")
 APPLIED = {"items": [{"kind": "bundle", "name": "shop", "outcome": "configured", "object": SHOP}]}
@@ -43,7 +43,7 @@ WRITES = {
     "POST bundles/shop/promote": {"outcome": "promoted"},
     "POST bundles/shop/switch": {"outcome": "requested"},
     "POST nodes/drain": {"jobs": [], "items": [{"node": "node-a", "drain": DRAIN}]},
-    "POST volumes/pg/operation": VOLUME["status"]["operation"],
+    "POST volumes/pg_data/operation": VOLUME["status"]["operation"],
     "POST migrations": MIGRATION,
     "PATCH migrations/3f9c1e2a": MIGRATION,
 }
@@ -62,7 +62,7 @@ BUNDLE_DELETED = 'rmctl: error: (NotFound) bundle "shop" was deleted'
 RUN_DELETED = "rmctl: error: (NotFound) bundle/shop was deleted"
 DRAIN_DELETED = "rmctl: error: drain/node-a was deleted; node/node-a stays cordoned until you uncordon it"
 MIGRATION_DELETED = "rmctl: error: (NotFound) migration/3f9c1e2a was deleted"
-VOLUME_DELETED = "rmctl: error: volume/pg was deleted"
+VOLUME_DELETED = "rmctl: error: volume/pg_data was deleted"
 CASES = (
     Case("wait bundle/shop", SHOP, 3, BUNDLE_DELETED),
     Case("wait bundle/shop --for=delete", SHOP, 0, "bundle/shop delete"),
@@ -80,9 +80,9 @@ CASES = (
     Case("evict node-a --reason test --yes", DRAIN, 8, DRAIN_DELETED),
     Case("migrate shop/run", MIGRATION, 3, MIGRATION_DELETED),
     Case("migration abort 3f9c1e2a --reason test", MIGRATION, 3, MIGRATION_DELETED),
-    Case("migrate volume/pg", VOLUME, 8, VOLUME_DELETED),
-    Case("volume backup pg", VOLUME, 8, VOLUME_DELETED),
-    Case("volume abort pg", VOLUME, 8, VOLUME_DELETED),
+    Case("migrate volume/pg_data", VOLUME, 8, VOLUME_DELETED),
+    Case("volume backup pg_data", VOLUME, 8, VOLUME_DELETED),
+    Case("volume abort pg_data", VOLUME, 8, VOLUME_DELETED),
 )
 
 

@@ -63,7 +63,7 @@ def test_a_stopped_jobs_volume_and_a_paused_server_are_obstacles(fleet, monkeypa
     set_active(fleet, active=False)
     with an_admin(fleet, monkeypatch) as session:
         (problem,) = list_obstacles(session, {"metadata": {"name": "a"}}, [])
-        assert problem.startswith("the node holds volume/shop/primary/pg; ")
+        assert problem.startswith("the node holds volume/shop/primary/pg_data; ")
         fleet.write(lambda tx: pauses.hold_effects(tx, "", "admin"))
         (problem,) = list_obstacles(session, {"metadata": {"name": "b"}}, [])
         assert problem.startswith("the server is paused")
@@ -102,7 +102,7 @@ def test_a_lost_node_is_deleted_once_the_user_has_agreed(fleet, monkeypatch, has
     ("case", "reason"),
     [
         ("no terminal", "repeat this command in a terminal"),
-        ("volume", "the node holds volume/shop/primary/pg"),
+        ("volume", "the node holds volume/shop/primary/pg_data"),
         ("hold", "job/shop/primary/web may still be running there"),
         ("returns", "node/a has reconnected"),
     ],

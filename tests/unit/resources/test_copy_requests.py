@@ -9,7 +9,7 @@ import pytest
 from rmctl.resources.records.copies import CopyRef
 from rmctl.resources.records.copy_requests import BackUp, Repository, parse, to_document
 
-COPY = {"name": "rmctl-default.pg-1"}
+COPY = {"name": "rmctl-default.pg_data-1"}
 
 
 def test_a_request_survives_the_wire_and_does_not_print_its_secrets() -> None:

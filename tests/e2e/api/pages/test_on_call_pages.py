@@ -176,7 +176,7 @@ def test_a_dead_node_is_handled_from_its_pages(page, tmp_path_factory, size):
         page.click('.side a[href="/ui/node/a"]')
         act("lost", "a")
         page.visit(f"{incident.home}/{PG}")
-        act("restore", "shop/primary/pg")
+        act("restore", "shop/primary/pg_data")
         problems["volume"] = find_faults(page, size)
         assert incident.fleet.condition(DB) == ("Running", f"is running on {incident.fleet.get(PG).node}")
         assert ({name: faults for name, faults in problems.items() if faults}, page.console_errors) == ({}, [])

@@ -37,7 +37,7 @@ def warnings(served, field, *documents):
     ],
 )
 def test_a_backup_location_that_will_not_work(served, to, problem):
-    volume = a_document("volume", "shop/primary/pg", {"backup": {"to": to, "secret": "s"}})
+    volume = a_document("volume", "shop/primary/pg_data", {"backup": {"to": to, "secret": "s"}})
     texts = [text for text in warnings(served, "spec.backup.to", volume) if "lost with the node" not in text]
     assert [text.partition('" ')[2] for text in texts] == ([problem] if problem else [])
 
@@ -57,8 +57,8 @@ def test_a_relative_submit_directory(served, value, count):
 
 
 def test_a_used_volume_that_does_not_exist(served):
-    job = a_job_entry(image="postgres:17", container={"volumes": {"/data": "pg"}})
-    bundle = a_document(spec=a_bundle(job, volumes=[{"name": "pg", "use": "nope"}]))
+    job = a_job_entry(image="postgres:17", container={"volumes": {"/data": "pg_data"}})
+    bundle = a_document(spec=a_bundle(job, volumes=[{"name": "pg_data", "use": "nope"}]))
     assert warnings(served, "spec.volumes[0].use", bundle) == [
         'volume "nope" does not exist yet; the jobs that mount it will wait for it'
     ]

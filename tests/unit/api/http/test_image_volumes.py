@@ -170,7 +170,7 @@ def test_an_apply_names_the_path_that_it_leaves_behind(
 
 
 def test_an_older_server_does_not_see_these_copies() -> None:
-    named, image = CopyReport(CopyRef("x", "default", "pg")), CopyReport(CopyRef("y", "default", stored(PATH)))
+    named, image = CopyReport(CopyRef("x", "default", "pg_data")), CopyReport(CopyRef("y", "default", stored(PATH)))
     message = copies_to_wire([named, image])
     assert ([copy.copy.name for copy in message.copies], copies_from_wire(message)) == (["x"], (named, image))
 

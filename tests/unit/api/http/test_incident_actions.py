@@ -199,9 +199,9 @@ def test_a_lost_nodes_volume_is_restored_from_its_backup(scene: IncidentScene, b
     preview = ben.preview(f"{PG}/restore")
     twice = "If node/a is in fact still running, the volume's jobs may run twice, each with its own data."
     assert (preview.warnings[0], preview.warnings[1].startswith(twice)) == (lost_writes(), True)
-    assert ben.submit(f"{PG}/restore", preview) == 'Nothing was done: name: expected shop/primary/pg, got "".'
+    assert ben.submit(f"{PG}/restore", preview) == 'Nothing was done: name: expected shop/primary/pg_data, got "".'
     assert fleet.get(PG).status.state == "Lost"
-    rows = ben.do(f"{PG}/restore", name="shop/primary/pg").rows
+    rows = ben.do(f"{PG}/restore", name="shop/primary/pg_data").rows
     assert (rows, fleet.get(DB).status.phase) == ({"shop/primary/db": f"will start on {fleet.get(PG).node}"}, "running")
 
 
@@ -325,7 +325,7 @@ def test_the_actions_follow_the_callers_role_and_projects(scene: IncidentScene) 
 def test_a_route_is_listed_once_and_has_a_place_in_the_navigation(ben: User) -> None:
     assert ben.read("bundle/tv").count(f'href="/ui/route/{HOST}"') == 1
     assert ben.offered(f"route/{HOST}") == ["Reconcile"]
-    current = [texts('aria-current="page">(.*?)<', ben.read(page)) for page in (f"route/{HOST}", "volume/shop/pg")]
+    current = [texts('aria-current="page">(.*?)<', ben.read(page)) for page in (f"route/{HOST}", "volume/shop/pg_data")]
     assert current == [["Routes"], ["Volumes"]]
 
 

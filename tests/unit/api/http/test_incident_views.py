@@ -33,10 +33,10 @@ CALLERS = {
     "lab": Caller("lee", "operator", frozenset({"lab"})),
     "ana": Caller("ana", "member", frozenset({"user--ana"})),
 }
-PG = "volume/shop/primary/pg"
+PG = "volume/shop/primary/pg_data"
 MEMBERS = Members("lab", lambda name: name == "ana")
 MAIL = {"to": [{"mail": "ops@example.org"}]}
-DATABASE = a_job_entry("database", image="pg:1", container={"volumes": {"/data": "pg"}}, node="b")
+DATABASE = a_job_entry("database", image="pg_data:1", container={"volumes": {"/data": "pg_data"}}, node="b")
 
 
 @pytest.fixture
@@ -96,7 +96,7 @@ def deploy(fleet: TrafficFleet, name: str, *entries: Any, project: str = "defaul
 
 
 def deploy_shop(fleet: TrafficFleet, **policy: Any) -> None:
-    deploy(fleet, "shop", DATABASE, volumes=["pg"], persistentVolumes=True)
+    deploy(fleet, "shop", DATABASE, volumes=["pg_data"], persistentVolumes=True)
     fleet.apply(PG, {"backup": {**BACKUP, **policy}})
 
 

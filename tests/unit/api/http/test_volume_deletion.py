@@ -35,10 +35,12 @@ def on_disk(fleet: ElasticFleet) -> list[frozenset[int]]:
 
 def test_deleting_the_documents_retires_the_data_for_a_week(fleet, rmctl, site) -> None:
     unconfirmed = rmctl("delete", "-f", "site")
-    assert (unconfirmed.code, "This retires the data in volume/shop/primary/pg" in unconfirmed.err) == (2, True)
+    assert (unconfirmed.code, "This retires the data in volume/shop/primary/pg_data" in unconfirmed.err) == (2, True)
     deleted, copy = rmctl(*DELETE, "site"), fleet.get(PG).status.copies[0].id
-    notice = f"its data will be retired; `rmctl volume adopt shop/primary/pg --copy {copy}` brings it back for 7 days"
-    assert (deleted.code, deleted.err) == (0, f"rmctl: warning: volume/shop/primary/pg: {notice}\n")
+    notice = (
+        f"its data will be retired; `rmctl volume adopt shop/primary/pg_data --copy {copy}` brings it back for 7 days"
+    )
+    assert (deleted.code, deleted.err) == (0, f"rmctl: warning: volume/shop/primary/pg_data: {notice}\n")
     assert (fleet.get(PG).spec.backup, rmctl(*DELETE, "site/volume.json").code) == (None, 3)
     fleet.advance(WEEK - 60, step=86_400)
     assert on_disk(fleet) == [DATA]
@@ -76,18 +78,22 @@ def test_the_data_is_retired_only_after_its_job_has_exited(fleet, rmctl, site, m
 
 def test_the_command_does_not_wait_for_the_retired_data(fleet, rmctl, site) -> None:
     kept = rmctl("delete", "--no-wait", "bundle/shop")
-    assert "keeping volume/shop/primary/pg" in kept.err
+    assert "keeping volume/shop/primary/pg_data" in kept.err
     assert rmctl("delete", "-f", "site/volume.json", "--dry-run", "server").code == 0
     assert copies(fleet) == [("a", "current")]
     deleted = rmctl("delete", "-f", "site/volume.json", "--yes", "--timeout", "5s")
-    assert (deleted.code, deleted.out.splitlines()[-1], on_disk(fleet)) == (0, "volume/shop/primary/pg deleted", [DATA])
+    assert (deleted.code, deleted.out.splitlines()[-1], on_disk(fleet)) == (
+        0,
+        "volume/shop/primary/pg_data deleted",
+        [DATA],
+    )
 
 
 def test_a_retired_volume_counts_as_deleted_until_it_is_adopted(fleet, rmctl, site) -> None:
-    wait = ("wait", "volume/shop/pg", "--for=delete", "--timeout")
+    wait = ("wait", "volume/shop/pg_data", "--for=delete", "--timeout")
     rmctl(*DELETE, "site")
     waited = rmctl(*wait, "20s")
-    assert (waited.code, waited.out, on_disk(fleet)) == (0, "volume/shop/primary/pg deleted\n", [DATA])
+    assert (waited.code, waited.out, on_disk(fleet)) == (0, "volume/shop/primary/pg_data deleted\n", [DATA])
     run(fleet, "adopt")
     assert rmctl(*wait, "200ms").code == 7
 
@@ -95,13 +101,13 @@ def test_a_retired_volume_counts_as_deleted_until_it_is_adopted(fleet, rmctl, si
 def test_a_retired_volume_that_is_applied_again_is_not_deleted(rmctl, site) -> None:
     rmctl(*DELETE, "site")
     rmctl("apply", "-f", "site/volume.json")
-    assert rmctl("wait", "volume/shop/pg", "--for=delete", "--timeout", "200ms").code == 7
+    assert rmctl("wait", "volume/shop/pg_data", "--for=delete", "--timeout", "200ms").code == 7
 
 
 def test_deleting_a_retired_volume_by_name_waits_for_the_removal(rmctl, site) -> None:
     """The controllers do not run during a command, so the wait can only time out."""
     rmctl(*DELETE, "site")
-    assert rmctl("delete", "volume/shop/pg", "--yes", "--timeout", "200ms").code == 7
+    assert rmctl("delete", "volume/shop/pg_data", "--yes", "--timeout", "200ms").code == 7
 
 
 def test_a_volume_without_data_is_simply_deleted(fleet, rmctl) -> None:
@@ -197,7 +203,7 @@ def test_reset_and_history_say_which_backups_never_expire(fleet: ElasticFleet, r
     with ThreadPoolExecutor(1) as thread:
         resetting = thread.submit(rmctl, "volume", "reset", PG, "--yes", advance=False)
         until(lambda: fleet.advance(1) or resetting.done())
-    forget = "restic -r /backups/default/shop.primary.pg forget --prune ID"
+    forget = "restic -r /backups/default/shop.primary.pg_data forget --prune ID"
     reset, history = resetting.result(), rmctl("volume", "history", PG)
     assert (reset.code, forget in reset.err, forget in history.err) == (0, bool(keep), bool(keep))
     assert (f"whose origin is not {fleet.get(PG).status.current.id}" in history.err) == bool(keep)

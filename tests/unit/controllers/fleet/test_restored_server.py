@@ -108,7 +108,7 @@ def test_an_instance_that_was_idle_in_the_backup_keeps_its_newer_data(fleet, tmp
     fleet.delete(SHOP)
     fleet.advance(5)
     back_up(tmp_path)
-    deploy(fleet, service("db", "pg"), pool="cloud", volumes=["pg"], persistentVolumes=True)
+    deploy(fleet, service("db", "pg_data"), pool="cloud", volumes=["pg_data"], persistentVolumes=True)
     fleet.advance(120, step=10)
 
     (agent,) = restore_server(fleet, tmp_path, without=[node])

@@ -128,7 +128,7 @@ def test_an_aborted_migration_suggests_no_other_while_the_volume_is_busy(fleet, 
     assert fleet.why("migration/m").steps[-1] == "rmctl migrate shop/primary/db"
     fleet.copy_result = lambda *_: Deferred("copying", 60)
     run(fleet, action)
-    assert fleet.why("migration/m").steps[-1] == "rmctl why volume/shop/primary/pg"
+    assert fleet.why("migration/m").steps[-1] == "rmctl why volume/shop/primary/pg_data"
 
 
 def request_migration(fleet, name, job):
@@ -166,7 +166,7 @@ def test_a_bundle_suggests_a_migration_again_once_an_aborted_move_is_cleaned_up(
 
 def test_an_adoption_is_suggested_only_once_the_current_copy_can_be_closed(fleet):
     shop_with_data(fleet)
-    unknown, agent = CopyRef("rmctl-1", "default", "shop.primary.pg", "0000000000100000"), fleet.agents["a"]
+    unknown, agent = CopyRef("rmctl-1", "default", "shop.primary.pg_data", "0000000000100000"), fleet.agents["a"]
     fleet.agents["b"].copies.by_name[unknown.name] = FakeCopy(unknown, "current", True, DATA)
     fleet.agents["b"].report_copies()
     fleet.advance(1)
@@ -183,7 +183,7 @@ def test_an_adoption_is_suggested_only_once_the_current_copy_can_be_closed(fleet
     with fleet.store.read() as tx:
         messages = [event.message for event in events.list_for(tx, uid=fleet.get(DB).uid, limit=100)]
     (stopping,) = (message for message in messages if message.startswith("is stopping: volume/"))
-    assert stopping.endswith("see `rmctl why volume/shop/primary/pg`")
+    assert stopping.endswith("see `rmctl why volume/shop/primary/pg_data`")
 
 
 def test_no_restart_is_suggested_while_a_crash_looping_job_is_running_to_completion(fleet):
@@ -207,7 +207,7 @@ def test_a_failed_bundle_that_has_reached_its_end_suggests_a_later_one(fleet, es
 
 
 def test_a_bundle_makes_the_move_of_a_job_with_data_depend_on_its_volumes(fleet):
-    fleet.apply(SHOP, a_bundle(service("db", "pg", count=2)))
+    fleet.apply(SHOP, a_bundle(service("db", "pg_data", count=2)))
     fleet.advance(2)
     message = fleet.condition(SHOP, "ResilienceDegraded")[1]
     assert message.endswith("migrate shop/primary/db-2 once its volumes are idle")

@@ -357,8 +357,8 @@ def test_no_edit_runs_a_one_off_command_again(fleet: ArrayFleet, code: int, resu
 
 
 def test_the_fields_that_controllers_add_are_not_named_as_ignored_edits(fleet: ArrayFleet) -> None:
-    entry = submit(fleet, image="app:1") | {"container": {"volumes": {"/data": "pg"}}}
-    patch(fleet, "bundle/w", jobs=[entry], volumes=["pg"])
+    entry = submit(fleet, image="app:1") | {"container": {"volumes": {"/data": "pg_data"}}}
+    patch(fleet, "bundle/w", jobs=[entry], volumes=["pg_data"])
     fleet.request("bundle/w", "restartedAt")
     fleet.advance(2)
     assert "volumeIds" in fleet.get(RUN).document

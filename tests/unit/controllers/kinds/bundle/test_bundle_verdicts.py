@@ -24,7 +24,7 @@ from tests.support.shop_bundle import DB, SHOP, declare_lost, deploy, running, s
 from tests.support.shop_volume import BACKUP, PG, run, shop_with_data
 
 JOB, BUNDLE = "job/a/primary/run", "bundle/a"
-PG_REF = "volume/shop/primary/pg"
+PG_REF = "volume/shop/primary/pg_data"
 
 
 @pytest.fixture
@@ -76,7 +76,7 @@ def test_a_bundle_whose_data_is_lost_is_stalled_until_the_volume_is_reset(fleet)
     declare_lost(fleet, "a")
     cause = (
         f"is waiting for {PG_REF}, which is on a, which is lost: "
-        "wait for it to return, or run `rmctl volume reset shop/primary/pg` to start empty"
+        "wait for it to return, or run `rmctl volume reset shop/primary/pg_data` to start empty"
     )
     assert fleet.condition(SHOP) == ("WaitingForVolume", f"0 of 1 job running, 1 waiting; db {cause}")
     assert wait_error(fleet) == f"{SHOP} is stalled (VolumeUnavailable): shop/primary/db: it {cause}"
@@ -85,7 +85,7 @@ def test_a_bundle_whose_data_is_lost_is_stalled_until_the_volume_is_reset(fleet)
 
 
 def test_a_bundle_whose_volume_does_not_exist_is_stalled_until_it_is_applied(fleet):
-    deploy(fleet, service("db", "pg"), volumes=[{"name": "pg", "use": "nope"}])
+    deploy(fleet, service("db", "pg_data"), volumes=[{"name": "pg_data", "use": "nope"}])
     assert verdict(fleet, SHOP) == ("WaitingForVolume", "changing")  # the same apply may still create it
     fleet.advance(5, step=5)
     cause = "is waiting for volume/nope, which does not exist; apply it, or import its data"

@@ -14,7 +14,7 @@ from tests.support.elastic_fleet import ElasticFleet
 from tests.support.shop_volume import PG, YEARLY, run, shop_with_data
 
 pytestmark = pytest.mark.slow
-REPOSITORY = "/backups/default/shop.primary.pg"
+REPOSITORY = "/backups/default/shop.primary.pg_data"
 
 
 def request(fleet: ElasticFleet, text: str | None, **policy: Any) -> None:
@@ -114,7 +114,7 @@ def test_it_does_not_displace_the_backups_of_other_data(shop: ElasticFleet) -> N
     request(shop, "a")
     shop.advance(60, step=10)
     assert len(shop.storage.snapshots[REPOSITORY]) == 1
-    assert 'backup.request "a" is waiting for it, or for `rmctl volume backup shop/primary/pg`' in message(shop)
+    assert 'backup.request "a" is waiting for it, or for `rmctl volume backup shop/primary/pg_data`' in message(shop)
     run(shop, "backup")
     shop.advance(60, step=10)
     assert outcome(shop) == ("a", 2)

@@ -18,7 +18,7 @@ from tests.support.shop_volume import DATA, PG, YEARLY, copies, doctor, mounted,
 
 pytestmark = pytest.mark.slow
 DRILLED = {**YEARLY, "verify": {"command": ["true"]}}
-OLD, NEW = "/backups/default/shop.primary.pg", "/other/default/shop.primary.pg"
+OLD, NEW = "/backups/default/shop.primary.pg_data", "/other/default/shop.primary.pg_data"
 
 
 def respond(fleet: ElasticFleet, kind: Any, result: Any = Deferred("working", 1)) -> None:  # noqa: B008
@@ -135,4 +135,4 @@ def test_a_requested_drill_has_to_be_aborted(fleet: ElasticFleet) -> None:
     run(fleet, "verify")
     with pytest.raises(VolumeRefused) as refused:
         run(fleet, "restore")
-    assert refused.value.hint == "rmctl volume abort shop/primary/pg"
+    assert refused.value.hint == "rmctl volume abort shop/primary/pg_data"

@@ -77,7 +77,7 @@ def test_a_failed_drill_is_a_problem_until_the_latest_backup_passes(fleet: Elast
 
 def test_a_drill_gets_the_jobs_program_and_settings_and_nothing_else(fleet: ElasticFleet) -> None:
     fleet.secrets["default", "db", "password"] = "swordfish"
-    volumes = {"/data": "pg", "/again": "pg:ro", "/other": "own", "/host": "/srv"}
+    volumes = {"/data": "pg_data", "/again": "pg_data:ro", "/other": "own", "/host": "/srv"}
     database = a_job_entry(
         "db",
         image="db:1",
@@ -90,7 +90,7 @@ def test_a_drill_gets_the_jobs_program_and_settings_and_nothing_else(fleet: Elas
         readiness={"tcp": 5432},
         liveness={"tcp": 5432},
     )
-    deploy(fleet, database, volumes=["pg"], persistentVolumes=True)
+    deploy(fleet, database, volumes=["pg_data"], persistentVolumes=True)
     protect(fleet)
     assert run(fleet, "verify").phase == "done"
     start = command_to_wire(fleet.agents["a"].starts[-1]).start
@@ -100,9 +100,9 @@ def test_a_drill_gets_the_jobs_program_and_settings_and_nothing_else(fleet: Elas
     assert not any(map(start.HasField, ("readiness", "liveness", "private_network")))
     container = start.container
     assert (container.network, container.user, list(container.options.dns)) == ("none", "999", [])
-    assert dict(container.volumes) == {"/data": "pg", "/again": "pg:ro"}
+    assert dict(container.volumes) == {"/data": "pg_data", "/again": "pg_data:ro"}
     assert [mount.copy.name.endswith(".drill") for mount in container.mounts.values()] == [True]
-    assert [volume.name for volume in fleet.list("volume")] == ["shop.primary.db.own", "shop.primary.pg"]
+    assert [volume.name for volume in fleet.list("volume")] == ["shop.primary.db.own", "shop.primary.pg_data"]
 
 
 def test_a_drill_without_capacity_launches_nothing_says_why_and_becomes_overdue(fleet: ElasticFleet) -> None:
@@ -134,7 +134,7 @@ def test_a_drill_gives_its_capacity_to_the_job(fleet: ElasticFleet) -> None:
 
 
 def test_verify_job_chooses_among_several_users(fleet: ElasticFleet) -> None:
-    shop(fleet, service("web", "pg"))
+    shop(fleet, service("web", "pg_data"))
     protect(fleet)
     assert fleet.condition(PG)[1].endswith("several jobs mount the volume: set backup.verify.job to one of db, web")
     protect(fleet, job="typo")
@@ -197,14 +197,14 @@ def test_a_dump_that_cannot_be_restored_cannot_be_drilled() -> None:
     ("others", "covered"),
     [
         ({"/data/wal/": "own", "/data/a/b": "/srv:ro", "/database": "/srv"}, ("a/b", "wal")),
-        ({"/data/wal": "own", "/again": "pg:ro"}, ()),
+        ({"/data/wal": "own", "/again": "pg_data:ro"}, ()),
     ],
 )
 def test_a_drill_does_not_see_the_files_that_the_jobs_other_mounts_cover(
     fleet: ElasticFleet, others: dict[str, str], covered: tuple[str, ...]
 ) -> None:
-    database = a_job_entry("db", image="db:1", container={"volumes": {"/data": "pg", **others}})
-    deploy(fleet, database, volumes=["pg"], persistentVolumes=True)
+    database = a_job_entry("db", image="db:1", container={"volumes": {"/data": "pg_data", **others}})
+    deploy(fleet, database, volumes=["pg_data"], persistentVolumes=True)
     protect(fleet)
     requests = []
     fleet.copy_result = lambda _, sent: requests.append(sent.request)

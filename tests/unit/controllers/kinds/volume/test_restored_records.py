@@ -58,7 +58,9 @@ def bring_back(fleet: ElasticFleet, agent: Agent) -> None:
 
 
 def advice(fleet: ElasticFleet) -> list[str]:
-    return [each.replace(" shop/primary/pg", "") for each in re.findall("`rmctl volume (.*?)`", fleet.condition(PG)[1])]
+    return [
+        each.replace(" shop/primary/pg_data", "") for each in re.findall("`rmctl volume (.*?)`", fleet.condition(PG)[1])
+    ]
 
 
 def respond_to_reads(fleet: ElasticFleet, response: object, node: str = "b") -> None:
@@ -115,7 +117,7 @@ def test_the_cli_asks_for_from_instead_of_skipping_such_a_backup(fleet, tmp_path
     lose_server_and(fleet, tmp_path)
     history = [snapshot for snapshot, _ in fleet.storage.snapshots[fleet.get(PG).repository]]
     monkeypatch.setattr(volume_commands, "_snapshots", lambda *_: history)  # the scripted agents serve no streams
-    result = request.getfixturevalue("rmctl")("volume", "restore", "shop/pg")
+    result = request.getfixturevalue("rmctl")("volume", "restore", "shop/pg_data")
     assert result.code == 3
     assert f"use --from {newest}" in result.err
 

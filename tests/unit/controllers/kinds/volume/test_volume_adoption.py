@@ -26,7 +26,7 @@ def turn_up(fleet: ElasticFleet, node: str, state: CopyState, writes: frozenset[
     if node not in fleet.agents:
         fleet.join(node)
     copy_id = new_id(fleet.clock.time - age, node)
-    ref = CopyRef(f"rmctl-{copy_id}", "default", "shop.primary.pg", copy_id)
+    ref = CopyRef(f"rmctl-{copy_id}", "default", "shop.primary.pg_data", copy_id)
     fleet.agents[node].copies.by_name[ref.name] = FakeCopy(ref, state, True, writes, 2048, 60.0)
     fleet.agents[node].report_copies()
     fleet.advance(1)
@@ -50,7 +50,7 @@ def test_several_copies_that_were_current_are_listed_instead(fleet) -> None:
     problem = f"has 2 copies that were in use: {first} on a {facts}, {second} on b {facts}"
     with pytest.raises(VolumeRefused) as refused:
         run(fleet, "adopt")
-    command = "rmctl volume adopt shop/primary/pg --copy ID"
+    command = "rmctl volume adopt shop/primary/pg_data --copy ID"
     assert (refused.value.message, refused.value.hint, running(fleet)) == (problem, command, {})
     assert fleet.condition(PG) == ("Unclaimed", f"{problem}; choose one with `{command}`")
     assert (run(fleet, "adopt", copy_id=first).phase, mounted(fleet).writes) == ("done", DATA)
@@ -118,6 +118,8 @@ def test_a_lost_volume_names_its_copy_on_a_machine_that_has_rejoined_under_anoth
     declare_lost(fleet, "a")
     rejoin(fleet, disk, "a2")
     reason, message = fleet.condition(PG)
-    (copy_id,) = re.findall(r"`rmctl volume adopt shop/primary/pg --copy (\w+)` to use the same copy on a2", message)
+    (copy_id,) = re.findall(
+        r"`rmctl volume adopt shop/primary/pg_data --copy (\w+)` to use the same copy on a2", message
+    )
     assert (reason, run(fleet, "adopt").copy_id) == ("Lost", copy_id)
     assert (running(fleet), mounted(fleet).writes) == ({"a2": ["db"]}, DATA)

@@ -23,7 +23,7 @@ from tests.support.shop_volume import BACKUP, DATA, PG, YEARLY, doctor, mounted,
 
 pytestmark = pytest.mark.slow
 
-URL = "/backups/default/shop.primary.pg"
+URL = "/backups/default/shop.primary.pg_data"
 
 
 def backups(fleet: ElasticFleet, url: str = URL) -> int:
@@ -60,14 +60,14 @@ def test_a_new_policy_takes_one_backup_once_the_users_are_ready(fleet: ElasticFl
     fleet.apply(PG, {"backup": YEARLY})
     fleet.advance(5)
     assert fleet.condition(PG)[1].endswith("its first backup is waiting for job/shop/primary/db to be ready")
-    assert (backups(fleet), doctor(fleet)[0].partition(";")[0]) == (0, "no backup of volume/shop/primary/pg")
+    assert (backups(fleet), doctor(fleet)[0].partition(";")[0]) == (0, "no backup of volume/shop/primary/pg_data")
     fleet.agents["a"].report(fleet.get(DB).status.instance_id, state="ready")
     fleet.advance(5)
     fleet.apply(PG, {"backup": {**YEARLY, "keep": {"last": 3}}})
     fleet.advance(1200, step=300)
     assert (backups(fleet), fleet.condition(PG), doctor(fleet)) == (1, ("InUse", "is on a, for 1 job"), [])
     fleet.apply(PG, {"backup": {**YEARLY, "to": "/other"}})
-    assert backups(fleet, "/other/default/shop.primary.pg") == 1
+    assert backups(fleet, "/other/default/shop.primary.pg_data") == 1
 
 
 def test_a_first_backup_stops_no_job(fleet: ElasticFleet) -> None:

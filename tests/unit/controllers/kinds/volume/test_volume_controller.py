@@ -43,7 +43,7 @@ def test_a_persistent_volume_outlives_its_bundle(fleet: ElasticFleet) -> None:
     fleet.delete(SHOP)
     assert fleet.condition(PG) == ("Unused", "is on a, and no job names it")
     fleet.apply("bundle/other", {"pool": "local", "jobs": [service("hog", vcpu=1, node="b")]})
-    deploy(fleet, service("aaa"), service("db", "pg"), volumes=["pg"], persistentVolumes=False)
+    deploy(fleet, service("aaa"), service("db", "pg_data"), volumes=["pg_data"], persistentVolumes=False)
     fleet.advance(2)
     assert (running(fleet)["a"], mounted(fleet).writes) == (["aaa", "db"], DATA)
 
@@ -83,8 +83,8 @@ def test_data_is_deleted_only_by_name_and_only_when_no_job_names_it(fleet: Elast
 
 def test_an_unknown_copy_is_kept_and_its_job_waits_for_adoption(fleet: ElasticFleet) -> None:
     agent = fleet.agents["a"]
-    agent.copies.by_name["shop.primary._shared.pg"] = FakeCopy(
-        CopyRef("shop.primary._shared.pg"), "current", True, DATA
+    agent.copies.by_name["shop.primary._shared.pg_data"] = FakeCopy(
+        CopyRef("shop.primary._shared.pg_data"), "current", True, DATA
     )
     agent.report_copies()
     shop(fleet, persistent=False)
@@ -98,7 +98,7 @@ def test_a_renamed_job_starts_after_the_old_one_has_exited(
     shop(fleet)
     old = fleet.get(DB).status.instance_id
     delay_stops(fleet, "a", DB, monkeypatch)
-    deploy(fleet, service("postgres", "pg"), volumes=["pg"])
+    deploy(fleet, service("postgres", "pg_data"), volumes=["pg_data"])
     assert running(fleet) == {"a": ["db"]}
     fleet.agents["a"].report(old, state="exited", signal=15, cause="stopped")
     fleet.advance(1)
@@ -106,7 +106,7 @@ def test_a_renamed_job_starts_after_the_old_one_has_exited(
 
 
 def test_a_job_waits_for_the_volume_that_it_uses(fleet: ElasticFleet) -> None:
-    deploy(fleet, service("db", "pg"), volumes=[{"name": "pg", "use": "media"}])
+    deploy(fleet, service("db", "pg_data"), volumes=[{"name": "pg_data", "use": "media"}])
     assert fleet.condition(DB)[1] == "is waiting for volume/media, which does not exist; apply it, or import its data"
     fleet.apply("volume/media", {})
     assert (mounted(fleet).ref.volume, fleet.get(PG)) == ("media", None)
@@ -157,8 +157,8 @@ def test_the_advice_for_a_lost_volume_with_a_plain_dump_is_to_load_it(fleet: Ela
     run(fleet, "backup")
     declare_lost(fleet, "a")
     assert re.findall("`rmctl (.*?)`", fleet.condition(PG)[1]) == [
-        "volume reset shop/primary/pg",
-        "volume export shop/primary/pg --from 1234abcd",
+        "volume reset shop/primary/pg_data",
+        "volume export shop/primary/pg_data --from 1234abcd",
     ]
 
 
@@ -178,11 +178,11 @@ def test_jobs_name_the_other_volume_that_keeps_their_replica_down(fleet: Elastic
     fleet.advance(10)
     assert running(fleet) == {"b": ["db", "web"]}
     assert run(fleet, "adopt").warning.endswith("which is on b: adopt its copy on a, or move this volume to b")
-    assert fleet.get(DB).blocker_for("WaitingForVolume") == "rmctl migrate volume/shop/primary/pg --to b"
+    assert fleet.get(DB).blocker_for("WaitingForVolume") == "rmctl migrate volume/shop/primary/pg_data --to b"
     fleet.copy_result = lambda *_: Deferred("busy", 1.0)
     fleet.write(lambda tx: volume_requests.begin(tx, ref_of(PG), "move", node="b"))
     fleet.advance(2)
-    assert fleet.get(DB).blocker_for("WaitingForVolume") == "rmctl why volume/shop/primary/pg"
+    assert fleet.get(DB).blocker_for("WaitingForVolume") == "rmctl why volume/shop/primary/pg_data"
     fleet.copy_result = lambda *_: None
     fleet.advance(10)
     assert (fleet.get(PG).status.finished[0].phase, running(fleet)) == ("done", {"b": ["db", "web"]})
@@ -203,7 +203,9 @@ def test_an_automatic_restore_needs_fenced_users(fleet: ElasticFleet, rule: str,
 
 @pytest.mark.parametrize("other", [{}, {"backup": BACKUP}, {"backup": BACKUP, "restoreAfterSeconds": 900}])
 def test_no_volume_is_restored_automatically_while_its_job_needs_another_lost_one(fleet, other) -> None:
-    deploy(fleet, service("db", "pg", "own", onDisconnect="stop"), volumes=["pg", "own"], persistentVolumes=True)
+    deploy(
+        fleet, service("db", "pg_data", "own", onDisconnect="stop"), volumes=["pg_data", "own"], persistentVolumes=True
+    )
     fleet.join("b")
     fleet.apply(PG, {"backup": BACKUP, "restoreAfterSeconds": 30})
     fleet.apply("volume/shop/own", other)
@@ -218,13 +220,15 @@ def test_no_volume_is_restored_automatically_while_its_job_needs_another_lost_on
 
 
 def test_the_automatic_restores_of_a_jobs_volumes_choose_one_node(fleet: ElasticFleet) -> None:
-    deploy(fleet, service("db", "pg", "own", onDisconnect="stop"), volumes=["pg", "own"], persistentVolumes=True)
+    deploy(
+        fleet, service("db", "pg_data", "own", onDisconnect="stop"), volumes=["pg_data", "own"], persistentVolumes=True
+    )
     fleet.join("b")
     for name, seconds in ((PG, 30), ("volume/shop/own", 40)):
         fleet.apply(name, {"backup": BACKUP, "restoreAfterSeconds": seconds})
     fleet.disconnect("a")
     fleet.copy_result = lambda _, sent: (
-        Deferred("restoring", 1) if sent.request.copy.volume.endswith("pg") else Rejected("try again")
+        Deferred("restoring", 1) if sent.request.copy.volume.endswith("pg_data") else Rejected("try again")
     )
     fleet.advance(120, step=5)
     fleet.join("a2", vcpu=1)
@@ -327,7 +331,7 @@ def test_a_drain_whose_move_fails_restarts_the_job_and_does_not_stop_it_again(fl
     fleet.apply("drain/a", {"node": "a", "moveVolumes": True})
     fleet.advance(200, step=5)
     assert (running(fleet), len(fleet.agents["a"].starts)) == ({"a": ["db"]}, 2)
-    assert "volume/shop/primary/pg (cannot move: disk full)" in fleet.condition("drain/a")[1]
+    assert "volume/shop/primary/pg_data (cannot move: disk full)" in fleet.condition("drain/a")[1]
 
 
 @pytest.mark.parametrize("problem", ["secret", "repository"])
@@ -479,7 +483,7 @@ def test_a_lost_volume_that_fits_no_existing_node_says_what_would_help(fleet: El
 def test_the_upgrade_gives_running_jobs_their_existing_engine_volumes(fleet: ElasticFleet) -> None:
     """`test_released_data` checks that they do not restart, which takes start requests of that time."""
     fleet.join("old")
-    deploy(fleet, service("db", "pg", "own", node="old"), volumes=["pg"])
+    deploy(fleet, service("db", "pg_data", "own", node="old"), volumes=["pg_data"])
 
     def upgrade(tx: Tx) -> None:
         for volume in resources.list_all(tx, "volume"):
@@ -490,7 +494,7 @@ def test_the_upgrade_gives_running_jobs_their_existing_engine_volumes(fleet: Ela
 
     fleet.write(upgrade)
     names = [(volume.status.state, volume.status.current.name) for volume in fleet.list("volume")]
-    assert names == [("InUse", "shop.primary.db.own"), ("InUse", "shop.primary._shared.pg")]
+    assert names == [("InUse", "shop.primary.db.own"), ("InUse", "shop.primary._shared.pg_data")]
 
 
 def test_a_job_that_is_waiting_for_a_backup_reports_its_silent_node(fleet: ElasticFleet) -> None:

@@ -31,7 +31,7 @@ from tests.support.elastic_fleet import ref_of
 from tests.support.job_stage import a_peer
 from tests.support.shop_bundle import service
 
-SHOP, DB, WEB, PG = "bundle/shop", "job/shop/primary/db", "job/shop/primary/web", "volume/shop/primary/pg"
+SHOP, DB, WEB, PG = "bundle/shop", "job/shop/primary/db", "job/shop/primary/web", "volume/shop/primary/pg_data"
 REPLICAS = {"resiliencePolicy": {"sameNode": "forbid"}, "failover": {"enabled": True, "afterSeconds": 60}}
 ALL_AT_ONCE = {"update": {"strategy": "allAtOnce"}}
 """Gives both replicas a new spec together, so that only the gate can hold the primary back."""
@@ -75,7 +75,7 @@ class Shop:
         self.switches = []
         """The reason for the bundle's latest switch, at each stop or reload of `db`."""
         self.db = {"runToCompletion": True} if rule == "RunningToCompletion" else {}
-        self.mounts = () if cause == "move" else ("pg",)  # a job with a volume moves by a volume move
+        self.mounts = () if cause == "move" else ("pg_data",)  # a job with a volume moves by a volume move
         if cause == "reload":
             self.db |= {"reloadSignal": "HUP", "files": {"conf": {"text": "1"}}}
         if cause == "demotion":

@@ -139,7 +139,7 @@ def test_a_backup_keeps_its_permit_for_as_long_as_it_takes(fleet):
 @pytest.mark.parametrize("action", ["backup", "move"])
 def test_an_operation_stops_no_job_while_one_of_them_is_paused(fleet, action):
     fleet.set_up(2)
-    apply(fleet, service("db", "pg"), service("web", "pg"), volumes=["pg"], persistentVolumes=True)
+    apply(fleet, service("db", "pg_data"), service("web", "pg_data"), volumes=["pg_data"], persistentVolumes=True)
     fleet.apply(PG, {"backup": BACKUP})
     fleet.advance(10)
     before, (other,) = alive(fleet), {"a", "b"} - {fleet.get(DB).status.node}
@@ -250,7 +250,14 @@ def test_a_volume_move_waits_for_a_protected_job_that_only_shares_the_node(fleet
 def move_beside_a_starting_job(fleet, *, persistent=True):
     """Hold a move in its last pass, for which it passed the rules while the protected `web` was not ready."""
     fleet.set_up(2)
-    apply(fleet, service("db", "pg"), service("web"), volumes=["pg"], persistentVolumes=persistent, network="private")
+    apply(
+        fleet,
+        service("db", "pg_data"),
+        service("web"),
+        volumes=["pg_data"],
+        persistentVolumes=persistent,
+        network="private",
+    )
     protect(fleet, WEB)
     fleet.becomes_ready = False
     fleet.exit(WEB, 1)
@@ -314,7 +321,7 @@ def test_both_replicas_are_backed_up_with_one_planned_switch(fleet):
     fleet.set_up(2)
     shop(fleet, **FAILOVER)
     for role in ("primary", "backup"):
-        fleet.apply(f"volume/shop/{role}/pg", {"backup": HOURLY})
+        fleet.apply(f"volume/shop/{role}/pg_data", {"backup": HOURLY})
     skip_to_the_hour(fleet)
     fleet.advance(20, step=1)
     assert [volume.status.last_backup is not None for volume in fleet.list("volume")] == [True, True]

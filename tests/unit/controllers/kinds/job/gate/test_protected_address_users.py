@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 DB, LIVE, CLIENT = "job/db/primary/db", "bundle/live", "job/live/primary/web"
 ADDRESS = "${job.db/db.address}"
 FIELDS = {
-    "volume move": {"image": "pg:1", "container": {"volumes": {"/data": "pg"}}},
+    "volume move": {"image": "pg_data:1", "container": {"volumes": {"/data": "pg_data"}}},
     "overlap update": {"migrationStrategy": "overlap"},
 }
 
@@ -29,7 +29,7 @@ def database(kind, **fields):
         entries.append(a_job_entry("side", coLocateWith=["db"]))
     if kind == "planned switch":
         return a_bundle(*entries, resiliencePolicy={"sameNode": "forbid"}, failover={"afterSeconds": 60})
-    return a_bundle(*entries, volumes=["pg"] if kind == "volume move" else [])
+    return a_bundle(*entries, volumes=["pg_data"] if kind == "volume move" else [])
 
 
 def deploy(fleet, kind="migration", seconds=3600, **client):
@@ -57,7 +57,7 @@ def request(fleet, kind):
         case "drain" | "drain of a group":
             fleet.write(lambda tx: drains.request(tx, node, {}))
         case "volume move":
-            fleet.write(lambda tx: volume_requests.begin(tx, ref_of("volume/db/primary/pg"), "move"))
+            fleet.write(lambda tx: volume_requests.begin(tx, ref_of("volume/db/primary/pg_data"), "move"))
         case "update to another node":
             fleet.apply("bundle/db", database(kind, node=fleet.get(CLIENT).status.node))
         case _:
