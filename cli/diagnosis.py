@@ -213,7 +213,7 @@ def _pending_work(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
 
 
 def agents(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
-    """Report the nodes whose agent is older or newer than the server. Older servers do not report agent versions."""
+    """Report the nodes whose agent is older or newer than the server."""
     versions: dict[str, str] = facts.get("agents") or {}
     if not versions:
         return

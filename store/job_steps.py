@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import func, insert, select, update
 
-from rmctl.resources.canonical_json import canonical, without
+from rmctl.resources.canonical_json import canonical
 from rmctl.resources.records.workflow_run import RunRecord, StepJob
 from rmctl.store import workflow_runs
 from rmctl.store.db.tables import OPEN_JOB_STEP
@@ -32,8 +32,7 @@ class JobStep(NamedTuple):
 
 
 def create(tx: Tx, run: RunRecord, name: str, job: StepJob) -> None:
-    fields = job._asdict() if job.is_leftover else without(job._asdict(), "is_leftover")  # as version 0.6.0 reads it
-    row = {"run_id": run.run_id, "name": name, "epoch": run.epoch, "job": canonical(fields)}
+    row = {"run_id": run.run_id, "name": name, "epoch": run.epoch, "job": canonical(job._asdict())}
     tx.write(insert(table).values(state="started", manual=0, started_at=tx.now, error=NO_ERROR, **row))
 
 

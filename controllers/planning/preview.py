@@ -441,7 +441,7 @@ def _with_tasks(reader: FleetReader, job: Job, preview: Preview) -> Preview:
 def _scheduled(subject: _Subject, probe: _Probe, now: float) -> Preview:
     """Preview a cron job's next run times and whether it would fit now. It uses no capacity until it runs.
 
-    `node` is set if the job fits, because older clients treat a job without a node as unschedulable.
+    `node` is set if the job fits, because clients treat a job without a node as unschedulable.
     """
     spec, job, result = subject.spec, subject.before, probe.result.plan
     schedule, after, times = spec.schedule, max(now, spec.start_date_time or 0.0), []

@@ -372,7 +372,7 @@ def stalled_condition(
             return updated(stalled, message=message)
     if plan.failed:
         return condition("Stalled", True, "RolloutFailed", plan.stalled)
-    if cancelled := _describe_cancelled(jobs):  # ends `wait`, also in older clients
+    if cancelled := _describe_cancelled(jobs):  # ends `wait`
         return condition("Stalled", True, "Cancelled", f"it {cancelled}")
     return None
 
