@@ -14,6 +14,7 @@ from rmctl.agent.jobs.fork_client import LAUNCHER_VARIABLE
 from rmctl.agent.shim import cgroups
 from rmctl.cli.commands.agent import agent
 from rmctl.cli.commands.server import server
+from rmctl.resources.distributions import PODMAN_UNITS
 from tests.architecture.tree import ROOT, project
 
 UNITS = ROOT / "cli" / "units"
@@ -72,6 +73,7 @@ def test_jobs_are_stopped_only_at_shutdown_after_the_agent_and_before_the_engine
         {"rmctl-agent.service"},
     )
     assert {"docker.service", "local-fs.target", "remote-fs.target", "network-online.target"} <= jobs["After"]
+    assert set(PODMAN_UNITS) <= jobs["After"]
     assert [key for key, units in agent_unit.items() if "rmctl-jobs.service" in units] == ["Wants"]
     assert service("jobs")["ExecStop"].replace(" --stop-jobs", "") == service("agent")["ExecStart"]
     assert service("jobs")["EnvironmentFile"] == service("agent")["EnvironmentFile"]
