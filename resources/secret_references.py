@@ -3,7 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
+
+
+class SecretUse(NamedTuple):
+    """A reference to a secret in the field `field`. Without a `key`, the user picks its own keys."""
+
+    field: str
+    secret: str
+    key: str | None
+
+    @property
+    def follows_keys(self) -> bool:
+        """Whether the user takes whichever keys the secret has, and needs only one of them."""
+        return self.field in ("secretEnvFrom", "basicAuth")
+
+
+def secret_uses(value: Any, field: str = "") -> Iterator[SecretUse]:
+    """Yield every reference to a secret, with or without a key, at any depth."""
+    if isinstance(value, list):
+        for item in value:
+            yield from secret_uses(item, field)
+    elif isinstance(value, dict):
+        if isinstance(value.get("secret"), str):
+            yield SecretUse(field, value["secret"], value["key"] if isinstance(value.get("key"), str) else None)
+        if isinstance(value.get("secretEnvFrom"), str):
+            yield SecretUse("secretEnvFrom", value["secretEnvFrom"], None)
+        for name, item in value.items():
+            yield from secret_uses(item, name)
 
 
 def secret_references(value: Any) -> Iterator[dict[str, Any]]:

@@ -134,9 +134,11 @@ def _print_users(session: Session, response: dict[str, Any], usage: str, *, name
         print_info(f"Still running with an old value: {abridged(old, MAX_NAMED_HOLDERS)}")
     if unknown := response.get("unknownValueIn"):
         print_info(f"Running with a value that is not known, and may be old: {abridged(unknown, MAX_NAMED_HOLDERS)}")
+    if volumes := response.get("oldPasswordFor"):
+        print_info(f"Using oldPassword until the next backup: {abridged(volumes, MAX_NAMED_HOLDERS)}")
     if old or unknown:
         _print_advice(session, [response])
-    elif not routes:
+    elif not (routes or volumes):
         print_info(usage)
 
 
@@ -163,11 +165,23 @@ def delete(
     context: typer.Context,
     name: Name,
     key: Annotated[str, typer.Argument(metavar="[KEY]", help="key to delete [default: all]")] = "",
+    force: Annotated[bool, typer.Option("--force", help="delete it even if it is in use, as after a leak")] = False,
+    reason: Annotated[
+        str, typer.Option("--reason", metavar="TEXT", help="reason to record in the audit log; required with --force")
+    ] = "",
 ) -> int:
-    """Delete a secret, or one of its keys. Running jobs keep the value, but cannot restart or move without it."""
+    """Delete a secret, or one of its keys. Exits 3 if it does not exist or is in use.
+
+    After --force, running jobs keep the value, but cannot restart or move until it is set again.
+    """
     session: Session = context.obj
     output_format = session.output("json")
-    response = session.client.send("DELETE", _path(session, name, key))
+    if force and not reason:
+        raise UsageError("--force requires --reason, which is recorded in the audit log")
+    query = {"reason": reason} if reason else {}
+    if force:
+        query["force"] = "true"
+    response = session.client.send("DELETE", _path(session, name, key), query=query)
     if output_format:
         emit(response, output_format)
     else:

@@ -61,7 +61,7 @@ class VolumeBackup(BackupPolicy):
 
     secret: JobName
     """The secret with the key `password`, plus `accessKey`, `secretKey` and optionally `region` for S3, or `sshKey` and
-    `knownHosts` for SFTP. To change the password, keep the previous one in `oldPassword` until a backup succeeds."""
+    `knownHosts` for SFTP. A new `password` takes effect at the next backup; `oldPassword` keeps the previous one."""
     dump: Dump | None = None
     """Back up this command's output. If none of the volume's users is running, the files are backed up instead."""
     stop: Bool = False

@@ -9,7 +9,7 @@ from itertools import groupby
 
 from sqlalchemy import select
 
-from rmctl.resources.secret_references import secret_references, whole_secrets
+from rmctl.resources.secret_references import secret_uses
 from rmctl.store import clock_jumps
 from rmctl.store.auth import secrets
 from rmctl.store.auth.secrets import SecretFiles
@@ -39,9 +39,11 @@ def list_unused(tx: Tx) -> list[Key]:
     unused = _list_expired(tx)
     for project, text in _list_documents(tx) if unused else ():
         try:
-            document = json.loads(text)
-            unused -= {(project, found["secret"], found["key"]) for found in secret_references(document)}
-            unused -= {key for name in whole_secrets(document) for key in unused if key[:2] == (project, name)}
+            for use in secret_uses(json.loads(text)):
+                if use.key is None:
+                    unused -= {key for key in unused if key[:2] == (project, use.secret)}
+                else:
+                    unused.discard((project, use.secret, use.key))
         except ValueError:
             unused = {key for key in unused if key[0] != project}
     return sorted(unused)

@@ -5,6 +5,7 @@ Values are write-only.
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from functools import partial
@@ -15,17 +16,17 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from rmctl.api.http import messages
+from rmctl.api.http import backup_passwords, messages, queries
 from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import DEFAULT_PROJECT, printable
 from rmctl.api.http.presenters.report import Advice
-from rmctl.api.http.problems import Problem, bad_request, invalid
+from rmctl.api.http.problems import Problem, bad_request, conflict, invalid
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup, project_of
 from rmctl.api.http.secret_holders import Holder, advise, find_holders, list_held_keys, list_used_keys
+from rmctl.api.http.secret_users import find_users, mention_pattern
 from rmctl.api.http.secret_validation import name_errors, value_problem
 from rmctl.controllers.fleet.traffic import secret_changed
 from rmctl.resources.canonical_json import Document
-from rmctl.resources.commands import set_secret
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.route import CHAIN_KEY, PRIVATE_KEY
@@ -40,7 +41,7 @@ from rmctl.store.auth import secret_retention, secrets
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db.transaction import Tx
 
-MAX_NAMED_JOBS = 5
+MAX_NAMED_USERS = 5
 MAX_KEYS_PER_REQUEST = 1000
 BASE = f"{ROOT}/namespaces/{{project}}/secrets"
 
@@ -103,7 +104,7 @@ class SecretRoutes(RouteGroup):
         return messages.json_response({"name": name, "items": items, "otherKeys": others} | users)
 
     async def _store(
-        self, request: Request, project: str, name: str, values: Mapping[str, str]
+        self, request: Request, project: str, name: str, requested: Mapping[str, str]
     ) -> tuple[tuple[Document, ...], Document]:
         """Return each key's result, and the fields about their users.
 
@@ -111,6 +112,10 @@ class SecretRoutes(RouteGroup):
         """
         files = self._files()
         by = messages.caller(request).name
+        values, secret = requested, Ref("secret", name, project)
+        if backup_passwords.PASSWORD in requested:
+            possible = await self._threads.read(lambda tx: backup_passwords.read_possible(tx, secret))
+            values = await asyncio.to_thread(backup_passwords.with_old_password, secret, requested, possible, files)
 
         def put_values() -> dict[str, secrets.ValueDigest]:
             files.put_all(project, name, values)
@@ -129,51 +134,44 @@ class SecretRoutes(RouteGroup):
             return {"name": name, "key": key, "digest": digest, "revision": digest, "outcome": outcome}
 
         def write(tx: Tx) -> tuple[Document, ...]:
-            items = tuple(index(tx, key) for key in values)
+            items = {key: index(tx, key) for key in values}
             secret_changed(tx, project, name)
-            return items
+            return tuple(items[key] for key in requested)
 
         def read_users(tx: Tx) -> Document:
             jobs = _list_jobs(tx, project, name)
             holders = [each for each in find_holders(tx, jobs) if each.secret == name and each.key in values]
             drift = _drift(holders, advise(tx, holders), request)
+            if backup_passwords.PASSWORD in values and (volumes := backup_passwords.list_awaiting_change(tx, secret)):
+                drift["oldPasswordFor"] = list(map(str, volumes))
             return drift | _route_users(_list_routes(tx, project, name), name, values)
 
         return await self._threads.write(write), await self._threads.read(read_users)
 
     async def delete(self, request: Request) -> Response:
-        """Delete a secret. Running jobs keep the value they started with, but cannot restart without it."""
+        """Delete a secret that is not in use. After `force`, running jobs keep its value, but cannot restart."""
         project, name, key = _read_path(request)
         files = self._files()
         by = messages.caller(request).name
+        force = queries.flag(request.query_params, "force")
+        reason = audit.read_reason(dict(request.query_params), required=force)
 
-        def write(tx: Tx) -> tuple[Document, list[str]]:
-            stored = {secret.key for secret in secrets.list_all(tx, project) if secret.name == name}
-            jobs = _list_jobs(tx, project, name)
-            held = list_held_keys(tx, jobs, name)
+        def write(tx: Tx) -> Document:
+            if not force:
+                _check_unused(tx, Ref("secret", name, project), key)
+            held = list_held_keys(tx, _list_jobs(tx, project, name), name)
             deleted = secrets.remove(tx, project, name, key, held=held)
             if not deleted:
                 raise Problem(404, "NotFound", (f"key {key} of " if key else "") + f'secret "{name}" not found')
             secret_changed(tx, project, name)
-            audit.record_server_action(tx, f"deleted secret {project}/{name}" + (f" {key}" if key else ""), by=by)
-            users = _jobs_by_secret(tx, jobs)
-            used = {
-                deleted_key: users[name, deleted_key]
-                for deleted_key in sorted({key} if key else stored)
-                if (name, deleted_key) in users
-            }
+            verb = f"deleted secret {project}/{name}" + (f" {key}" if key else "")
+            audit.record_server_action(tx, verb, by=by, reason=printable(reason, audit.MAX_REASON))
             details = {"name": name, "keys": deleted}
-            status = {"kind": "Status", "apiVersion": "v1", "status": "Success", "details": details}
-            warnings = [_deletion_warning(project, name, deleted_key, refs) for deleted_key, refs in used.items()]
-            if key is None or stored == {key}:
-                warnings += _lockout_warnings(tx, project, name)
-                if importers := [str(job.ref) for job in jobs if job.spec.secret_env_from == name]:
-                    warnings.append(_deletion_warning(project, name, None, importers))
-            return status, warnings
+            return {"kind": "Status", "apiVersion": "v1", "status": "Success", "details": details}
 
-        response, warnings = await self._threads.write(write)
+        response = await self._threads.write(write)
         await self._threads.run_writing(lambda: files.remove(project, name, key))
-        return messages.json_response(response, warnings=warnings)
+        return messages.json_response(response)
 
     def _files(self) -> SecretFiles:
         if self._services.secrets is None:
@@ -246,18 +244,11 @@ def _drift(holders: list[Holder], advice: Mapping[Ref, Advice], request: Request
     return {field: value for field, value in fields.items() if value}
 
 
-def _deletion_warning(project: str, name: str, key: str | None, users: list[str]) -> str:
-    jobs = abridged(list(dict.fromkeys(users)), MAX_NAMED_JOBS)
-    return f"{jobs} cannot restart or move until you run `{set_secret(project, name, key)}`"
-
-
-def _lockout_warnings(tx: Tx, project: str, name: str) -> list[str]:
-    """Warn about the routes that lose their last user with this secret."""
-    routes = [str(route.ref) for route in _list_routes(tx, project, name) if _has_users_in(route, name)]
-    if not routes:
-        return []
-    remedy = set_secret(project, name, "USER")
-    return [f"{abridged(routes, MAX_NAMED_JOBS)} will respond with 503 until you run `{remedy}`"]
+def _check_unused(tx: Tx, secret: Ref, key: str | None) -> None:
+    if users := find_users(tx, secret, key):
+        problem = f"is in use by {abridged(list(map(str, users)), MAX_NAMED_USERS)}"
+        hint = "set a new value instead, remove its users first, or revoke a leaked value with --force --reason TEXT"
+        raise conflict(secret, f"key {key} {problem}" if key else problem, hint=hint)
 
 
 def _route_users(routes: Iterable[EdgeRoute], name: str, keys: Collection[str]) -> Document:
@@ -289,14 +280,9 @@ def _jobs_by_secret(tx: Tx, jobs: Iterable[Job]) -> dict[tuple[str, str], list[s
 
 def _list_jobs(tx: Tx, project: str, name: str = "%") -> list[Job]:
     """Return at least the jobs that use the secret, or were started with it. By default, that is any secret."""
-    return [job for job in resources.list_mentioning(tx, "job", project, _pattern(name)) if isinstance(job, Job)]
+    return [job for job in resources.list_mentioning(tx, "job", project, mention_pattern(name)) if isinstance(job, Job)]
 
 
 def _list_routes(tx: Tx, project: str, name: str = "%") -> list[EdgeRoute]:
-    routes = resources.list_mentioning(tx, "route", project, _pattern(name))
+    routes = resources.list_mentioning(tx, "route", project, mention_pattern(name))
     return [route for route in routes if isinstance(route, EdgeRoute)]
-
-
-def _pattern(name: str) -> str:
-    """A secret is named by the field `secret` or `secretEnvFrom`."""
-    return f'%"secret%"{name}"%'

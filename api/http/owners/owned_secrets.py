@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from rmctl.api.http.access import audit
+from rmctl.api.http.backup_passwords import OLD_PASSWORD, PASSWORD
 from rmctl.api.http.owners import safeguards
 from rmctl.api.http.owners.authority import Authority
 from rmctl.api.http.problems import conflict
@@ -16,13 +17,14 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.registry import all_kinds
+from rmctl.resources.secret_references import secret_uses
 from rmctl.store import resources
 from rmctl.store.auth import secrets
 from rmctl.store.auth.secrets import Ownership, ValueDigest
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
 
-BACKUP_PASSWORDS = ("password", "oldPassword")
+BACKUP_PASSWORDS = (PASSWORD, OLD_PASSWORD)
 MAX_NAMED = 3
 
 
@@ -131,25 +133,11 @@ def _find_users(tx: Tx, owner: AnyResource, secret: str, keys: set[str]) -> dict
     users: dict[str, list[Ref]] = {}
     for kind in all_kinds() if keys else ():
         for resource in resources.list_all(tx, kind.name, owner.project if kind.namespaced else None):
-            named = set(_list_named_keys(resource.document, secret))
+            named = {use.key for use in secret_uses(resource.document) if use.secret == secret and not use.follows_keys}
             for key in keys:
                 if key in named or (None in named and resource.uid != owner.uid):
                     users.setdefault(key, []).append(resource.ref)
     return users
-
-
-def _list_named_keys(value: Any, secret: str) -> Iterator[str | None]:
-    """Yield the keys that a spec names. None stands for a user that picks its own keys, as a backup policy does.
-
-    `secretEnvFrom` and `basicAuth` name no key: they follow whichever keys the secret has.
-    """
-    if isinstance(value, dict):
-        if value.get("secret") == secret:
-            yield value["key"] if isinstance(value.get("key"), str) else None
-        value = [item for field_name, item in value.items() if field_name != "basicAuth"]
-    if isinstance(value, list):
-        for item in value:
-            yield from _list_named_keys(item, secret)
 
 
 def _remove(tx: Tx, authority: Authority, ref: Ref, keys: list[str], ownership: Ownership) -> None:

@@ -54,7 +54,10 @@ class BatchDeleteRoutes(RouteGroup):
         projects.check_refs(caller, (deletion.ref for deletion in deletions))
 
         def delete_all(tx: Tx) -> tuple[list[Document], tuple[str, ...]]:
-            items = [_delete(tx, deletion, caller) for deletion in deletions]
+            # Templates come last, since their users may be in the list too.
+            order = sorted(range(len(deletions)), key=lambda index: deletions[index].ref.kind == "template")
+            results = {index: _delete(tx, deletions[index], caller) for index in order}
+            items = [results[index] for index in sorted(results)]
             return items, pause_warnings(tx) if any(item["outcome"] == "deleting" for item in items) else ()
 
         items, warnings = await self._threads.write(delete_all, dry_run=write_options(request).dry_run or dry_run)

@@ -306,8 +306,12 @@ def delete(
     resource_version: int | None = None,
     with_volumes: frozenset[str] = frozenset(),
     orphan: bool = False,
+    is_unused: bool = False,
 ) -> Deletion:
-    """Request and audit a resource's deletion. This is idempotent. Raises Problem before deleting anything."""
+    """Request and audit a resource's deletion. This is idempotent. Raises Problem before deleting anything.
+
+    With `is_unused`, the caller has found that the resource's only users are deleted in the same transaction.
+    """
     personal.check_kind(caller, ref.project, ref.kind)
     live = get_live(tx, ref, uid)
     if resource_version is not None and resource_version != live.resource_version:
@@ -317,6 +321,8 @@ def delete(
     if orphan:
         ownership.keep_children(tx, live)
     cascade, survivors = resources.list_cascade(tx, live), resources.list_survivors(tx, live)
+    if not (is_unused or live.deleting):
+        deletion_checks.check_templates_unused(tx, [live, *cascade])
     tree_warnings = [
         *_warn_of_owner(tx, live, "which recreates it if it still declares it"),
         *check_cascade(tx, live, caller, with_volumes, names_survivors=not orphan),

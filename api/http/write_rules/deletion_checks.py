@@ -1,7 +1,8 @@
-"""Errors and warnings about deleting a resource that is in use, and about writing to one that is being deleted."""
+"""Errors about deleting a resource that is in use, and about writing to one that is being deleted."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 
 from rmctl.api.http.presenters.node_data import mark_lost_command
@@ -9,7 +10,7 @@ from rmctl.api.http.problems import Problem, being_deleted, conflict
 from rmctl.api.http.services import Caller
 from rmctl.controllers.fleet.volumes.requests import VolumeRefused, check_unused
 from rmctl.controllers.messages import counted
-from rmctl.resources.commands import command, quoted
+from rmctl.resources.commands import command
 from rmctl.resources.defaults import pool_of
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
@@ -17,6 +18,7 @@ from rmctl.resources.kinds.volume import ABANDON_ANNOTATION, Volume
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.messages import abridged, ask_administrator
 from rmctl.resources.registry import KINDS
+from rmctl.resources.spec_index import REFERENCES
 from rmctl.store import referrers, resources, tasks
 from rmctl.store.capacity import ledger, volumes
 from rmctl.store.db.transaction import Tx
@@ -24,7 +26,6 @@ from rmctl.store.errors import Corrupt
 from rmctl.store.resource_rows import AnyResource
 
 MAX_USERS_IN_ERROR = 3
-MAX_USERS_IN_WARNING = 5
 
 
 def check_node_unused(tx: Tx, node: AnyResource, now: bool) -> None:
@@ -116,12 +117,21 @@ def _find_unresponsive_node(tx: Tx, job: Job) -> AnyResource | None:
     return None
 
 
-def warn_of_template_users(tx: Tx, deleted: AnyResource, caller: Caller) -> tuple[str, ...]:
-    """Return a warning if the deleted template is still used by bundles or node services."""
-    refs = (ref for ref in referrers.find(tx, deleted.ref) if ref.kind != "node" and caller.can_access(ref.project))
-    users = [str(ref) for ref in refs if (user := resources.find(tx, ref)) is not None and not user.deleting]
-    if not users:
-        return ()
-    consequence = "jobs that require it cannot be updated, and other jobs will restart without its fields"
-    restore = f"run {quoted('undo', deleted.ref)} to restore it"
-    return (f"{deleted.ref} is used by {abridged(users, MAX_USERS_IN_WARNING)}: {consequence}; {restore}",)
+def check_templates_unused(tx: Tx, doomed: Sequence[AnyResource]) -> None:
+    """`doomed` are deleted together, so they may use each other. A spare node only prepares for a template."""
+    leaving = {resource.ref for resource in doomed}
+    for template in (resource for resource in doomed if resource.ref.kind == "template"):
+        users = [str(ref) for ref in list_referrers(tx, template.ref) if ref.kind != "node" and ref not in leaving]
+        _check_unused(template, users, "delete it with or after its users, or give them another template")
+
+
+def list_referrers(tx: Tx, target: Ref) -> list[Ref]:
+    """Return the resources whose current spec refers to the target, except those that are being deleted."""
+    users = (resources.find(tx, ref) for ref in referrers.find(tx, target))
+    return [
+        user.ref
+        for user in users
+        if user is not None
+        and not user.deleting
+        and target.name in {ref.name for ref in REFERENCES[user.ref.kind](user.ref, user.document)}
+    ]

@@ -205,7 +205,6 @@ HOOKS = {
         validate=validate_template,
         always_rehearsed=True,  # it can affect any number of bundles
         interrupted=affected_jobs.interrupted_by_template,
-        deletion_warnings=deletion_checks.warn_of_template_users,
     ),
     "volume": Hooks(
         validate=validate_volume,

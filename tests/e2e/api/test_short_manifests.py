@@ -163,12 +163,16 @@ def test_effective_values_include_the_implicit_template_and_the_pools_restart_li
         assert read(rmctl, job)["status"]["restarts"]["ceiling"] == int(expected[0])
 
 
-def test_deleting_a_template_warns_only_if_it_is_in_use(rmctl: Rmctl) -> None:
-    for name in ("used", "unused"):
-        rmctl("apply", manifest=a_manifest("template", name, command=["true"]))
-    rmctl("apply", "--wait", manifest=a_manifest("bundle", "user", jobs=[{"jobName": "used", "startMode": "manual"}]))
-    assert "warning" not in rmctl("delete", "template/unused").err
+def test_a_template_is_deleted_only_with_or_after_its_users(rmctl: Rmctl) -> None:
+    template = a_manifest("template", "used", command=["true"])
+    bundle = a_manifest("bundle", "user", jobs=[{"jobName": "used", "startMode": "manual"}])
+    both = f"{bundle}\n---\n{template}"
+    rmctl("apply", "--wait", manifest=both)
     for options in (("--dry-run", "server"), ()):
-        assert "warning: template/used is used by bundle/user: " in rmctl("delete", "template/used", *options).err
+        assert "is in use by bundle/user" in rmctl("delete", "template/used", *options, code=3).err
+    rmctl("delete", "template/used", "bundle/user", "--dry-run", "server")
+    rmctl("delete", manifest=both)
+    rmctl("apply", "--wait", manifest=both)
+    rmctl("delete", "bundle/user", "template/used")
     rmctl("undo", "template/used")
     assert read(rmctl, "template/used")["spec"] == {"command": ["true"]}

@@ -132,9 +132,9 @@ def test_setting_a_secret_names_its_holders_and_commands_that_work_as_printed(sh
     assert "holds an old value of secret rotated: word" in rmctl(f"why {jobs[2]}").out
     rmctl(f"protect {jobs[2]} --clear")
     until(words, lambda found: found == ["second word\n"] * 3)
-    rmctl("secret delete rotated")
+    rmctl("secret delete rotated --force --reason leaked")
     assert rmctl("secret set rotated word", "second word").err.startswith("Jobs receive")
-    rmctl("secret delete rotated")
+    rmctl("secret delete rotated --force --reason leaked")
     assert rmctl("secret set rotated word", "third word").err.splitlines()[0] == holders
 
 

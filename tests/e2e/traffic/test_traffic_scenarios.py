@@ -109,7 +109,7 @@ def test_a_host_with_paths_and_passwords_follows_its_secret_and_survives_a_resta
 
     lan.ok("stop", "api/web", "--now")
     assert until(lambda: fetch("/api", "second"), lambda response: response[0] == 503) == (503, page)
-    lan.ok("secret", "delete", "staff")
+    lan.ok("secret", "delete", "staff", "--force", "--reason", "leaked")
     until(lambda: fetch("/", "second")[0] == 503)
     lan.wait(f"route/{HOST}", "NoUsers")
 

@@ -406,12 +406,13 @@ def test_the_next_backup_changes_the_password(site: DatabaseSite) -> None:
     deploy(site, 17, DATA)
     repository = site.back_up_with(dump={"job": "db", "command": ["/bin/sh", "-c", "echo rows"]})
     site.ok("volume", "backup", "shop/pg_data")
+    site.ok("secret", "set", "backups", "password", stdin="mistyped")
     site.ok("secret", "set", "backups", "password", stdin="new")
-    assert "oldPassword" in site.rmctl("volume", "history", "shop/pg_data").err
-    site.ok("secret", "set", "backups", "oldPassword", stdin=PASSWORD)
+    assert site.rmctl("secret", "delete", "backups", "oldPassword").code == 3
     assert site.rmctl("volume", "export", "shop/pg_data", "--from", "latest").out == "rows\n"
     site.ok("volume", "backup", "shop/pg_data")
     assert (opens(repository, PASSWORD), opens(repository, "new")) == (False, True)
+    site.ok("secret", "delete", "backups", "oldPassword")
     assert site.rmctl("volume", "export", "shop/pg_data", "--from", "latest").out == "rows\n"
 
 

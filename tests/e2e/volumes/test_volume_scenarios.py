@@ -278,6 +278,15 @@ def test_a_failing_dump_adds_no_backup_and_raises_an_alert(site: DatabaseSite) -
     assert "CREATE TABLE public.orders" in site.ok("volume", "export", "shop/pg_data", "--from", "latest")
 
 
+def test_the_old_backups_are_restored_after_a_new_password_is_set(site: DatabaseSite) -> None:
+    site.back_up_with(stop=True)
+    site.ok("volume", "backup", "shop/pg_data")
+    assert "is in use by volume/shop/" in site.rmctl("secret", "delete", "backups").err
+    site.ok("secret", "set", "backups", "password", stdin="another password")
+    site.ok("volume", "restore", "shop/pg_data", "--yes")
+    assert site.rows() == 1000
+
+
 def test_a_damaged_backup_or_a_wrong_password_leaves_the_job_untouched(site: DatabaseSite) -> None:
     repository = site.back_up_with(stop=True)
     site.ok("volume", "backup", "shop/pg_data")
@@ -287,6 +296,7 @@ def test_a_damaged_backup_or_a_wrong_password_leaves_the_job_untouched(site: Dat
     damage_packs(repository)
     assert site.rmctl("volume", "restore", "shop/pg_data", "--yes").code == 8
     site.ok("secret", "set", "backups", "password", stdin="wrong")
+    site.ok("secret", "delete", "backups", "oldPassword", "--force", "--reason", "to lose the password")
     failed = site.rmctl("volume", "restore", "shop/pg_data", "--yes")
     assert (failed.code, "wrong password" in failed.err) == (8, True), failed
     assert (site.rows(), site.status(JOB)["pid"]) == (1000, pid)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rmctl.api.http.operations.removal import _remove
+from rmctl.api.http.problems import Problem
 from rmctl.api.http.resources import writes
 from rmctl.resources import registry
 from rmctl.resources.instants import rfc3339
@@ -204,6 +205,15 @@ def test_a_child_that_is_in_use_is_pruned_once_it_is_free(user, fleet):
     user.delete("bundle/b")
     user.advance(30)
     assert fleet.get("template/t") is None
+
+
+def test_an_owners_template_is_deleted_with_it_only_if_nothing_else_uses_it(user, fleet):
+    user.apply("app/a", {"own": {"template/t": {"env": {"A": "1"}}, "bundle/b": web(template="t")}})
+    user.apply("bundle/other", web(template="t"))
+    with pytest.raises(Problem, match="is in use by bundle/other"):
+        user.delete("app/a")
+    user.delete("bundle/other")
+    user.delete("app/a")
 
 
 def test_deleting_an_owner_warns_as_deleting_its_descendant_would(user, fleet):

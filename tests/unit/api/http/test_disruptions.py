@@ -274,13 +274,17 @@ def test_a_dry_run_warns_about_reservations_that_remain(site: Site) -> None:
 
 
 @pytest.mark.parametrize("path", ["s/k", "s"])
-def test_deleting_a_secret_warns_about_its_jobs_and_blocks_their_drain(site: Site, path: str) -> None:
+def test_a_secret_in_use_is_deleted_only_by_force_which_blocks_a_drain(site: Site, path: str) -> None:
     for key in ("k", "unused"):
         site.client.put(f"{PROJECT}/secrets/s/{key}", json={"value": "plum-and-quince"}).raise_for_status()
     site.run(a_job_entry(secretEnv={name: {"secret": "s", "key": "k"} for name in "AB"}), "a", free="b")
     assert drain_outcomes(site.drain("a")) == [("b", True, "")]
-    deleted = site.client.delete(f"{PROJECT}/secrets/{path}")
-    assert warnings(deleted) == ["job/w/primary/web cannot restart or move until you run `rmctl secret set s k`"]
+    site.client.delete(f"{PROJECT}/secrets/s/unused").raise_for_status()
+    refused = site.client.delete(f"{PROJECT}/secrets/{path}")
+    assert refused.status_code == 409
+    assert "is in use by bundle/w" in refused.json()["message"]
+    assert site.client.delete(f"{PROJECT}/secrets/{path}?force=true").status_code == 400
+    site.client.delete(f"{PROJECT}/secrets/{path}?force=true&reason=leaked").raise_for_status()
     reason = "cannot restart: secret s has no key k; set it with `rmctl secret set s k`"
     assert drain_outcomes(site.drain("a")) == [(None, False, reason)]
 
@@ -292,11 +296,9 @@ def test_a_whole_secret_is_set_atomically_and_missed_only_without_any_key(site: 
     assert site.client.get(f"{PROJECT}/secrets").json()["items"] == []
     site.client.patch(path, json={"values": {"A": "a", "B": "b"}}).raise_for_status()
     site.run(a_job_entry(secretEnvFrom="s"), "a", free="b")
-    assert warnings(site.client.delete(f"{path}/A")) == []
+    assert [site.client.delete(f"{path}/{key}").status_code for key in "AB"] == [200, 409]
     remedy = "`rmctl secret set s --from-env-file FILE`"
-    assert warnings(site.client.delete(f"{path}/B")) == [
-        f"job/w/primary/web cannot restart or move until you run {remedy}"
-    ]
+    site.client.delete(f"{path}/B?force=true&reason=leaked").raise_for_status()
     assert drain_outcomes(site.drain("a")) == [
         (None, False, f"cannot restart: secret s has no keys; set it with {remedy}")
     ]

@@ -24,9 +24,9 @@ def secret(capsys, monkeypatch, tmp_path):
     with serving(secrets=SecretFiles(tmp_path / "secrets", lambda: "key")) as server:
         server.store.write(lambda tx: resources.create(tx, Ref("route", ROUTE["host"], "default"), ROUTE | SECRETS))
 
-        def run(words: str) -> str:
+        def run(words: str, code: int = 0) -> str:
             monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"plum-and-quince")))
-            assert main(["--server", f"http://127.0.0.1:{server.port}", "secret", *words.split()]) == 0
+            assert main(["--server", f"http://127.0.0.1:{server.port}", "secret", *words.split()]) == code
             return "".join(capsys.readouterr())
 
         yield run
@@ -45,8 +45,17 @@ def test_a_secret_of_a_route_is_not_listed_as_unused(secret):
 
 
 @pytest.mark.parametrize("last", ["staff", "staff bob"])
-def test_deleting_the_last_user_warns_about_the_route(secret, last):
+def test_the_last_user_of_a_route_is_deleted_only_by_force(secret, last):
     for user in ("alice", "bob"):
         secret(f"set staff {user}")
     assert "warning" not in secret("delete staff alice")
-    assert "route/wiki.example.com will respond with 503 until you run" in secret(f"delete {last}")
+    assert "is in use by route/wiki.example.com" in secret(f"delete {last}", code=3)
+    assert "--force requires --reason" in secret(f"delete {last} --force", code=2)
+    assert "deleted" in secret(f"delete {last} --force --reason leaked")
+
+
+def test_a_certificate_needs_only_its_own_keys(secret):
+    for key in ("notes", "tls.key"):
+        secret(f"set wiki {key}")
+    secret("delete wiki notes")
+    assert "key tls.key is in use by route/wiki.example.com" in secret("delete wiki tls.key", code=3)

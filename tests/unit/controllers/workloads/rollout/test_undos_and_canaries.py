@@ -24,7 +24,7 @@ def use_templates(user, *names, **fields):
 
 
 def delete_and_restore(user, name):
-    user.delete(name)
+    user.fleet.delete(name)  # the API refuses this while the template is in use
     user.undo(name)
     user.fleet.advance(2)
 

@@ -1,0 +1,81 @@
+"""Keeps the password that opens a volume's backups when its secret gets a new one.
+
+A repository keeps its password until a backup changes it, so it has the one that the secret held during that backup.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from rmctl.api.http.problems import conflict
+from rmctl.resources.commands import quoted
+from rmctl.resources.kinds.volume import Volume
+from rmctl.resources.names import Ref
+from rmctl.resources.records.messages import abridged
+from rmctl.store import resources
+from rmctl.store.auth import secrets
+from rmctl.store.auth.secrets import SecretFiles
+from rmctl.store.db.transaction import Tx
+
+PASSWORD, OLD_PASSWORD = "password", "oldPassword"
+MAX_NAMED_VOLUMES = 3
+Digests = set[str | None]
+"""The passwords that a repository may have. None stands for one from before the secret's history."""
+
+
+def read_possible(tx: Tx, secret: Ref) -> dict[Ref, Digests]:
+    """Return the possible passwords of each volume that is backed up with this secret."""
+    history = secrets.get_history(tx, secret.project, secret.name, PASSWORD)
+    return {
+        volume.ref: _list_possible(volume, history, tx.now)
+        for volume in resources.list_all(tx, "volume", secret.project)
+        if isinstance(volume, Volume) and volume.spec.backup is not None and volume.spec.backup.secret == secret.name
+    }
+
+
+def _list_possible(volume: Volume, history: secrets.History, now: float) -> Digests:
+    """A backup changes the password first, so one that has failed or is still running may have changed it too."""
+    status = volume.status
+    attempts: Digests = set()
+    for operation in filter(None, (status.operation, *status.finished)):
+        if operation.action == "backup":
+            attempts |= history.digests_between(operation.started_at, operation.ended_at or now)
+            if operation.phase == "done":
+                return attempts
+    if status.last_backup is None:
+        return set()
+    return attempts | history.digests_between(status.last_backup.at, status.last_backup.at)
+
+
+def list_awaiting_change(tx: Tx, secret: Ref) -> list[Ref]:
+    """Return the volumes whose backups may open only with `oldPassword`."""
+    current = secrets.find_digest(tx, secret.project, secret.name, PASSWORD)
+    return [volume for volume, digests in read_possible(tx, secret).items() if digests - {current}]
+
+
+def with_old_password(
+    secret: Ref, values: Mapping[str, str], possible: Mapping[Ref, Digests], files: SecretFiles
+) -> Mapping[str, str]:
+    """Add `oldPassword` to the values, if they replace a password that a repository may have.
+
+    Raises a conflict if the repositories may have two other passwords, since only one can be kept.
+    """
+    stored = files.values(secret.project, secret.name)
+    new, current, old = values.get(PASSWORD), stored.get(PASSWORD), stored.get(OLD_PASSWORD)
+    if not possible or OLD_PASSWORD in values or current is None or new in (None, current):
+        return values
+    keeping_current = {**values, OLD_PASSWORD: current}
+    if old is None or old in (current, new):
+        return keeping_current
+    behind = [volume for volume, digests in possible.items() if digests - {*files.digest(secret.project, current)}]
+    if not behind:
+        return keeping_current
+    if all(digests <= {*files.digest(secret.project, old)} for digests in possible.values()):
+        return values
+    volumes = abridged(list(map(str, behind)), MAX_NAMED_VOLUMES)
+    back_up = quoted("volume backup", behind[0])
+    raise conflict(
+        secret,
+        f"the last change of its password is unfinished for {volumes}, and a third one could lock out backups",
+        hint=f"run {back_up} first, or set both password and oldPassword with --from-env-file",
+    )
