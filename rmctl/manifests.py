@@ -49,11 +49,11 @@ class NoManifests(InvalidManifest):
 def read_manifests(checkout: Path | str, directory: str = ".") -> list[Manifest]:
     """Read a directory and its subdirectories, and validate the specs of built-in kinds. Raises InvalidManifest.
 
-    The checkout need not be trusted: no environment variable and no path outside it is read. Compose files are
-    refused, and `from` in `files` must name a small text file.
+    The checkout need not be trusted: no environment variable and no path outside it is read. Compose files and
+    blank files are refused, and `from` in `files` must name a small text file.
     """
     try:
-        loaded = load([directory], recursive=True, checkout=Path(checkout).resolve())
+        loaded = load([directory], recursive=True, checkout=Path(checkout).resolve(), prunes=True)
     except EmptyDirectory as error:
         raise NoManifests(error.message) from None
     except BadManifest as error:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Collection, Iterator, Sequence
 from functools import cache, partial
+from pathlib import Path
+from typing import NamedTuple
 
 from rmctl.cli.client import volumes
 from rmctl.cli.client.deleting import NOT_FOUND
@@ -75,11 +76,12 @@ def load_manifests(
     *,
     names_only: bool = False,
     offline: bool = False,
+    prunes: bool = False,
 ) -> list[Manifest]:
     """Load the files of a command's -f flags. Raises BadManifest."""
     if not offline:
         options = options._replace(deployment=ServerDeployment(session))
-    manifests = load(files, recursive=recursive, compose=options, names_only=names_only)
+    manifests = load(files, recursive=recursive, compose=options, names_only=names_only, prunes=prunes)
     if any(manifest.is_compose for manifest in manifests):
         warn_of_project_flag(session, options)
     return manifests
@@ -113,7 +115,11 @@ def _record_directory(bundle: Manifest, live: Document | None) -> None:
         return
     if live is None or _find_directory(live) is not None:
         annotations = bundle.document["metadata"].setdefault("annotations", {})
-        annotations[DIRECTORY_ANNOTATION] = f"{directory.parent.name}/{directory.name}"
+        annotations[DIRECTORY_ANNOTATION] = _with_parent(directory)
+
+
+def _with_parent(directory: Path) -> str:
+    return f"{directory.parent.name}/{directory.name}"
 
 
 def _find_directory(bundle: Document) -> str | None:
@@ -121,34 +127,60 @@ def _find_directory(bundle: Document) -> str | None:
     return directory
 
 
-def check_guessed_name(session: Session, bundle: Manifest, *, may_ask: bool) -> None:
-    """Two projects may both be in a directory such as `docker`. Raises CliError if the user declines."""
+class _Doubt(NamedTuple):
+    consequence: str
+    remedy: str
+
+
+def check_bundle_name(session: Session, bundle: Manifest, *, may_ask: bool) -> None:
+    """Raise CliError if a compose bundle's name looks like an accident, unless the user confirms it."""
+    doubt = _find_other_project(session, bundle) or _find_former_name(session, bundle)
+    if doubt is None:
+        return
+    if may_ask:
+        volumes.confirm(f"{doubt.consequence}.", yes=False, remedy=doubt.remedy)
+    else:
+        warn(safe(f"{doubt.consequence}; {doubt.remedy}"))
+
+
+def _find_other_project(session: Session, bundle: Manifest) -> _Doubt | None:
+    """Two projects may both be in a directory such as `docker`."""
     live = _find(session, Target(BUNDLE, bundle.name)) if bundle.named_after else None
     if live is None or not (running := job_entries(live)):
-        return
+        return None
     theirs, ours = _find_directory(live), _find_directory(bundle.document)
     if theirs and ours and theirs != ours:
         evidence = f"was deployed from {theirs}, not {ours}"
     elif running.keys().isdisjoint(job_entries(bundle.document)):
         evidence = "has this directory's name, but none of its services"
     else:
-        return
-    message = safe(
+        return None
+    return _Doubt(
         f"bundle/{bundle.name} {evidence}. The file replaces {', '.join(running)}, and takes over the volumes of the "
-        "same names; for a separate project, pass --name"
+        "same names",
+        f"for a separate project, pass --name with another name; to replace this one, pass --name {bundle.name}",
     )
-    if may_ask:
-        ask_or_warn(message)
-    else:
-        warn(message)
 
 
-def ask_or_warn(message: str) -> None:
-    """Only a user at a terminal is asked, so that scripts keep working. Raises CliError if the user declines."""
-    if sys.stdin is not None and sys.stdin.isatty():
-        volumes.confirm(f"{message}.", yes=False)
-    else:
-        warn(message)
+def _find_former_name(session: Session, bundle: Manifest) -> _Doubt | None:
+    """A project that gains a `name` or COMPOSE_PROJECT_NAME leaves its data with the bundle of its directory's name."""
+    directory = bundle.renamed_from
+    if directory is None:
+        return None
+    from rmctl.cli.manifests.compose import default_bundle_name
+
+    if not (default := default_bundle_name(directory)) or _find(session, Target(BUNDLE, bundle.name)) is not None:
+        return None
+    former = _find(session, Target(BUNDLE, default))
+    if former is None or _find_directory(former) not in (None, _with_parent(directory)):
+        return None
+    if not job_entries(former).keys() <= job_entries(bundle.document).keys():
+        return None
+    return _Doubt(
+        f"bundle/{name(former)} has this directory's name and the same services. The file starts a second copy, "
+        f"bundle/{bundle.name}, with empty volumes",
+        f"to update the existing bundle, pass --name {name(former)}; for a second copy, pass --name {bundle.name}",
+    )
 
 
 def _missing_volumes(session: Session, bundle: Manifest, manifests: Sequence[Manifest]) -> Iterator[Manifest]:

@@ -14,11 +14,12 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import NamedTuple
 
-from rmctl.cli.client.compose_bundles import DEFAULT_POOL, ServerDeployment, ask_or_warn
+from rmctl.cli.client.compose_bundles import DEFAULT_POOL, ServerDeployment
 from rmctl.cli.client.fetching import fetch_all
 from rmctl.cli.client.kinds import NODE
 from rmctl.cli.client.local_engine import EngineFailed, LocalEngine
 from rmctl.cli.client.session import Session
+from rmctl.cli.client.volumes import confirm
 from rmctl.cli.compose.image_build import ImageBuild
 from rmctl.cli.errors import CliError, UsageError
 from rmctl.cli.manifests.manifest import Manifest
@@ -55,7 +56,7 @@ def building(session: Session, bundle: Manifest, registry: str, *, may_defer_tag
         warn("--build has no effect, because no service has `build`")
         yield
         return
-    _confirm_destinations(bundle.builds, registry)
+    _warn_of_destinations(bundle.builds, registry)
     engine = LocalEngine.find()
     before = _read_deployed_images(session, bundle)
     with ExitStack() as cleanup:
@@ -75,8 +76,8 @@ def building(session: Session, bundle: Manifest, registry: str, *, may_defer_tag
             _move_tag(engine, image, pushed[image])
 
 
-def _confirm_destinations(builds: Sequence[ImageBuild], registry: str) -> None:
-    """`image` may be a project's public name. Raises CliError if the user declines."""
+def _warn_of_destinations(builds: Sequence[ImageBuild], registry: str) -> None:
+    """`image` may be a project's public name."""
     if not registry:
         return
     prefix = name_of(f"{registry}/name").removesuffix("name")
@@ -88,7 +89,7 @@ def _confirm_destinations(builds: Sequence[ImageBuild], registry: str) -> None:
     if not elsewhere:
         return
     names = ", ".join(dict.fromkeys(elsewhere))
-    ask_or_warn(f"--build pushes to {names}, which `image` names; to push to {registry} instead, remove `image`")
+    warn(f"--build pushes to {names}, which `image` names; to push to {registry} instead, remove `image`")
 
 
 def _read_deployed_images(session: Session, bundle: Manifest) -> Mapping[str, str]:
@@ -99,9 +100,11 @@ def _confirm_replacement(bundle: Manifest, before: Mapping[str, str], now: Mappi
     """A slow build can outlast the deploy of a later commit. Nothing here shows which of the two is newer."""
     wanted = {job: entry.get("image") for job, entry in job_entries(bundle.document).items()}
     if replaced := [job for job, image in now.items() if image not in (before.get(job), wanted.get(job))]:
-        ask_or_warn(
+        confirm(
             f"another apply has deployed {', '.join(replaced)} to bundle/{bundle.name} during this build; "
-            "this apply replaces that, although it may be newer"
+            "this apply replaces that, although it may be newer.",
+            yes=False,
+            remedy="to replace it anyway, run this command again",
         )
 
 

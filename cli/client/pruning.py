@@ -10,8 +10,8 @@ import typer
 
 from rmctl.cli.client.undoing import Item, item_name
 from rmctl.cli.errors import UsageError
-from rmctl.cli.manifests.documents import FileOrigin
-from rmctl.cli.manifests.files import STDIN
+from rmctl.cli.manifests.documents import FileOrigin, may_have_manifests
+from rmctl.cli.manifests.files import STDIN, list_files
 from rmctl.cli.manifests.manifest import Manifest
 from rmctl.cli.output.terminal import safe
 from rmctl.cli.views.changes import volume_name
@@ -40,8 +40,8 @@ class PruneOptions(NamedTuple):
         if self.enabled and conflicting:
             raise UsageError(f"--prune and {conflicting} cannot be combined")
 
-    def check_input(self, files: Sequence[str], manifests: Sequence[Manifest]) -> None:
-        """Raise UsageError if any -f argument has no documents, as when the program that generates them has failed."""
+    def check_input(self, files: Sequence[str], manifests: Sequence[Manifest], *, recursive: bool) -> None:
+        """Raise UsageError if the input looks incomplete, as when the program that generates it has failed."""
         if not self.enabled:
             return
         if any(manifest.is_compose for manifest in manifests):
@@ -52,6 +52,8 @@ class PruneOptions(NamedTuple):
             if not any(source.is_relative_to(name) for source in sources):
                 hint = "to delete every resource that matches, use `rmctl delete KIND -l SELECTOR`"
                 raise UsageError(f"{safe(name)} has no documents, and --prune refuses an empty input", hint=hint)
+        if not recursive:
+            _check_subdirectories([Path(name) for name in files if name != "-"])
 
     def request_fields(self, *, delete_volumes: bool) -> Document:
         return {"prune": {"selector": self.selector, "deleteVolumes": delete_volumes}} if self.enabled else {}
@@ -61,6 +63,15 @@ class PruneOptions(NamedTuple):
 
 
 NO_PRUNING = PruneOptions()
+
+
+def _check_subdirectories(arguments: Sequence[Path]) -> None:
+    named = {path.resolve() for path in arguments}
+    for directory in filter(Path.is_dir, arguments):
+        for path in list_files(directory, recursive=True):
+            if named.isdisjoint((path.resolve(), path.parent.resolve())) and may_have_manifests(path):
+                problem = f"{safe(str(path))} is in a subdirectory, so --prune would take its resources as removed"
+                raise UsageError(problem, hint="pass -R, or name each file with -f")
 
 
 def pruned_items(response: Document) -> list[Item]:

@@ -60,12 +60,12 @@ def copies_in(volume: Document | None, *states: str) -> list[Document]:
     return [copy for copy in status(volume or {}).get("copies", ()) if not states or copy["state"] in states]
 
 
-def confirm(consequence: str, *, yes: bool) -> None:
-    """Raise CliError unless the user agrees."""
+def confirm(consequence: str, *, yes: bool, remedy: str = "") -> None:
+    """Raise CliError unless the user agrees. No terminal means no. `remedy` is for a command that has no --yes."""
     if yes:
         print_info(safe(consequence))
-    elif not sys.stdin.isatty():
-        raise UsageError(safe(consequence), hint="pass --yes to confirm, because stdin is not a terminal")
+    elif sys.stdin is None or not sys.stdin.isatty():
+        raise UsageError(safe(consequence), hint=remedy or "pass --yes to confirm, because stdin is not a terminal")
     elif not typer.confirm(f"{safe(consequence)} Continue?", err=True):
         raise CliError("nothing was changed")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable
 from typing import Annotated, Any
 
@@ -302,26 +301,29 @@ def pause(
     return _set_paused(session, what, reason, "paused")
 
 
-def resume(context: typer.Context, what: Resources) -> int:
+def resume(
+    context: typer.Context,
+    what: Resources,
+    yes: Annotated[bool, typer.Option("--yes", help="resume the server even if that downgrades jobs")] = False,
+) -> int:
     """Resume reconciling from the current state.
 
-    On a terminal, `rmctl resume server` asks before it downgrades a job after a restore.
+    `rmctl resume server` asks before it downgrades a job after a restore, and exits 2 if it has no terminal.
     """
     session: Session = context.obj
     if what == [SERVER]:
-        if sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty():
-            _confirm_downgrades(session)
+        _confirm_downgrades(session, yes=yes)
         return _control_server(session, paths.RESUME, {}, "resumed: effects will start again", "")
     return _set_paused(session, what, None, "resumed")
 
 
-def _confirm_downgrades(session: Session) -> None:
+def _confirm_downgrades(session: Session, *, yes: bool) -> None:
     findings = session.client.get(paths.AUDIT).get("findings") or ()
     downgrades = [finding for finding in findings if finding.get("downgrade")]
     for finding in downgrades:
         warn(safe(finding["message"]))
     if downgrades:
-        confirm("An older version may not work with the data that a newer one has written.", yes=False)
+        confirm("An older version may not work with the data that a newer one has written.", yes=yes)
 
 
 def _set_paused(session: Session, what: list[str], reason: str | None, done: str) -> int:

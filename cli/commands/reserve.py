@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-import sys
 import time
 from math import inf, isfinite
 from typing import Annotated, Any
@@ -16,9 +15,10 @@ from rmctl.cli.client.kinds import RESERVATION
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.transport.http import MERGE_PATCH
+from rmctl.cli.client.volumes import confirm
 from rmctl.cli.client.waiting import JsonPathGoal, await_goal
 from rmctl.cli.commands.apply import MANAGER
-from rmctl.cli.errors import FAILED, UNSCHEDULABLE, CliError, UsageError
+from rmctl.cli.errors import UNSCHEDULABLE, CliError, UsageError
 from rmctl.cli.manifests.one_off import model_selector, parse_gpus
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
@@ -111,6 +111,7 @@ def reserve(
     timeout: Annotated[
         str, typer.Option(metavar="DURATION", help="timeout for the placement decision")
     ] = DECISION_TIMEOUT,
+    yes: Annotated[bool, typer.Option("--yes", help="replace another user's reservation without a prompt")] = False,
 ) -> int:
     """Reserve devices and capacity in a pool. Exits 6 if nothing is free, in which case the reservation is queued."""
     session: Session = context.obj
@@ -146,9 +147,9 @@ def reserve(
         raise UsageError(f'--dry-run "{dry_run}": must be server')
     if dry_run:
         return _preview(session, document)
-    if not _may_begin_in_past(session, target, spec) or (name and not _may_replace(session, target)):
-        print_info("nothing was changed")
-        return FAILED
+    _warn_of_past_start(session, target, spec)
+    if name:
+        _confirm_replacement(session, target, yes=yes)
     (item,) = session.client.send("POST", paths.BATCH, {"fieldManager": MANAGER, "documents": [document]})["items"]
     if item.get("outcome") == "configured":
         print_info(f"{target} already existed and was updated")
@@ -214,39 +215,32 @@ def _window(start: str, end: str) -> dict[str, str]:
     return window
 
 
-def _may_begin_in_past(session: Session, target: Target, spec: Document) -> bool:
-    """Ask before booking what is probably a mistyped date or, without a terminal, warn of it."""
+def _warn_of_past_start(session: Session, target: Target, spec: Document) -> None:
+    """It is probably a mistyped date."""
     now = time.time()
     if "start" not in spec or (start := timestamp(spec["start"])) > now - MAX_TYPING_SECONDS:
-        return True
+        return
     if exists(session, target) and timestamp(fetch(session, target)["spec"].get("start") or rfc3339(0)) == start:
-        return True  # the command is being repeated
+        return  # the command is being repeated
     end = timestamp(spec["end"]) if "end" in spec else start + spec.get("durationSeconds", inf)
     notice = f"--start {local_time(start)} was {format_age(now - start)} ago"
     if end <= now:
         notice += ", and the whole window has passed"
     elif isfinite(end):
         notice += f", so only {format_age(end - now)} of the window is left"
-    if sys.stdin.isatty():
-        return typer.confirm(f"{notice}. Book it anyway?", err=True)
     warn(notice)
-    return True
 
 
-def _may_replace(session: Session, target: Target) -> bool:
-    """Ask before replacing another user's reservation or, without a terminal, warn of it."""
+def _confirm_replacement(session: Session, target: Target, *, yes: bool) -> None:
+    """Raise CliError if another user's reservation has this name, unless the user agrees to replace it."""
     if not exists(session, target):
-        return True
+        return
     stored = fetch(session, target)
     creator = stored["metadata"].get("user")
     if stored["status"].get("phase") == "expired" or creator is None or creator == _own_name(session):
-        return True
+        return
     state = with_local_times(condition(stored, "Ready").get("message", "is pending"))
-    notice = safe(f"{creator}'s {target}, which {state}")
-    if sys.stdin.isatty():
-        return typer.confirm(f"Replace {notice}?", err=True)
-    warn(f"replacing {notice}")
-    return True
+    confirm(f"This replaces {creator}'s {target}, which {state}.", yes=yes)
 
 
 def _own_name(session: Session) -> str:

@@ -222,6 +222,10 @@ def _read_variables(paths: list[Path], shell: Variables, sources: Sources) -> di
     return {**variables, **shell}
 
 
+def normalize_name(text: str) -> str:
+    return re.sub("[^a-z0-9_-]", "", text.lower()).lstrip("_-")
+
+
 def _project_name(
     flag: str | None,
     documents: list[Mapping],
@@ -239,7 +243,7 @@ def _project_name(
         return literal(name, start)
     written = [node for document in documents if (node := find(document, "name")) and value_of(node)]
     source = interpolate(written[-1], variables, report, ("name",)) if written else literal(directory.name, start)
-    name = re.sub("[^a-z0-9_-]", "", str(value_of(source) or "").lower()).lstrip("_-")
+    name = normalize_name(str(value_of(source) or ""))
     if not name and written:
         report.error(written[-1].location, ("name",), "the project name has no letters or digits")
     elif not name:

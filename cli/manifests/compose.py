@@ -92,6 +92,7 @@ def compose_manifest(files: Sequence[ManifestSource], options: ComposeOptions) -
         builds=conversion.builds,
         skipped_builds=conversion.skipped_builds,
         named_after=conversion.directory.resolve() if conversion.is_name_guessed else None,
+        renamed_from=None if conversion.is_name_guessed or options.name else conversion.directory.resolve(),
     )
 
 
@@ -104,6 +105,12 @@ def compose_name_manifest(files: Sequence[ManifestSource], options: ComposeOptio
     document = {"apiVersion": API_VERSION, "kind": "bundle", "metadata": {"name": bundle_name(name)}}
     origin = ComposeOrigin(lambda _field, message: error(Location(files[0].name), (), message))
     return Manifest(document, origin, is_compose=True)
+
+
+def default_bundle_name(directory: Path) -> str | None:
+    """Return the bundle name of a project in this directory that has no name of its own, if it yields one."""
+    project = loader.normalize_name(directory.name)
+    return bundle_name(project) if project else None
 
 
 def _convert(files: Sequence[ManifestSource], options: ComposeOptions) -> Conversion:

@@ -57,12 +57,14 @@ def load(
     compose: ComposeOptions = NO_OPTIONS,
     names_only: bool = False,
     checkout: Path | None = None,
+    prunes: bool = False,
 ) -> list[Manifest]:
     """Load the documents from files and directories, in order. Files that contain no documents are skipped.
 
     All compose files are merged into one bundle, which comes last. With `names_only`, that bundle has no spec.
     With `checkout`, a resolved path, the names are directories in it, nothing outside it is read, and compose files are
     refused, because they read the environment.
+    If the caller `prunes`, a blank file in a directory is invalid.
     Raises BadManifest for the first invalid file, or if no file contains a document.
     """
     if not names:
@@ -71,6 +73,8 @@ def load(
     compose_files: list[ManifestSource] = []
     has_documents = False
     for source, may_be_compose in _sources(names, recursive, compose, checkout):
+        if prunes and not may_be_compose and not source.text.strip():
+            raise BadManifest([ManifestProblem(safe(source.name), messages.BLANK_FILE)])
         lines = Lines(source.text)
         documents = None if is_compose(source) else _read_documents(source, lines)
         if documents is None or (len(documents) == 1 and _has_services(documents[0].value)):
@@ -119,6 +123,16 @@ def _sources(
         else:
             files = sources([name], recursive=recursive)
             yield from ((source, not is_directory) for source in files)
+
+
+def may_have_manifests(path: Path) -> bool:
+    """Return False for a file that is known to be something else, such as a job's configuration."""
+    try:
+        (source,) = sources([str(path)])
+        values = [parsed.value for parsed in _read_documents(source, Lines(source.text))]
+    except BadManifest:
+        return True
+    return any(isinstance(value, dict) and value.keys() & {"kind", "bundleId"} for value in values)
 
 
 def _has_services(value: Any) -> bool:

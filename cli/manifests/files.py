@@ -63,7 +63,7 @@ def sources(names: list[str], *, recursive: bool = False) -> Iterator[ManifestSo
 
 
 def _read_directory(directory: Path, recursive: bool) -> Iterator[ManifestSource]:
-    files = [path for path in _list_candidates(directory, recursive=recursive) if path.is_file()]
+    files = list_files(directory, recursive=recursive)
     if not files:
         raise _file_error(str(directory), messages.DIRECTORY)
     for path in files:
@@ -75,13 +75,11 @@ def checkout_sources(checkout: Path, directory: str) -> Iterator[ManifestSource]
     start = checkout / directory
     if not is_in_checkout(start, checkout) or not start.is_dir():
         raise EmptyDirectory([ManifestProblem(safe(directory), "no such directory in the checkout")])
-    paths = [path for path in _list_candidates(start, recursive=True) if path.is_symlink() or path.is_file()]
+    paths = list_files(start, recursive=True, checkout=checkout)
     if not paths:
         raise EmptyDirectory([ManifestProblem(safe(directory), messages.DIRECTORY)])
     for path in paths:
-        name = str(path.relative_to(checkout))
-        if not is_in_checkout(path, checkout):  # skipping a broken link would prune its resources
-            raise _file_error(name, messages.OUTSIDE_CHECKOUT)
+        name = _display_name(path, checkout)
         try:
             data = read_file(str(path))
         except BadManifest as error:
@@ -98,11 +96,60 @@ def is_in_checkout(path: Path, checkout: Path) -> bool:
         return False
 
 
-def _list_candidates(directory: Path, *, recursive: bool) -> list[Path]:
-    """List the entries named like manifests, except hidden ones, which typically belong to editors, git or macOS."""
-    entries = sorted(directory.rglob("*") if recursive else directory.iterdir())
-    visible = (path for path in entries if not any(part.startswith(".") for part in path.relative_to(directory).parts))
-    return [path for path in visible if path.suffix.lower() in SUFFIXES]
+def list_files(directory: Path, *, recursive: bool, checkout: Path | None = None) -> list[Path]:
+    """List the files that are named like manifests, following links. Each directory is listed once.
+
+    Raises BadManifest for anything that may hold a manifest but cannot be read, since a prune would take it as removed.
+    """
+    files: list[Path] = []
+    pending, listed = [directory], set[Path]()
+    while pending:
+        # A directory that also has a link to it is read under its own name.
+        pending.sort(key=lambda path: (path.is_symlink(), path))
+        current = pending.pop(0)
+        target = current.resolve()
+        is_loop = current != directory and any(
+            inner.resolve().is_relative_to(target) for inner in (directory, current.parent)
+        )
+        if is_loop or target in listed:
+            continue
+        listed.add(target)
+        if checkout is not None and current not in (directory, target) and not any(current.iterdir()):
+            raise _file_error(_display_name(current, checkout), messages.LINKED_SUBMODULE)
+        for path in _list_visible(current, checkout):
+            is_manifest = path.suffix.lower() in SUFFIXES
+            if not (is_manifest or recursive):
+                continue
+            if _is_directory(path, checkout):
+                if recursive:
+                    pending.append(path)
+            elif is_manifest:
+                files.append(path)
+    return sorted(files)
+
+
+def _list_visible(directory: Path, checkout: Path | None) -> list[Path]:
+    """Hidden entries typically belong to editors, git or macOS."""
+    try:
+        return sorted(path for path in directory.iterdir() if not path.name.startswith("."))
+    except OSError as error:
+        raise _file_error(_display_name(directory, checkout), _reason(error)) from None
+
+
+def _is_directory(path: Path, checkout: Path | None) -> bool:
+    name = _display_name(path, checkout)
+    if checkout is not None and not is_in_checkout(path, checkout):
+        raise _file_error(name, messages.OUTSIDE_CHECKOUT)
+    try:
+        return stat.S_ISDIR(path.stat().st_mode)
+    except FileNotFoundError:
+        raise _file_error(name, messages.DANGLING_LINK) from None
+    except OSError as error:
+        raise _file_error(name, _reason(error)) from None
+
+
+def _display_name(path: Path, checkout: Path | None) -> str:
+    return str(path if checkout is None else path.relative_to(checkout))
 
 
 def read_file(name: str) -> bytes:

@@ -50,6 +50,8 @@ class Manifest:
     skipped_builds: Sequence[SkippedBuild] = ()
     named_after: Path | None = None
     """The directory of a compose project that has no name of its own."""
+    renamed_from: Path | None = None
+    """The directory of a compose project that takes its name from its file or its variables."""
 
     @property
     def kind(self) -> str:

@@ -152,7 +152,7 @@ def extending(lab: Lab) -> None:
     lab.run("ops", "rmctl uncordon b")
     assert "booked on a" in lab.run("ana", "rmctl extend reservation/tue 2h")
     assert "is booked on b" in lab.run("ben", "rmctl get reservation/wed")
-    assert "replacing ana's" in lab.run("ops", "rmctl reserve tue --user ana --gpus H100:4 --for 3h")
+    assert "replaces ana's" in lab.run("ops", "rmctl reserve tue --user ana --gpus H100:4 --for 3h --yes")
 
 
 def an_idle_job(lab: Lab) -> None:

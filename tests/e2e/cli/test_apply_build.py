@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import json
 import os
 import re
@@ -267,7 +266,7 @@ def test_ten_concurrent_applies_from_two_checkouts_each_deploy_their_own_content
 
 
 @pytest.mark.parametrize(
-    ("image", "registry", "asks"),
+    ("image", "registry", "warns"),
     [
         ("a.invalid/app", "b.invalid", True),
         ("a.invalid/upstream/app", "a.invalid/me", True),
@@ -277,14 +276,11 @@ def test_ten_concurrent_applies_from_two_checkouts_each_deploy_their_own_content
         ("docker.io/me/app", "index.docker.io/me", False),
     ],
 )
-def test_an_image_outside_the_registry_flag_is_confirmed_first(shop, monkeypatch, tmp_path, image, registry, asks):
+def test_an_image_outside_the_registry_flag_gets_a_warning(shop, monkeypatch, tmp_path, image, registry, warns):
     monkeypatch.setenv("PATH", str(tmp_path))
     write("compose.yaml", f"services: {{web: {{build: ., image: '{image}'}}}}")
     apply = f"apply -f compose.yaml --build --registry {registry}"
-    assert (f"warning: --build pushes to {image}, which `image` names" in shop.rmctl(apply).err) == asks
-    monkeypatch.setattr("sys.stdin", io.StringIO("n\n"))
-    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
-    assert ("nothing was changed" if asks else "needs Docker or Podman") in shop.rmctl(apply).err
+    assert (f"warning: --build pushes to {image}, which `image` names" in shop.rmctl(apply).err) == warns
 
 
 def test_nothing_is_built_without_an_explicit_registry_or_with_unknown_keys(shop, monkeypatch, tmp_path):

@@ -424,8 +424,8 @@ def test_another_project_in_a_directory_of_the_same_name_is_not_applied_silently
     with os.fdopen(keyboard, "wb", 0) as keys, os.fdopen(terminal) as stdin:
         monkeypatch.setattr("sys.stdin", stdin)
         keys.write(b"n\n")
-        assert "pass --name. Continue?" in apply("blog")
-    assert shop.spec()["jobs"][0]["jobName"] == "wiki"
+        assert "the same names. Continue?" in apply("wiki")
+    assert shop.spec()["jobs"][0]["jobName"] == "blog"
 
 
 def test_another_project_with_the_same_services_is_told_apart_by_its_parent_directory(shop: Shop) -> None:
@@ -436,6 +436,24 @@ def test_another_project_with_the_same_services_is_told_apart_by_its_parent_dire
 
     assert "--name" not in apply("wiki") + apply("wiki")
     assert "bundle/docker was deployed from wiki/docker, not blog/docker. The file replaces app" in apply("blog")
+    assert shop.rmctl("apply -f blog/docker/compose.yaml").code == 2
+    assert "unchanged" in shop.rmctl("apply -f wiki/docker/compose.yaml").out
+    assert shop.rmctl("apply -f blog/docker/compose.yaml --name docker").code == 0
+
+
+@pytest.mark.parametrize(("file", "text"), [(".env", "COMPOSE_PROJECT_NAME=prod"), ("compose.yaml", "name: prod")])
+def test_a_renamed_project_starts_no_second_copy_unasked(shop: Shop, file: str, text: str) -> None:
+    Path("My_Wiki").mkdir()
+    write("My_Wiki/compose.yaml", "services: {app: {image: app}}\n")
+    assert shop.rmctl("apply -f My_Wiki").code == 0
+    with Path("My_Wiki", file).open("a") as stream:
+        stream.write(text)
+    refused = shop.rmctl("apply -f My_Wiki")
+    assert refused.code == 2
+    assert "for a second copy, pass --name prod" in refused.err
+    assert shop.rmctl("get bundle/prod").code == 3
+    assert shop.rmctl("apply -f My_Wiki --name prod").code == 0
+    assert shop.rmctl("apply -f My_Wiki").code == 0
 
 
 def test_a_secrets_key_can_be_any_variable_name(shop: Shop) -> None:

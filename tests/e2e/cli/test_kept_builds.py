@@ -116,7 +116,11 @@ def test_a_deploy_during_the_build_is_not_replaced_silently(shop, build, tmp_pat
     assert "warning" not in shop.rmctl(f"{apply} b.invalid").err
     other = f"{sys.executable} -m rmctl --server http://127.0.0.1:{shop.server.port} {apply} c.invalid"
     (tmp_path / "docker").write_text(f'{ENGINE}case "$*" in build*a.invalid*) {other} >&2;; esac\n')
-    assert "warning: another apply has deployed web to bundle/shop" in shop.rmctl(f"{apply} a.invalid").err
+    slow = shop.rmctl(f"{apply} a.invalid")
+    assert slow.code == 2
+    assert "another apply has deployed web to bundle/shop" in slow.err
+    assert images(shop) == [BUILT.replace("a.invalid", "c.invalid")]
+    assert shop.rmctl(f"{apply} a.invalid").code == 0
     assert images(shop) == [BUILT]
 
 
@@ -133,7 +137,7 @@ def test_a_renamed_service_and_a_new_one_with_its_image_get_the_built_image(shop
     built = build()
     write_project(f"image: {image}", name="site", others=f"worker: {{image: {image}}}")
     for _ in range(2):
-        shop.rmctl("apply -f compose.yaml")
+        shop.rmctl("apply -f compose.yaml --name shop")
         assert images(shop) == built * 2
 
 

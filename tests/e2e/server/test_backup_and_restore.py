@@ -105,7 +105,7 @@ def test_a_reapplied_lost_change_runs_on_its_first_attempt(site: Site, tmp_path:
     assert site.rmctl("restore", str(file), "--replace").code == 0
     site.start()
     assert site.rmctl("wait", "node/mybox").code == 0
-    assert site.rmctl("resume", "server").code == 0
+    assert site.rmctl("resume", "server", "--yes").code == 0
     assert site.rmctl("apply", "-f", "-", "--wait", stdin=changed).code == 0
     assert site.rmctl("get", "job/shop/primary/main", "-o", "jsonpath={.status.attempt}").out == "1\n"
 
@@ -135,6 +135,9 @@ def test_resume_asks_before_a_downgrade_and_keeps_a_reapplied_spec_running(site:
     before = site.pids()
     restore(site, file)
     until(lambda: site.rmctl("audit", "capacity").out, lambda audit: "resuming downgrades it" in audit)
+    unasked = site.rmctl("resume", "server", stdin="")
+    assert unasked.code == 2
+    assert "pass --yes" in unasked.err
     with Terminal(site.fleet, "resume", "server") as terminal:
         assert "job/shop/primary/main is running a newer spec" in terminal.expect("Continue?")
         terminal.type("n\n")
@@ -154,7 +157,7 @@ def test_a_node_that_connects_after_the_resume_keeps_its_protected_job(site: Sit
     before = until(site.pids, lambda pids: pids and first not in pids)
     site.fleet.agents["mybox"].popen.kill()
     restore(site, file)
-    assert site.rmctl("resume", "server").code == 0
+    assert site.rmctl("resume", "server", "--yes").code == 0
     site.fleet.restart_agent("mybox", "--capacity", "4")
     assert_resumes_with(site, before)
 
@@ -327,7 +330,7 @@ def test_resuming_before_a_node_has_connected_lists_its_jobs_and_counts_no_resta
     assert site.rmctl("restore", str(file), "--replace").code == 0
     site.start()
 
-    findings = json.loads(site.rmctl("resume", "server", "-o", "json").out)["findings"]
+    findings = json.loads(site.rmctl("resume", "server", "--yes", "-o", "json").out)["findings"]
     assert [(finding["kind"], finding["message"].split()[0]) for finding in findings] == [
         ("unheard", "not"),
         ("start", "job/deleted/primary/main"),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import io
 import json
 import os
 import re
@@ -380,20 +379,10 @@ def test_extend_says_once_what_it_has_moved_and_what_it_does_not_cover(api: Fake
 
 
 @pytest.mark.parametrize(
-    ("start", "answer", "notice", "is_booked"),
-    [
-        ("2020-01-01T00:00:00Z", None, "ago, and the whole window has passed", True),
-        ("2020-01-01T00:00:00Z", "n", "Book it anyway?", False),
-        ("2020-01-01T00:00:00Z", "y", "Book it anyway?", True),
-        ("2100-01-01T00:00:00Z", "n", "", True),
-    ],
+    ("start", "notice"),
+    [("2020-01-01T00:00:00Z", "ago, and the whole window has passed"), ("2100-01-01T00:00:00Z", "")],
 )
-def test_reserve_asks_or_warns_before_it_books_a_window_that_has_begun(
-    api: FakeApi, rmctl: Rmctl, monkeypatch: pytest.MonkeyPatch, start: str, answer: str, notice: str, is_booked: bool
-) -> None:
-    stdin = io.StringIO(f"{answer}\n")
-    stdin.isatty = lambda: answer is not None
-    monkeypatch.setattr(sys, "stdin", stdin)
+def test_reserve_warns_of_a_window_that_has_begun(api: FakeApi, rmctl: Rmctl, start: str, notice: str) -> None:
     booked = an_object("reservation", "x", ("True", "Active", "is active"))
     api.on("POST batch", Response({"items": [{"object": booked}]}))
     api.on("GET reservations/x", Response(booked))
@@ -401,7 +390,22 @@ def test_reserve_asks_or_warns_before_it_books_a_window_that_has_begun(
     result = rmctl("reserve", "x", "--gpus", "1", "--start", start, "--for", "8h")
     assert notice in result.err
     assert ("--start" in result.err) == bool(notice)
-    assert ("nothing was changed" not in result.err) == is_booked
+
+
+def test_reserve_replaces_another_users_booking_only_with_consent(api: FakeApi, rmctl: Rmctl) -> None:
+    booked = an_object("reservation", "x", ("True", "Active", "is active"))
+    booked["metadata"]["user"] = "ana"
+    api.on(
+        "POST /apis/authentication.k8s.io/v1/selfsubjectreviews",
+        Response({"status": {"userInfo": {"username": "ben"}}}),
+    )
+    api.on("GET reservations/x", Response(booked))
+    api.lists("reservations", booked)
+    refused = rmctl("reserve", "x", "--gpus", "1")
+    assert refused.code == 2
+    assert "This replaces ana's reservation/x, which is active" in refused.err
+    api.on("POST batch", Response({"items": [{"object": booked, "outcome": "configured"}]}))
+    assert "already existed and was updated" in rmctl("reserve", "x", "--gpus", "1", "--yes").err
 
 
 def test_only_expired_reservations_are_hidden_by_default(api: FakeApi, rmctl: Rmctl) -> None:

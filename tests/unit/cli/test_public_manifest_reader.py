@@ -72,6 +72,8 @@ def test_a_checkout_is_read_as_apply_reads_it(root: Path) -> None:
         (WEB.replace("name: web,", "generateName: web-,"), r"^prod/a\.yaml:3:12: metadata.generateName"),
         (WEB.replace("kind: Bundle\n", ""), r"^prod/a\.yaml:1:1: kind: required"),
         (f"{WEB}---\n{WEB}", r"^prod/a\.yaml:11:12: bundle/web: defined twice"),
+        ("", r"^prod/a\.yaml: is blank"),
+        (" \n", r"^prod/a\.yaml: is blank"),
         (b"\xff", r"^prod/a\.yaml: .*UTF-8"),
         ("services: {web: {image: '${HOME}'}}", r"^prod/a\.yaml: this is a compose file; .*rmctl convert"),
         ('{"services": {"web": {}}}', "this is a compose file"),
@@ -100,6 +102,22 @@ def test_a_directory_without_manifests_is_not_an_empty_set(root: Path, directory
     write(root, {"out": root.parent / "private"})
     with pytest.raises(NoManifests, match=directory):
         read_manifests(root, directory)
+
+
+def test_a_linked_directory_is_read_once_and_a_loop_ends(root: Path) -> None:
+    links = {"prod/a": "../shared", "prod/b": "../shared", "prod/up": "..", "prod/here": ".", "shared/back": "../prod"}
+    write(root, {"shared/web.yaml": WEB, "staging/web.yaml": WEB} | {name: Path(to) for name, to in links.items()})
+    assert [each.location for each in read_manifests(root, "prod")] == ["prod/a/web.yaml:2:1"]
+
+
+@pytest.mark.parametrize(
+    ("target", "problem"), [("../gone", OUTSIDE), ("../../private", OUTSIDE), ("../vendor", "such as a submodule")]
+)
+def test_a_link_that_may_hide_manifests_is_invalid(root: Path, target: str, problem: str) -> None:
+    write(root, {"prod/web.yaml": WEB, "prod/billing": Path(target)})
+    (root / "vendor" / "submodule").mkdir(parents=True)
+    with pytest.raises(InvalidManifest, match=f"^prod/billing.*{problem}"):
+        read_manifests(root, "prod")
 
 
 def test_an_empty_list_is_an_empty_set(root: Path) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from rmctl.controllers.providers import git_sandbox
@@ -103,6 +105,18 @@ def test_an_invalid_commit_changes_nothing(trial, repository):
         assert message in ready(trial)
         assert trial.get("prod").condition("Stalled") == "True/InvalidManifest"
         assert (trial.get("prod").status["commit"], trial.get("prod").status["latestCommit"]) == (applied, commit)
+
+
+def test_a_linked_directory_or_a_blank_file_prunes_nothing_and_a_comment_does(trial, repository):
+    with_file = bundle("b", files={"site.conf": {"from": "../site.conf"}})
+    linked = {"apps/b/b.json": with_file, "apps/site.conf": "listen 80", "prod/b": Path("../apps/b")}
+    repository.commit({"prod/b.json": None, **linked})
+    assert sync(trial)["bundle/b"].spec["jobs"][0]["files"]
+    repository.commit({"prod/b": None, "prod/b.yaml": ""})
+    assert sync(trial).keys() == {"bundle/a", "bundle/b"}
+    assert "prod/b.yaml: is blank" in ready(trial)
+    repository.commit({"prod/b.yaml": "# removed"})
+    assert sync(trial).keys() == {"bundle/a"}
 
 
 def test_a_child_that_ctx_own_rejects_discards_the_whole_commit(trial, repository):

@@ -92,6 +92,49 @@ def test_omitted_resources_are_previewed_and_then_deleted_in_the_same_commit(ser
     assert run(documents, *PRUNE).out == "bundle/web unchanged\nbundle/new unchanged\n"
 
 
+@pytest.mark.parametrize(
+    ("name", "target", "flags", "problem"),
+    [
+        ("old.yaml", None, (), "deploy/old.yaml: is blank"),
+        ("old.yaml", "gone.yaml", (), "deploy/old.yaml: is a link to something that does not exist"),
+        ("old", "gone", ("-R",), "deploy/old: is a link to something that does not exist"),
+        ("old", "../linked", (), "deploy/old/old.json is in a subdirectory"),
+    ],
+)
+def test_what_could_not_be_read_is_not_pruned(
+    served: ApiServer, run: Run, name: str, target: str | None, flags: tuple[str, ...], problem: str
+) -> None:
+    write_directories()
+    if target is None:
+        Path("deploy", name).touch()
+    else:
+        Path("deploy", name).symlink_to(target)
+    for verb in ("apply", "diff", "plan"):
+        result = run([bundle("new")], verb, *PRUNE[1:], *flags, "-f", "deploy")
+        assert result.code == 2
+        assert problem in result.err
+    assert live(served) == ["old", "web"]
+
+
+def write_directories() -> None:
+    for path, document in (("deploy/web.json", bundle("web")), ("linked/old.json", bundle("old"))):
+        Path(path).parent.mkdir()
+        Path(path).write_text(json.dumps(document), encoding="utf-8")
+
+
+def test_a_linked_directory_is_applied_and_a_commented_out_manifest_is_pruned(served: ApiServer, run: Run) -> None:
+    write_directories()
+    Path("deploy/old").symlink_to("../linked")
+    for arguments in (("-R",), ("-f", "deploy/old")):
+        assert "bundle/old unchanged" in run([bundle("new")], *PRUNE, "-f", "deploy", *arguments).out
+    Path("linked/old.json").unlink()
+    Path("linked/settings.yaml").write_text("listen: 80", encoding="utf-8")
+    Path("deploy/old.yaml").touch()
+    assert run([bundle("new")], "apply", "-f", "deploy").code == 0
+    Path("deploy/old.yaml").write_text("# kind: bundle", encoding="utf-8")
+    assert "bundle/old pruned" in run([bundle("new")], *PRUNE, "-f", "deploy").out
+
+
 def test_only_what_was_applied_with_the_label_in_this_project_is_pruned(served: ApiServer, run: Run) -> None:
     others = [bundle("elsewhere", project="lab"), bundle("blog", labels={"app": "blog"}), bundle("labeled", labels={})]
     assert served.apply(*others, bundle("released"), a_document("pool", "spare", labels=SHOP)).is_success
