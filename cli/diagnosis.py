@@ -172,14 +172,19 @@ def _backup(facts: dict[str, Any]) -> DoctorFinding:
     last, scheduled = facts.get("lastBackup"), facts.get("scheduledBackup") or {}
     if scheduled.get("error"):
         return DoctorFinding("warn", "backup", f"the scheduled backup failed: {scheduled['error']}")
+    remedy = (
+        "schedule backups (docs/upgrading.md#scheduled-backups), or run `rmctl backup FILE` on the server's machine"
+    )
+    if scheduled:
+        remedy = "run `rmctl backup`"
     if not isinstance(last, dict):
-        return DoctorFinding("warn", "backup", "no backup yet; create one with `rmctl backup FILE`")
+        return DoctorFinding("warn", "backup", f"no backup yet that could restore this server; {remedy}")
     at, now = parse_timestamp(last.get("at")), parse_timestamp(facts.get("now"))
     age = (now - at) if at is not None and now is not None else 0.0
     message = f"verified {format_duration(age)} ago, revision {last.get('revision')}, {last.get('where')}"
-    return DoctorFinding(
-        "warn" if age > scheduled.get("maxAgeHours", MAX_BACKUP_AGE_HOURS) * 3600 else "ok", "backup", message
-    )
+    if age > scheduled.get("maxAgeHours", MAX_BACKUP_AGE_HOURS) * 3600:
+        return DoctorFinding("warn", "backup", f"{message}; {remedy}")
+    return DoctorFinding("ok", "backup", message)
 
 
 def _disk(free: int, size: int) -> DoctorFinding:

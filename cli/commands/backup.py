@@ -21,20 +21,22 @@ from rmctl.cli.output.formats import emit_json
 from rmctl.cli.output.terminal import out, print_info, safe, warn
 from rmctl.cli.server.store_url import STORE_HELP, store_problem
 from rmctl.resources.commands import command
+from rmctl.resources.records.messages import abridged
 
 CHUNK_BYTES = 1024 * 1024
 BACKUP_MODE = 0o600
+MAX_NAMED_SECRETS = 20
 
 
 def backup(
     context: typer.Context,
-    file: Annotated[Path | None, typer.Argument(metavar="[FILE]", help="file to copy only the database to")] = None,
+    file: Annotated[Path | None, typer.Argument(metavar="[FILE]", help="file to copy the database to")] = None,
     replace: Annotated[bool, typer.Option("--replace", help="overwrite FILE if it exists")] = False,
     store: Annotated[str | None, typer.Option(metavar="URL", help=f"{STORE_HELP} to read without a server")] = None,
 ) -> int:
     """Take the server's scheduled backup now and wait for it, or write a verified copy of its database to FILE.
 
-    With FILE, back up DIR/secrets too; secrets cannot be restored without it.
+    On the server's machine, its secrets and CA are written to FILE.keys. A restore needs both files.
     """
     session: Session = context.obj
     output_format = session.output("json")
@@ -46,22 +48,37 @@ def backup(
         return 0
     if file.is_dir():
         raise UsageError(f"{file} is a directory")
-    if file.exists() and not replace:
-        raise UsageError(
-            f"{file} already exists", hint="use --replace to overwrite it after the new backup is verified"
-        )
-    temp_path = file.with_name(f".{file.name}.new")
+    from rmctl.store.maintenance import key_files
+
+    keys = key_files.path_of(file)
+    for path in (file, keys):
+        if path.exists() and not replace:
+            raise UsageError(
+                f"{path} already exists", hint="use --replace to overwrite it after the new backup is verified"
+            )
+    temp_path, temp_keys = (path.with_name(f".{path.name}.new") for path in (file, keys))
     try:
         details = _download(session, temp_path) if store is None else _dump_postgres(store, temp_path)
+        has_keys = _write_keys(session, temp_path, str(details["sha256"]), temp_keys, is_offline=store is not None)
+        if has_keys:
+            temp_keys.replace(keys)
         temp_path.replace(file)
         _sync_parent_directory(file)
     except OSError as error:
         raise BadEnvironment(f"{file}: {(error.strerror or str(error)).lower()}") from None
     finally:
         temp_path.unlink(missing_ok=True)
+        temp_keys.unlink(missing_ok=True)
     result = {"file": str(file.absolute()), **details, "bytes": file.stat().st_size}
+    result["keys"] = str(keys.absolute()) if has_keys else None
     if store is None:
-        session.client.send("POST", paths.RETAINED_BACKUPS, {"sha256": result["sha256"], "file": result["file"]})
+        confirmation = {"sha256": result["sha256"], "file": result["file"], "keys": has_keys}
+        session.client.send("POST", paths.RETAINED_BACKUPS, confirmation)
+    if not has_keys:
+        warn(
+            "this backup lacks the server's secrets and CA, because its data directory cannot be read from here; "
+            "run this on its machine as its user, or schedule backups: docs/upgrading.md#scheduled-backups"
+        )
     if output_format:
         emit_json(result)
         return 0
@@ -71,11 +88,29 @@ def backup(
     restore_command = command("restore", str(file), "--data", "DIR")
     print_info(f"To restore it on the server's machine, whose data directory is DIR: {restore_command}")
     print_info("If the server uses PostgreSQL, add --store URL.")
-    print_info(
-        "Secrets cannot be restored without DIR/secrets. Copy it from that machine, or schedule backups, which "
-        "include it: docs/upgrading.md#scheduled-backups"
-    )
+    if has_keys:
+        print_info(safe(f"Keep {keys} with it, and protect it like the data directory: it has the secrets and the CA."))
     return 0
+
+
+def _write_keys(session: Session, backup: Path, sha256: str, target: Path, *, is_offline: bool) -> bool:
+    """Return False if this user cannot read the server's data directory on this machine."""
+    from rmctl.store.errors import StoreError
+    from rmctl.store.maintenance import key_files
+
+    if is_offline:
+        directory, pid = data_directory(), None
+    else:
+        server = session.client.get(paths.SERVER)
+        directory, pid = Path(server["data"]), server["pid"]
+    if not key_files.is_directory_of(backup, directory, pid):
+        return False
+    target.unlink(missing_ok=True)
+    try:
+        key_files.write(backup, sha256, directory, target)
+    except (OSError, StoreError) as error:
+        raise BadEnvironment(f"cannot copy the keys in {directory}: {error}; nothing was written") from None
+    return True
 
 
 def _take_scheduled_backup(session: Session, *, as_json: bool) -> None:
@@ -161,11 +196,14 @@ def restore(
     verify_only: Annotated[bool, typer.Option("--verify-only", help="verify the backup without restoring it")] = False,
     store: Annotated[str | None, typer.Option(metavar="URL", help=f"{STORE_HELP} to restore into")] = None,
 ) -> int:
-    """Verify a backup and restore it into a data directory or PostgreSQL. Stop the servers that use it first."""
+    """Verify a backup and restore it into a data directory or PostgreSQL. Stop the servers that use it first.
+
+    The secrets and the CA are restored from FILE.keys, if it exists.
+    """
     session: Session = context.obj
     output_format = session.output("json")
     from rmctl.store.errors import DatabaseExists, StoreError
-    from rmctl.store.maintenance import backups
+    from rmctl.store.maintenance import backups, key_files
     from rmctl.store.maintenance import restore as restoring
 
     _check_store(store)
@@ -178,21 +216,36 @@ def restore(
         _check_target(session, data_dir, must_exist=replace and data is None and not os.environ.get("RM_DATA"))
     target, origin, cleanup = str(data_dir), "", ExitStack()
     try:
+        scratch = None if verify_only else data_dir
         if file is None:
-            file, origin = _unpack(str(repository), password_file, snapshot, None if verify_only else data_dir, cleanup)
+            file, origin = _unpack(str(repository), password_file, snapshot, scratch, cleanup)
+            companions: Path | None = file.parent
+        else:
+            companions = _unpack_keys(file, scratch, cleanup)
+        verified = backups.verify(file)
+        missing = _list_missing(file, companions or scratch, has_keys=companions is not None)
         if verify_only:
-            verified, aside = backups.verify(file), None
+            aside = None
         elif store is not None:
             from rmctl.store.cluster.postgres import restore as postgres
             from rmctl.store.cluster.postgres.engine import describe
 
             result = postgres.restore(
-                file, store, data_dir, by=_user(), now=session.now(), replace=replace, snapshot=origin
+                file,
+                store,
+                data_dir,
+                by=_user(),
+                now=session.now(),
+                replace=replace,
+                snapshot=origin,
+                companions=companions,
             )
-            verified, aside, target = result.verified, result.aside, describe(store)
+            aside, target = result.aside, describe(store)
         else:
-            result = restoring.restore(file, data_dir, by=_user(), now=session.now(), replace=replace, snapshot=origin)
-            verified, aside = result.verified, result.aside
+            result = restoring.restore(
+                file, data_dir, by=_user(), now=session.now(), replace=replace, snapshot=origin, companions=companions
+            )
+            aside = result.aside
     except StoreError as error:
         hint = "use --replace to move it aside" if isinstance(error, DatabaseExists) else ""
         raise BadEnvironment(str(error), hint=hint) from None
@@ -200,6 +253,9 @@ def restore(
         raise BadEnvironment(f"{error.filename or file}: {(error.strerror or str(error)).lower()}") from None
     finally:
         cleanup.close()
+    if missing:
+        cause = "the backup" if companions else f"without {key_files.path_of(file)}, the backup"
+        warn(safe(f"{cause} lacks {'; '.join(missing)}"))
     if output_format:
         emit_json(
             {
@@ -210,6 +266,7 @@ def restore(
                 "revision": verified.revision,
                 "resources": verified.rows["resources"],
                 "sha256": verified.sha256,
+                "missing": missing,
             }
         )
         return 0
@@ -222,6 +279,35 @@ def restore(
     if not verify_only:
         _print_next_steps(data_dir, from_postgres=verified.from_postgres, to_postgres=store is not None)
     return 0
+
+
+def _unpack_keys(file: Path, data_dir: Path | None, cleanup: ExitStack) -> Path | None:
+    """Return a temporary directory with the contents of FILE.keys, or None if there is no such file."""
+    from rmctl.store.maintenance import backups, key_files
+
+    if not key_files.path_of(file).exists():
+        return None
+    backups.verify(file)  # or a damaged backup would be blamed on its keys
+    if data_dir is not None:
+        data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+    return cleanup.enter_context(key_files.unpacked(file, data_dir))
+
+
+def _list_missing(file: Path, directory: Path | None, *, has_keys: bool) -> list[str]:
+    """Describe what a server would lack with this database, and the secrets and certificates in `directory`."""
+    from rmctl.store.db.engine import DATABASE
+    from rmctl.store.maintenance import key_files
+
+    missing, descriptions = key_files.find_missing(file, directory), []
+    if missing.sealing_key:
+        return ["secrets/key, which decrypts its secrets and CA"]
+    if missing.secrets:
+        descriptions.append(f"the values of the secrets {abridged(missing.secrets, MAX_NAMED_SECRETS)}")
+    # The database does not record whether there was a CA, but a directory that has been in use still has its own.
+    is_in_use = directory is not None and any((directory / name).exists() for name in (DATABASE, "secrets", "tls"))
+    if not (has_keys or is_in_use):
+        descriptions.append("the CA, if the server had one")
+    return descriptions
 
 
 def _check_target(session: Session, data_dir: Path, *, must_exist: bool) -> None:
@@ -259,17 +345,6 @@ def _print_next_steps(data_dir: Path, *, from_postgres: bool, to_postgres: bool)
                 "It was restored to SQLite. To stay on PostgreSQL, create an empty database, and repeat this command "
                 "with --store URL."
             )
-        if not (data_dir / "secrets" / "key").exists():
-            print_info(
-                safe(f"To decrypt its secrets, copy secrets/key from the original servers to {data_dir}/secrets.")
-            )
-    elif to_postgres:
-        print_info(
-            safe(
-                f"The server will move the values in {data_dir}/secrets into the database. "
-                "To be able to restore a backup file from before the migration, first copy that directory elsewhere."
-            )
-        )
     start = "rmctl server --store URL" if to_postgres else "rmctl server"
     if not to_postgres and _is_in(find_installed_server(), data_dir):
         start = "systemctl start rmctl-server"

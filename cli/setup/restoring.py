@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from rmctl.cli.output.terminal import out, out_lines, safe, warn
@@ -17,6 +18,7 @@ from rmctl.cli.setup.plan import SetupPlan, SetupRequest
 from rmctl.cli.setup.settings import parse_stored
 from rmctl.resources.installation import SENT_FILES
 from rmctl.resources.records.messages import abridged
+from rmctl.store.maintenance import key_files
 
 CHUNK_BYTES = 4 * 1024 * 1024
 
@@ -34,8 +36,8 @@ def unpack_backup(plan: SetupPlan, source: BackupSource, server: Connection) -> 
     if request.definitions is None:
         request = replace(request, definitions=unpacked.definitions or None)
 
-    if source.file:
-        warn("the backup has no secrets' values; before you resume, set those that `rmctl doctor` lists")
+    if unpacked.missing:
+        warn(safe(f"the backup lacks {'; '.join(unpacked.missing)}; before you resume, run `rmctl doctor`"))
     if not unpacked.authority:
         warn("the backup has no CA, so the server creates one; the named nodes and this client will trust it")
     if request.settings is None:
@@ -52,10 +54,16 @@ def _unpack(release: str, source: BackupSource, server: Connection) -> backups.U
     if source.file is None:
         keys = parse_keys(source.credentials.get(KEYS_FILE, ""))
         return server.call(backups.unpack_snapshot, release, source.name, source.credentials[PASSWORD_FILE], keys)
-    with source.file.open("rb") as file:
-        while chunk := file.read(CHUNK_BYTES):
-            server.call(backups.receive, base64.b64encode(chunk).decode())
+    _send(source.file, server, is_keys=False)
+    if (key_file := key_files.path_of(source.file)).exists():
+        _send(key_file, server, is_keys=True)
     return server.call(backups.unpack_file, release)
+
+
+def _send(path: Path, server: Connection, *, is_keys: bool) -> None:
+    with path.open("rb") as file:
+        while chunk := file.read(CHUNK_BYTES):
+            server.call(backups.receive, base64.b64encode(chunk).decode(), is_keys)
 
 
 def _with_credentials(values: dict[str, Any], source: BackupSource, held: dict[str, str]) -> UserSettings:

@@ -77,6 +77,16 @@ def lock_directory(directory: Path) -> DirectoryLock:
     return lock
 
 
+def read_holder(directory: Path) -> tuple[int | None, str]:
+    """Return the PID and the store ID of the lock's last holder, or (None, "") if they cannot be read."""
+    try:
+        with (directory / "lock").open("rb") as file:
+            contents = _read(file.fileno())
+    except OSError:
+        return None, ""
+    return contents.get("pid"), str(contents.get("store", ""))
+
+
 def _read(descriptor: int) -> dict[str, Any]:
     try:
         contents = json.loads(os.pread(descriptor, 4096, 0))

@@ -6,7 +6,7 @@ import hashlib
 import os
 import shutil
 import sqlite3
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -55,15 +55,18 @@ def make(engine: Engine, path: Path, schema: Schema | None = None) -> VerifiedBa
 
 
 def stage(engine: Engine, directory: Path, staging: Path) -> VerifiedBackup:
-    """Copy the database and its companions in the data directory to a new directory. Raises like `make`.
-
-    PostgreSQL holds the secrets' values, so only their key is copied.
-    """
+    """Copy the database and its companions in the data directory to a new directory. Raises like `make`."""
     staging.parent.mkdir(mode=0o700, exist_ok=True)
     staging.mkdir(mode=0o700)
     verified = make(engine, staging / DATABASE)
-    for source in (directory / name for name in COMPANIONS):
-        if source.is_dir() and source.name == "secrets" and engine.name != "sqlite":
+    stage_companions(directory, staging, COMPANIONS, are_sealed=engine.name != "sqlite")
+    return verified
+
+
+def stage_companions(directory: Path, staging: Path, names: Iterable[str], *, are_sealed: bool) -> None:
+    """If the secrets' values `are_sealed` in the database, as on PostgreSQL, only their key is copied."""
+    for source in (directory / name for name in names):
+        if source.is_dir() and source.name == "secrets" and are_sealed:
             (staging / source.name).mkdir(mode=0o700)
             shutil.copy(source / "key", staging / source.name)
         elif source.is_dir():
@@ -72,7 +75,6 @@ def stage(engine: Engine, directory: Path, staging: Path) -> VerifiedBackup:
             copy(open_engine(source), staging / source.name)
         elif source.exists():
             shutil.copy(source, staging)
-    return verified
 
 
 def open_backup(engine: Engine, path: Path) -> tuple[VerifiedBackup, BinaryIO]:
@@ -119,6 +121,11 @@ def verify(path: Path, schema: Schema | None = None) -> VerifiedBackup:
     finally:
         engine.dispose()
     return VerifiedBackup(version, revision, rows, path.stat().st_size, digest(path), from_postgres=sealed)
+
+
+def needs_keys(directory: Path, *, has_secrets: bool) -> bool:
+    """Return True if a copy of the database alone cannot restore the server of this data directory."""
+    return has_secrets or (directory / "tls/ca.pem").exists()
 
 
 def record_backup(tx: Tx, verified: VerifiedBackup, where: str) -> None:

@@ -20,7 +20,7 @@ from rmctl.store.capacity import slot_numbers
 from rmctl.store.db.engine import DATABASE, WORKFLOW_FILE, check_local_file_system
 from rmctl.store.db.lock import lock_directory
 from rmctl.store.errors import DatabaseExists, Refused
-from rmctl.store.maintenance import backups, epochs
+from rmctl.store.maintenance import backups, epochs, key_files
 from rmctl.store.maintenance.backups import VerifiedBackup
 from rmctl.store.resource_rows import checksum
 
@@ -46,11 +46,20 @@ class Restored:
 
 
 def restore(
-    file: Path, directory: Path, *, by: str, now: float, replace: bool = False, snapshot: str = "", seen: int = 0
+    file: Path,
+    directory: Path,
+    *,
+    by: str,
+    now: float,
+    replace: bool = False,
+    snapshot: str = "",
+    companions: Path | None = None,
+    seen: int = 0,
 ) -> Restored:
     """Restore a backup. Raises Refused if it is damaged, or if the directory is in use or already has a database.
 
-    If `file` was unpacked from a snapshot, `snapshot` describes it, and the companions next to `file` are restored too.
+    If `file` was unpacked from a snapshot, `snapshot` describes it. The files in the directory `companions` are moved
+    into place too.
     `seen` is a revision that the replaced database has used, if the directory does not record it.
     """
     verified = backups.verify(file)
@@ -66,12 +75,14 @@ def restore(
         staged.unlink(missing_ok=True)
         _copy(file, staged)
         _prepare(staged, snapshot or str(file), snapshot or file.name, by=by, now=now, seen=max(seen, lock.revision))
-        if not (database.exists() and file.samefile(database)):
+        has_secrets = verified.from_postgres or bool(key_files.find_missing(file, None).secrets)
+        is_whole = companions is not None or not backups.needs_keys(directory, has_secrets=has_secrets)
+        if is_whole and not (database.exists() and file.samefile(database)):
             _record_backup(staged, backups.record_of(verified, snapshot or str(file.absolute()), now))
         if backups.verify(staged).rows["resources"] != verified.rows["resources"]:
             raise Refused(f"the copy {staged} differs from {file}: check the disk and try again")
         give_to_owner(directory, staged)
-        aside = replace_files(directory, file.parent if snapshot else None, now)
+        aside = replace_files(directory, companions, now)
         staged.replace(database)
         backups.sync(database)
     finally:

@@ -22,6 +22,7 @@ from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
 from rmctl.resources.instants import rfc3339
+from rmctl.store.auth import secrets
 from rmctl.store.cluster import backup_duty
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Refused
@@ -33,8 +34,7 @@ CHUNK_BYTES = 1024 * 1024
 SHA256 = re.compile(r"[0-9a-f]{64}")
 MAX_FILE_NAME = 1024
 NO_SCHEDULE = (
-    "this server takes no scheduled backups; add [backup] to its settings, "
-    "or copy only its database with `rmctl backup FILE`"
+    "this server takes no scheduled backups; add [backup] to its settings, or run `rmctl backup FILE` on its machine"
 )
 MAX_UNCONFIRMED = 8
 """Maximum number of backup digests retained while awaiting the client's confirmation."""
@@ -86,8 +86,8 @@ class BackupRoutes(RouteGroup):
         return StreamingResponse(_read_chunks(file), media_type="application/vnd.sqlite3", headers=headers)
 
     async def confirm(self, request: Request) -> Response:
-        """Record a backup once the client confirms that it has received and saved the whole file."""
-        sha256, file_name = await messages.document(request, read_confirmation)
+        """Record a backup once the client confirms that it has saved the whole file, and any keys that it needs."""
+        sha256, file_name, has_keys = await messages.document(request, read_confirmation)
         verified = self._unconfirmed.get(sha256)
         if verified is None:
             raise Problem(
@@ -95,8 +95,13 @@ class BackupRoutes(RouteGroup):
             )
         by = messages.caller(request).name
 
+        directory = self._services.store.directory
+        assert directory is not None
+
         def write(tx: Tx) -> None:
-            backups.record_backup(tx, verified, file_name)
+            has_secrets = verified.from_postgres or bool(secrets.list_all(tx))
+            if has_keys or not backups.needs_keys(directory, has_secrets=has_secrets):
+                backups.record_backup(tx, verified, file_name)
             audit.record_server_action(
                 tx, f"stored a backup in {file_name}", by=by, sha256=sha256, revision=verified.revision
             )
@@ -136,10 +141,13 @@ async def _read_chunks(file: BinaryIO) -> AsyncIterator[bytes]:
             yield chunk
 
 
-def read_confirmation(body: Any) -> tuple[str, str]:
+def read_confirmation(body: Any) -> tuple[str, str, bool]:
     sha256, file_name = (body.get("sha256"), body.get("file")) if isinstance(body, dict) else (None, None)
     if not isinstance(sha256, str) or not SHA256.fullmatch(sha256):
         raise bad_request("sha256: expected 64 hexadecimal digits")
     if not isinstance(file_name, str) or not 0 < len(file_name) <= MAX_FILE_NAME:
         raise bad_request(f"file: expected 1 to {MAX_FILE_NAME} characters")
-    return sha256, printable(file_name, MAX_FILE_NAME)
+    has_keys = body.get("keys", False)
+    if not isinstance(has_keys, bool):
+        raise bad_request("keys: expected true or false")
+    return sha256, printable(file_name, MAX_FILE_NAME), has_keys

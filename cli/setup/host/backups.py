@@ -17,6 +17,7 @@ from rmctl.store.capacity.offline_facts import Database, Roles, read_database, r
 
 UNPACKED = Path(SERVER_DATA, "unpacked")
 RECEIVED = UNPACKED / "backup.db"
+RECEIVED_KEYS = UNPACKED / "backup.db.keys"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,23 +32,27 @@ class Unpacked:
     files: dict[str, str] = field(default_factory=dict, repr=False)
     """The files that the settings name, by their path on the server."""
     definitions: dict[str, str]
+    missing: list[str] = field(default_factory=list)
+    """Descriptions of the secrets and keys that it lacks."""
 
 
 def discard() -> None:
     shutil.rmtree(UNPACKED, ignore_errors=True)
 
 
-def receive(chunk: str) -> None:
-    """Append to the backup file that the client is sending in base64."""
+def receive(chunk: str, is_keys: bool) -> None:
+    """Append to the backup file, or to its keys, which the client is sending in base64."""
     UNPACKED.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with RECEIVED.open("ab") as file:
+    with (RECEIVED_KEYS if is_keys else RECEIVED).open("ab") as file:
         file.write(base64.b64decode(chunk))
 
 
 def unpack_file(release: str) -> Unpacked:
-    unpacked = _unpack(release, [str(RECEIVED)], {})
-    RECEIVED.unlink()
-    return unpacked
+    try:
+        return _unpack(release, [str(RECEIVED)], {})
+    finally:
+        RECEIVED.unlink(missing_ok=True)
+        RECEIVED_KEYS.unlink(missing_ok=True)
 
 
 def unpack_snapshot(release: str, repository: str, password: str, keys: dict[str, str]) -> Unpacked:
@@ -68,6 +73,7 @@ def _unpack(release: str, source: list[str], keys: dict[str, str]) -> Unpacked:
         settings=read(UNPACKED / IN_BACKUP / "server.toml"),
         files={f"{SENT_FILES}/{file.relative_to(sent)}": read(file) for file in sent.rglob("*") if file.is_file()},
         definitions=read_definitions(UNPACKED / IN_BACKUP),
+        missing=result["missing"],
     )
 
 

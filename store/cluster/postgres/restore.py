@@ -21,7 +21,15 @@ from rmctl.store.maintenance import restore as files
 
 
 def restore(
-    file: Path, url: str, directory: Path, *, by: str, now: float, replace: bool = False, snapshot: str = ""
+    file: Path,
+    url: str,
+    directory: Path,
+    *,
+    by: str,
+    now: float,
+    replace: bool = False,
+    snapshot: str = "",
+    companions: Path | None = None,
 ) -> files.Restored:
     """Restore a backup in one transaction, with the same checks as a restore to SQLite. Raises Refused.
 
@@ -32,7 +40,9 @@ def restore(
         lock = lock_directory(directory)
         stack.callback(lock.release)
         scratch = Path(stack.enter_context(TemporaryDirectory(dir=directory, prefix="restoring-")))
-        verified = files.restore(file, scratch, by=by, now=now, snapshot=snapshot, seen=lock.revision).verified
+        verified = files.restore(
+            file, scratch, by=by, now=now, snapshot=snapshot, companions=companions, seen=lock.revision
+        ).verified
         source = stack.enter_context(sqlite.open_engine(scratch / sqlite.DATABASE).connect())
         Schema().migrate(source)
         saved_copy = None
@@ -49,5 +59,5 @@ def restore(
         files.give_to_owner(directory, lock.path)
         lock.record_store_id(find_store_id(source) or "")
         plaintext_secrets.remove_superseded(Tx(PinnedConnection(source), now, writable=False), scratch)
-        moved = files.replace_files(directory, scratch if snapshot else None, now)
+        moved = files.replace_files(directory, None if companions is None else scratch, now)
     return files.Restored(verified, saved_copy or moved)

@@ -95,9 +95,11 @@ def runs(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Runs]:
     edit(snapshot, getattr(request, "param", ""))
     data = directory / "data"
     if ON_POSTGRES:
-        postgres_restore.restore(snapshot, postgres.url_of(data), data, by="me", now=0, snapshot="latest")
+        postgres_restore.restore(
+            snapshot, postgres.url_of(data), data, by="me", now=0, snapshot="latest", companions=snapshot.parent
+        )
     else:
-        restore.restore(snapshot, data, by="me", now=0, snapshot="latest")
+        restore.restore(snapshot, data, by="me", now=0, snapshot="latest", companions=snapshot.parent)
     with forgetting_kinds(), a_host_harness(directory) as harness:
         write_workflow(harness.workflows)
         harness.store.write(pauses.resume_effects)

@@ -132,7 +132,7 @@ def test_a_fleet_moves_to_postgresql_and_back_while_its_job_runs(servers: Server
     pid = run("get", JOB, "-o", "jsonpath={.status.pid}")
     run("backup", backup)
     run("server", "stop")
-    assert "first copy that directory elsewhere" in fleet.rmctl("restore", backup, *store).err
+    run("restore", backup, *store)
     servers.start("a")
     assert resume() == pid
     assert files_containing(fleet.directory, SECRET) == []

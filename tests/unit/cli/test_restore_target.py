@@ -54,6 +54,6 @@ def test_restored_files_belong_to_the_directorys_owner(backup, tmp_path):
     restore(backup, data, by="root", now=1.0)
     (backup.parent / "secrets").mkdir(exist_ok=True)
     (backup.parent / "secrets/key").write_text("key")
-    restore(backup, data, by="root", now=2.0, replace=True, snapshot="latest")
+    restore(backup, data, by="root", now=2.0, replace=True, snapshot="latest", companions=backup.parent)
     assert (data / "secrets/key").exists()
     assert {(path.stat().st_uid, path.stat().st_gid) for path in data.rglob("*")} == {OWNER}

@@ -11,7 +11,7 @@ from rmctl.api.http.problems import Problem
 
 
 def test_a_confirmation_has_a_checksum_and_an_escaped_file_name() -> None:
-    assert read_confirmation({"sha256": "ab" * 32, "file": "/backups/a\nb"}) == ("ab" * 32, "/backups/a\\nb")
+    assert read_confirmation({"sha256": "ab" * 32, "file": "/backups/a\nb"}) == ("ab" * 32, "/backups/a\\nb", False)
 
 
 @pytest.mark.parametrize(
@@ -21,6 +21,7 @@ def test_a_confirmation_has_a_checksum_and_an_escaped_file_name() -> None:
         ({"sha256": "AB" * 32, "file": "f"}, "sha256: expected 64 hexadecimal digits"),
         ({"sha256": "ab" * 32}, "file: expected 1 to 1024 characters"),
         ({"sha256": "ab" * 32, "file": "f" * 1025}, "file: expected 1 to 1024 characters"),
+        ({"sha256": "ab" * 32, "file": "f", "keys": "no"}, "keys: expected true or false"),
     ],
 )
 def test_an_invalid_confirmation_is_rejected(body: Any, message: str) -> None:
