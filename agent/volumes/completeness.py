@@ -49,8 +49,17 @@ FIND_PARENTS = r"""
 names=(); for name; do names+=(-o -name "$name"); done
 find /data/volume -mindepth 1 -maxdepth 5 \( -false "${names[@]}" \) -printf '%h\n' 2>/dev/null | head -1000 || :
 """
+LIST_FILES = r"""
+{ find /data/volume -type f -printf './%P/%s %T@\0' 2>/dev/null || [[ $? = 1 ]]; } | sort -z >"/tmp/$1"
+"""
+"""Writes each file's path, size and time to a file. If find skips a file that still exists, restic fails on it too."""
+FIND_CHANGED = r"""
+sort -z --merge --unique /tmp/before /tmp/after | sed -z 's#/[^/]*$##' | uniq -z --repeated | sed -zn 1p
+"""
+"""Prints the first path that is in both listings with different sizes or times."""
 MAX_SEARCHED_NAMES = 20
 MAX_NAMED = 3
+AVOID_CHANGES = "set backup.dump or backup.stop: true, or else stop: false if such a copy is good enough"
 COVER_OUTSIDE = "to back those up too, give them their own volume, or replace dump with stop: true"
 
 
@@ -107,6 +116,21 @@ def _find_cover(instance: JobInstance, point: str, path: str, own: Collection[st
 
 def lines_of(output: bytes) -> set[str]:
     return set(output.decode(errors="replace").split("\n")) - {"", "."}
+
+
+async def record_files(helper: Helper) -> None:
+    """List the volume's files for `find_change`. The listing stays in the helper, because it can be large."""
+    await helper.run("list the volume", LIST_FILES, "before")
+
+
+async def find_change(helper: Helper) -> str | None:
+    """Name a file that has changed since `record_files`. One that has only appeared or vanished does not count."""
+    await helper.run("list the volume", LIST_FILES, "after")
+    printed = await helper.run("compare the volume's files", FIND_CHANGED)
+    if not printed:
+        return None
+    path = printed.decode(errors="replace").removeprefix("./").removesuffix("\0")
+    return f"the file {inline_output(path)} changed while the volume was being copied; {AVOID_CHANGES}"
 
 
 async def find_mismatch(

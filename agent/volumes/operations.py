@@ -212,7 +212,7 @@ class CopyOperations:
 
     async def _list_backups(self, request: ListBackups) -> LatestBackups:
         async with self._open_repository(request.repository) as helper:
-            return LatestBackups.of(await restic.list_snapshots(helper))
+            return LatestBackups.of(await restic.list_snapshots(helper, incomplete=request.incomplete))
 
     async def _fill(self, effect: str, request: FillCopy) -> Snapshot | None:
         name, snapshot, size = request.copy.name, None, None if request.source else 0

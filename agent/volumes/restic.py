@@ -248,8 +248,6 @@ async def back_up(
     else:
         snapshot = await _save(helper, request, instance, note, find_omission)
     snapshot = replace(snapshot, is_first=created)
-    if snapshot.incomplete:
-        return snapshot
     if request.survey:
         snapshot = replace(snapshot, others=sum(each.host != request.host for each in await list_snapshots(helper)))
     return await tidy(helper, request, snapshot, datetime.now(UTC))
@@ -297,7 +295,7 @@ async def tidy(helper: Helper, request: BackUp, snapshot: Snapshot, now: datetim
     """Apply retention and maintenance, and add their outcome to the result."""
     try:
         if request.keep and not request.prepare_only:
-            snapshot = replace(snapshot, expired=await _remove_expired(helper, request, now))
+            snapshot = replace(snapshot, expired=await _remove_expired(helper, request, snapshot, now))
         if request.maintain:
             snapshot = replace(snapshot, discarded=await _remove_incomplete(helper, now))
             await _read(helper, "prune the repository", "restic prune -q")
@@ -308,19 +306,24 @@ async def tidy(helper: Helper, request: BackUp, snapshot: Snapshot, now: datetim
     return snapshot
 
 
-async def _remove_expired(helper: Helper, request: BackUp, now: datetime) -> tuple[tuple[str, float], ...]:
-    """An incomplete backup expires like a manual one, once good backups have filled every rule."""
+async def _remove_expired(
+    helper: Helper, request: BackUp, taken: Snapshot, now: datetime
+) -> tuple[tuple[str, float], ...]:
+    """After a good backup, incomplete ones expire like manual ones, once good backups have filled every rule.
+
+    After an incomplete backup, the rules apply to the incomplete ones alone, which never displace a good one.
+    """
     try:
         keep = retention.parse_flags(request.keep)
     except ValueError as error:
         raise OperationFailed(f"cannot remove old backups: {error}; upgrade this agent") from None
-    backups = [
-        retention.RetentionCandidate(
-            _time_of(document), document["id"], MANUAL_TAG in document["tags"] or not _is_good(document)
-        )
-        for document in await _list_documents(helper)
-        if _is_finished(document) and document.get("hostname") == request.host
-    ]
+    backups = []
+    for document in await _list_documents(helper):
+        is_good = _is_good(document)
+        if not _is_finished(document) or document.get("hostname") != request.host or (is_good and taken.incomplete):
+            continue
+        counts = MANUAL_TAG not in document["tags"] and (is_good or taken.incomplete)
+        backups.append(retention.RetentionCandidate(_time_of(document), document["id"], is_manual=not counts))
     expired = retention.select_expired(backups, keep, now)
     await _forget(helper, "remove old backups", [backup.id for backup in expired])
     return tuple((backup.id[:8], backup.at.timestamp()) for backup in expired)
@@ -365,7 +368,11 @@ async def _save(
     mismatch, outside, is_empty = "", "", False
     if kind == "files":
         is_empty = not await helper.has_files()
+        if request.detect_changes:
+            await completeness.record_files(helper)
         await helper.run("back up the volume", SAVE, *options, "volume", output=follow)
+        if request.detect_changes:
+            mismatch = await completeness.find_change(helper) or ""
     elif kind == "dump":
         await helper.run("back up the dump", f"exec </io/in{SAVE}", *piped, feed=dump.run, output=follow)
     else:

@@ -69,8 +69,12 @@ def backup(
     finally:
         temp_path.unlink(missing_ok=True)
         temp_keys.unlink(missing_ok=True)
-    result = {"file": str(file.absolute()), **details, "bytes": file.stat().st_size}
-    result["keys"] = str(keys.absolute()) if has_keys else None
+    result = {
+        "file": str(file.absolute()),
+        **details,
+        "bytes": file.stat().st_size,
+        "keys": str(keys.absolute()) if has_keys else None,
+    }
     if store is None:
         confirmation = {"sha256": result["sha256"], "file": result["file"], "keys": has_keys}
         session.client.send("POST", paths.RETAINED_BACKUPS, confirmation)
@@ -203,14 +207,11 @@ def restore(
     session: Session = context.obj
     output_format = session.output("json")
     from rmctl.store.errors import DatabaseExists, StoreError
-    from rmctl.store.maintenance import backups, key_files
+    from rmctl.store.maintenance import backups
     from rmctl.store.maintenance import restore as restoring
 
     _check_store(store)
-    if (file is None) == (repository is None):
-        raise UsageError("expected either FILE or --from URL")
-    if repository is None and (password_file or snapshot):
-        raise UsageError("--password-file and --snapshot apply only to --from")
+    _check_source(file, repository, has_options=bool(password_file or snapshot))
     data_dir = (data or data_directory()).absolute()
     if store is None and not verify_only:
         _check_target(session, data_dir, must_exist=replace and data is None and not os.environ.get("RM_DATA"))
@@ -253,9 +254,7 @@ def restore(
         raise BadEnvironment(f"{error.filename or file}: {(error.strerror or str(error)).lower()}") from None
     finally:
         cleanup.close()
-    if missing:
-        cause = "the backup" if companions else f"without {key_files.path_of(file)}, the backup"
-        warn(safe(f"{cause} lacks {'; '.join(missing)}"))
+    _warn_of_missing(file, missing, has_keys=companions is not None)
     if output_format:
         emit_json(
             {
@@ -270,15 +269,29 @@ def restore(
             }
         )
         return 0
-    count = verified.rows["resources"]
+    count, source = verified.rows["resources"], origin or file
     summary = f"{count} resource{'s' if count != 1 else ''}, revision {verified.revision}, schema {verified.schema}"
-    source = origin or file
     out(safe(f"{source} is valid: {summary}" if verify_only else f"{target} restored from {source}: {summary}"))
     if aside is not None:
         out(safe(f"the previous database is in {aside}"))
     if not verify_only:
         _print_next_steps(data_dir, from_postgres=verified.from_postgres, to_postgres=store is not None)
     return 0
+
+
+def _check_source(file: Path | None, repository: str | None, *, has_options: bool) -> None:
+    if (file is None) == (repository is None):
+        raise UsageError("expected either FILE or --from URL")
+    if repository is None and has_options:
+        raise UsageError("--password-file and --snapshot apply only to --from")
+
+
+def _warn_of_missing(file: Path, missing: list[str], *, has_keys: bool) -> None:
+    from rmctl.store.maintenance import key_files
+
+    if missing:
+        subject = "the backup" if has_keys else f"without {key_files.path_of(file)}, the backup"
+        warn(safe(f"{subject} lacks {'; '.join(missing)}"))
 
 
 def _unpack_keys(file: Path, data_dir: Path | None, cleanup: ExitStack) -> Path | None:

@@ -30,7 +30,7 @@ from rmctl.resources.names import job_display_name
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.reasons import UNHEARD
 from rmctl.resources.records.agent_report import UNRESPONSIVE_PHASES
-from rmctl.resources.records.copies import Snapshot, find_latest, list_origins
+from rmctl.resources.records.copies import Snapshot, find_latest, find_newer_incomplete, list_origins
 from rmctl.resources.records.messages import abridged
 
 DECOMPRESSORS = {b"\x1f\x8b": "zcat", b"\x28\xb5\x2f\xfd": "zstdcat", b"\xfd7zXZ": "xzcat"}
@@ -137,10 +137,18 @@ def _split_by_backups(session: Session, bundle: Target) -> tuple[list[Target], l
     return [each for each in policies if policies[each]], [each for each in policies if not policies[each]]
 
 
-def _get_snapshot(session: Session, volume: Target, wanted: str, node: str | None) -> Snapshot:
+def _get_snapshot(
+    session: Session, volume: Target, wanted: str, node: str | None, *, is_test: bool = False
+) -> Snapshot:
     """Warn if the backup is incomplete or of other data, or if `latest` skips a backup of other data."""
     snapshots, document = _snapshots(session, volume, node), fetch(session, volume)
     own = _own_backups(document)
+    if wanted == "latest" and not is_test and (incomplete := find_newer_incomplete(snapshots, own)):
+        problem = f"the newest backup of {volume}, {incomplete.id[:8]} of {rfc3339(int(incomplete.at))}, is incomplete"
+        hint = f"use --from {incomplete.id[:8]} for it"
+        if good := find_latest(snapshots, own):
+            hint += f", or --from {good.id[:8]} for the last good one, of {rfc3339(int(good.at))}"
+        raise ApiStatusError(CONFLICT, "Conflict", problem, hint=hint)
     if wanted == "latest":
         matching = list(filter(None, [find_latest(snapshots, own)]))
     else:
@@ -185,7 +193,7 @@ def _own_backups(volume: Document) -> list[str]:
 
 
 def _choose_snapshot(session: Session, volume: Target, wanted: str, node: str | None, *, verify_only: bool) -> Snapshot:
-    if (snapshot := _get_snapshot(session, volume, wanted, node)).kind == "dump":
+    if (snapshot := _get_snapshot(session, volume, wanted, node, is_test=verify_only)).kind == "dump":
         export = session.command("volume export", volume, "--from", snapshot.id[:8])
         load = f"{export} | {session.command('exec -i --timeout 0 JOB -- COMMAND')}"
         hint = f"start empty with `{session.command('volume reset', volume)}`, and then run `{load}`"

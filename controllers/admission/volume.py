@@ -26,8 +26,6 @@ def validate_volume(ref: Ref, spec: VolumeSpec, lookups: Lookups) -> ErrorsAndWa
         return []
     if find_job(ref.name) is not None:
         return [FieldError("spec.backup", "an image's VOLUME cannot be backed up; mount a named volume at its path")]
-    if backup.dump is None and not backup.stop:
-        warnings.append("spec.backup: files that change during a backup may be inconsistent; set dump, or stop: true")
     if problem := _location_problem(backup.to):
         warnings.append(f"spec.backup.to: {quoted(backup.to)} {problem}")
     elif backup.to.startswith("/"):

@@ -65,7 +65,8 @@ class VolumeBackup(BackupPolicy):
     dump: Dump | None = None
     """Back up this command's output. If none of the volume's users is running, the files are backed up instead."""
     stop: Bool = False
-    """Stop the volume's users while its files are backed up."""
+    """Stop the volume's users while its files are backed up. If unset, a backup during which a file changes is
+    incomplete. An explicit `false` accepts changing files."""
     verify: Verify | None = None
     """A restore drill, which proves the backups by starting a job on the latest one."""
     request: Annotated[Text, Field(min_length=1, max_length=1024)] | None = None
@@ -163,6 +164,8 @@ class Backup(Frozen):
     """`files`, `tar` or `dump`. A plain `dump` can be exported, but not restored."""
     incomplete: Bool | None = None
     """Set if the backup would not bring back its jobs' data. Such a backup is used only if it is named by its ID."""
+    unchecked: Bool | None = None
+    """Set if its agent was too old to tell whether files changed while they were being copied."""
     repository: str | None = None
     """The repository that holds it. If unset, that is `status.repository`."""
     request: str | None = None
@@ -191,6 +194,8 @@ class BackupFailure(Frozen):
     """When the backup is retried. If unset, the next attempt is the scheduled one."""
     scheduled_at: Instant | None = None
     """When the backup was scheduled for. Unset once an attempt has stopped the users."""
+    incomplete_attempts: int | None = None
+    """The number of incomplete backups among the last scheduled or requested attempt and its retries."""
 
 
 class RepositoryStatus(Frozen):
@@ -317,6 +322,8 @@ class VolumeStatus(Status):
     """The last five finished operations, newest first."""
     last_backup: Backup | None = None
     """The last good backup that this server has taken, restored or found."""
+    incomplete_backup: Backup | None = None
+    """The newest backup, if it is incomplete. A restore then has to name a backup."""
     catch_up: CatchUp | None = None
     """Set from a restore of the server until the volume's next backup, restore, import or reset."""
     chosen_in_epoch: int | None = None
@@ -484,6 +491,12 @@ class Volume(ManagedResource[VolumeSpec, VolumeStatus]):
     @property
     def verify(self) -> Verify | None:
         return None if self.spec.backup is None else self.spec.backup.verify
+
+    @property
+    def needs_unchanged_files(self) -> bool:
+        """Whether a file that changes spoils a backup. Only the document tells `stop: false` from the default."""
+        backup = self.spec.backup
+        return backup is not None and backup.dump is None and self.document["backup"].get("stop") is None
 
     @property
     def repository(self) -> str | None:

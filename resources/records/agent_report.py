@@ -74,7 +74,10 @@ class Inventory:
     @property
     def is_too_old(self) -> bool:
         """Whether the agent has reported a version below `MIN_VERSION`. Its jobs keep running, but it gets no more."""
-        return bool(self.agent_version) and is_older(self.agent_version, MIN_VERSION)
+        return self.predates(MIN_VERSION)
+
+    def predates(self, version: str) -> bool:
+        return bool(self.agent_version) and is_older(self.agent_version, version)
 
 
 DatabaseMismatch = Literal["StaleDatabase", "ForeignDatabase"]

@@ -22,6 +22,7 @@ MANUAL_TAG = "manual"
 """Marks a snapshot that `rmctl volume backup` requested."""
 REPOSITORY = re.compile(r"/[^\0\n]*|s3:(https?://)?\w[\w.:-]*/[\w./-]+|sftp:(\w[\w.-]*@)?\w[\w.-]*:[\w./-]+", re.ASCII)
 
+DETECTS_CHANGES_SINCE = "0.8.0"
 MAX_LISTED_ORIGINS = 20
 
 DRILL_SUFFIX = ".drill"
@@ -132,21 +133,31 @@ def find_latest(snapshots: Sequence[Snapshot], own: Collection[str]) -> Snapshot
     return candidates[-1] if candidates else None
 
 
+def find_newer_incomplete(snapshots: Sequence[Snapshot], own: Collection[str]) -> Snapshot | None:
+    """Return the newest backup of the volume's own data, or else of any, if it is incomplete."""
+    origins = list_origins(snapshots, own)
+    candidates = [snapshot for snapshot in snapshots if snapshot.host in origins] or snapshots
+    return candidates[-1] if candidates and candidates[-1].incomplete else None
+
+
 def list_origins(snapshots: Sequence[Snapshot], own: Collection[str]) -> set[str]:
     """Return the origins of a volume's data. `own` has those of its copies, and the ID of its last backup."""
     return {snapshot.host for snapshot in snapshots if snapshot.host in own or snapshot.id in own}
 
 
 class LatestBackups(NamedTuple):
-    """The last good backup of each of the most recent origins."""
+    """The last good backup, and the last incomplete one, of each of the most recent origins, oldest first."""
 
     snapshots: tuple[Snapshot, ...] = ()
 
     @staticmethod
     def of(snapshots: Sequence[Snapshot]) -> LatestBackups:
-        """`snapshots` are good ones, oldest first."""
-        latest = {snapshot.host: snapshot for snapshot in snapshots}
-        return LatestBackups(tuple(sorted(latest.values(), key=lambda each: each.at)[-MAX_LISTED_ORIGINS:]))
+        """`snapshots` are oldest first."""
+        listed: list[Snapshot] = []
+        for incomplete in (False, True):
+            latest = {snapshot.host: snapshot for snapshot in snapshots if snapshot.incomplete == incomplete}
+            listed += sorted(latest.values(), key=lambda each: each.at)[-MAX_LISTED_ORIGINS:]
+        return LatestBackups(tuple(sorted(listed, key=lambda each: each.at)))
 
     @staticmethod
     def parse(text: str) -> LatestBackups:

@@ -76,6 +76,8 @@ class BackUp:
     """Other nodes on which a backup was aborted or lost, and may have left a lock."""
     must_exist: bool = False
     """Fail if the repository is missing, instead of creating it."""
+    detect_changes: bool = False
+    """Whether a backup of the files is incomplete if one of them changes meanwhile."""
 
 
 @dataclass(frozen=True)
@@ -84,6 +86,8 @@ class ListBackups:
 
     copy: CopyRef
     repository: Repository
+    incomplete: bool = False
+    """Also list an origin's last incomplete backup."""
 
 
 @dataclass(frozen=True)

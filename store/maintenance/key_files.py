@@ -5,7 +5,6 @@ It is a ZIP archive of the database's companions. Its comment is the SHA-256 of 
 
 from __future__ import annotations
 
-import os
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -70,7 +69,7 @@ def unpacked(backup: Path, parent: Path | None) -> Iterator[Path]:
         except BadZipFile as error:
             raise Refused(f"{source}: damaged: {error}; {remedy}") from None
         for path in Path(scratch).rglob("*"):
-            os.chmod(path, PRIVATE_DIRECTORY if path.is_dir() else PRIVATE_FILE)
+            path.chmod(PRIVATE_DIRECTORY if path.is_dir() else PRIVATE_FILE)
         yield Path(scratch)
 
 

@@ -66,6 +66,8 @@ class Storage:
     """The writes on which a drill's command has succeeded, by copy ID."""
     other_fleet: str = ""
     """The origin of a fleet that follows each backup with one of its own, in the same repository."""
+    has_changing_files: bool = False
+    """Whether jobs rewrite files during every backup."""
     is_unmounted: bool = False
     """Whether the repositories that exist are out of reach, so that a backup finds an empty mount point."""
     strays: set[tuple[str, str]] = field(default_factory=set)
@@ -160,23 +162,30 @@ class FakeCopies:
             case BackUp(must_exist=True) if self.storage.is_unmounted:
                 return Rejected("cannot open the repository", OPERATION_FAILED)
             case BackUp():
-                snapshots = self.storage.snapshots.setdefault(request.repository.url, [])
-                snapshot = Snapshot(f"{len(snapshots):08x}", self.now(), len(copy.writes), "files", request.host)
-                if request.survey:
-                    snapshot = replace(snapshot, others=sum(each.host != request.host for each, _ in snapshots))
-                snapshots += [] if request.prepare_only else [(snapshot, copy.writes)]
-                if self.storage.is_unmounted and request.trigger and not request.prepare_only:
-                    self.storage.strays.add((request.repository.url, snapshot.id))
-                if self.storage.other_fleet and not request.prepare_only:
-                    foreign = replace(snapshot, id=f"{len(snapshots):08x}", host=self.storage.other_fleet)
-                    snapshots.append((foreign, frozenset()))
-                return Applied(snapshot.encode())
+                return self._back_up(request, copy)
+
+    def _back_up(self, request: BackUp, copy: FakeCopy) -> ApplyResult:
+        snapshots = self.storage.snapshots.setdefault(request.repository.url, [])
+        snapshot = Snapshot(f"{len(snapshots):08x}", self.now(), len(copy.writes), "files", request.host)
+        if request.detect_changes and self.storage.has_changing_files:
+            snapshot = replace(snapshot, incomplete=True, warning="the file base/1 changed")
+        if request.survey:
+            snapshot = replace(snapshot, others=sum(each.host != request.host for each, _ in snapshots))
+        snapshots += [] if request.prepare_only else [(snapshot, copy.writes)]
+        if self.storage.is_unmounted and request.trigger and not request.prepare_only:
+            self.storage.strays.add((request.repository.url, snapshot.id))
+        if self.storage.other_fleet and not request.prepare_only:
+            foreign = replace(snapshot, id=f"{len(snapshots):08x}", host=self.storage.other_fleet)
+            snapshots.append((foreign, frozenset()))
+        return Applied(snapshot.encode())
 
     def _list_backups(self, request: ListBackups) -> ApplyResult:
         stored = self.storage.snapshots.get(request.repository.url)
         if stored is None or self.storage.is_unmounted:
             return Rejected("cannot read the repository", OPERATION_FAILED)
-        return Applied(LatestBackups.of([snapshot for snapshot, _ in stored]).encode())
+        return Applied(
+            LatestBackups.of([each for each, _ in stored if request.incomplete or not each.incomplete]).encode()
+        )
 
     def _check(self, copy: FakeCopy, command: tuple[str, ...]) -> CheckResult:
         """`true` succeeds, `false` fails, and any other command succeeds if the copy has a write."""

@@ -113,7 +113,11 @@ class DatabaseSite(ContainerFleet):
         return until(lambda: self.rmctl(*command), lambda result: result.code == 0).out
 
     def back_up_with(self, **backup: Any) -> Path:
-        """Configure backups of shop/pg_data, and return its repository, which exists already unless `to` is given."""
+        """Configure backups of shop/pg_data, and return its repository, which exists already unless `to` is given.
+
+        PostgreSQL writes in the background, so changing files are accepted by default. `stop=None` omits the field.
+        """
+        backup = {name: value for name, value in ({"stop": False} | backup).items() if value is not None}
         repository = Path(backup.get("to", self.backups)) / "default/shop.primary.pg_data"
         if "to" not in backup and not repository.exists():
             create_repository(repository)

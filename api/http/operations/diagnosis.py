@@ -29,7 +29,7 @@ from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
 from rmctl.controllers.definitions.files.misnamed import list_misnamed_on_server
 from rmctl.controllers.fleet import refused_agents
-from rmctl.controllers.fleet.volumes.lookup import describe_doubt
+from rmctl.controllers.fleet.volumes.lookup import describe_doubt, describe_unchecked
 from rmctl.placement import CONTAINER, PROCESS
 from rmctl.resources import conditions
 from rmctl.resources.backups import OVERDUE
@@ -201,6 +201,8 @@ def describe_volumes(tx: Tx) -> Document:
                 problems.append(f"{name}: {describe_damage(known.url)}")
             elif overdue is not None and overdue.status == "True":
                 problems.append(f"{name} {overdue.message}")
+            elif volume.needs_unchanged_files and (last := volume.status.last_backup) is not None and last.unchecked:
+                problems.append(f"{name}: {describe_unchecked(last)}")
     return {
         "volumesWithoutBackup": unprotected,
         "backupProblems": problems,

@@ -72,8 +72,9 @@ def _is_restorable(target: ActionTarget) -> bool:
     """Only its own program can load a plain dump."""
     if "restore" not in target.operations or _volume(target).status.doubts_last_backup:
         return False
-    backup = _volume(target).status.last_backup
-    return backup is not None and backup.kind != "dump"
+    status = _volume(target).status
+    backup = status.last_backup
+    return backup is not None and status.incomplete_backup is None and backup.kind != "dump"
 
 
 def _restore_request(target: ActionTarget) -> Document:

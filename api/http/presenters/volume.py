@@ -44,7 +44,11 @@ class VolumePresenter(Presenter[Volume]):
             return "last backup unknown"
         if status.last_backup is not None:
             proven = f"proven {self._ago(status.last_proof.at)}" if status.last_proof else ""
-            return joined(f"backed up {self._ago(status.last_backup.at)}", proven)
+            return joined(
+                f"backed up {self._ago(status.last_backup.at)}",
+                "unchecked" if status.last_backup.unchecked else "",
+                proven,
+            )
         if not (volume.is_persistent and status.has_data):
             return ""
         if volume.spec.backup is None:

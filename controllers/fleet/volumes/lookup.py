@@ -12,11 +12,12 @@ from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import RETIRED_VOLUME_DAYS, Pool
-from rmctl.resources.kinds.volume import Copy, Volume, VolumeStatus
+from rmctl.resources.kinds.volume import Backup, Copy, Volume, VolumeStatus
 from rmctl.resources.labels import BUNDLE_LABEL, USES_VOLUMES
 from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.copies import (
+    DETECTS_CHANGES_SINCE,
     RSYNC,
     CopyRef,
     CopyReport,
@@ -45,6 +46,8 @@ class Site:
     """Whether its stored reports list all of its copies."""
     is_too_old: bool = False
     """Whether its agent gets no commands for copies until it is upgraded."""
+    detects_changes: bool = False
+    """Whether its agent accepts `BackUp.detect_changes` and `ListBackups.incomplete`."""
 
     @classmethod
     def of(cls, name: str, node: Node | None, facts: NodeFacts | None, epoch: int) -> Site:
@@ -61,6 +64,7 @@ class Site:
             is_stale=is_stale,
             has_reported=facts is not None and facts.reports_copies and not is_stale,
             is_too_old=facts is not None and facts.inventory.is_too_old,
+            detects_changes=facts is not None and not facts.inventory.predates(DETECTS_CHANGES_SINCE),
         )
 
     @classmethod
@@ -99,6 +103,11 @@ def describe_doubt(status: VolumeStatus) -> str | None:
     if state.error:
         return f"the restored server cannot look for newer backups: {state.error}"
     return "the restored server has yet to look for newer backups"
+
+
+def describe_unchecked(backup: Backup) -> str:
+    problem = f"backup {backup.id[:8]} was not checked for files that changed meanwhile, so it may be inconsistent"
+    return f"{problem}; upgrade the volume's agent to {DETECTS_CHANGES_SINCE} or newer, and back it up again"
 
 
 def copy_ref(volume: Volume, copy: Copy) -> CopyRef:

@@ -96,6 +96,8 @@ def begin(
     volume, status = _get_idle(tx, ref)
     _check_node(tx, ref, node)
     _check_possible(tx, volume, status, action)
+    if action == "restore":
+        _check_choice(volume, snapshot)
     now = whole_milliseconds(tx.now)
     operation = Operation(
         id=new_id(now, tx.new_uuid()),
@@ -159,6 +161,7 @@ def restore_bundle(
     members = [_get_idle(tx, Ref("volume", name, bundle.project)) for name in sorted(chosen)]
     for volume, status in members:
         _check_possible(tx, volume, status, "restore")
+        _check_choice(volume, chosen[volume.name])
     now, group = whole_milliseconds(tx.now), tuple(sorted(chosen))
     operation = Operation(id=new_id(now, tx.new_uuid()), action="restore", started_at=now, node=node, group=group)
     for volume, status in members:
@@ -189,6 +192,13 @@ def _check_possible(tx: Tx, volume: Volume, status: VolumeStatus, action: Action
         raise VolumeRefused(ref, f"has no data to use for a {action}: it is {status.state}", command("why", ref))
     if action in REPLACING and status.current is not None:
         _check_replaceable(ref, _site(tx, status.current.node))
+
+
+def _check_choice(volume: Volume, snapshot: str) -> None:
+    """The last good backup may be much older than an incomplete one, so only an operator can choose between them."""
+    if snapshot == "latest" and (incomplete := volume.status.incomplete_backup) is not None:
+        problem = f"has an incomplete newest backup, {incomplete.id[:8]}; choose a backup with --from"
+        raise VolumeRefused(volume.ref, problem, command("volume history", Name(volume.ref)))
 
 
 def _get(tx: Tx, ref: Ref) -> tuple[Volume, VolumeStatus]:

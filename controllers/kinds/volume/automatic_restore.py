@@ -57,4 +57,4 @@ def _applies(spec: VolumeSpec, status: VolumeStatus, users: Sequence[Job]) -> bo
         return False
     if status.catch_up is not None and status.catch_up.is_being_read:
         return True
-    return status.last_backup is not None and not status.doubts_last_backup
+    return status.last_backup is not None and status.incomplete_backup is None and not status.doubts_last_backup

@@ -17,6 +17,8 @@ from rmctl.resources.records.copies import REPOSITORY_DAMAGED, RESTIC, Snapshot
 from rmctl.resources.records.copy_requests import BackUp, Repository
 
 RETRY_SECONDS = 600.0
+MAX_INCOMPLETE_RETRIES = 2
+"""Each incomplete backup takes up space, and files that keep changing would spoil every retry."""
 STOP_WINDOW_SECONDS = 3600.0
 """How long after its scheduled time the retry of a backup may still stop jobs."""
 BLOCKED_RECHECK_SECONDS = 30.0
@@ -50,6 +52,8 @@ def withdraw(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
 def forget_other_repository(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     """Drop the last backup and the drills' results if the policy names another repository than the one they are of."""
     status, last, url = builder.status, builder.status.last_backup, builder.volume.repository
+    if url is not None and status.incomplete_backup is not None and status.incomplete_backup.repository != url:
+        builder = builder.with_status(incomplete_backup=None)
     known = None if status.repository is None else status.repository.url
     holder = known if last is None else last.repository or known
     if not holder or holder == url:
@@ -119,11 +123,14 @@ def _record(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecis
         is_first = operation.optional and status.repository is not None and status.repository.state == "empty"
         return _with_repository(builder, state="inUse") if is_first else builder
     scheduled_at = operation.scheduled_at or (None if failure is None else failure.scheduled_at)
-    is_incomplete = operation.backup is not None and operation.backup.incomplete  # a retry would only add another
+    incomplete_attempts = (failure.incomplete_attempts or 0) if failure is not None and operation.optional else 0
+    if operation.backup is not None and operation.backup.incomplete:
+        incomplete_attempts += 1
     failure = BackupFailure(
         at=builder.now,
         error=operation.error,
-        retry_at=None if is_incomplete else retry_at,
+        retry_at=None if incomplete_attempts > MAX_INCOMPLETE_RETRIES else retry_at,
+        incomplete_attempts=incomplete_attempts or None,
         scheduled_at=scheduled_at if operation.stopped_at is None else None,
     )
     earlier = builder.volume.status.finished

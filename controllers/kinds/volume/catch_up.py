@@ -51,9 +51,11 @@ def _read(
     builder = builder.requeue_at(builder.now + (RECHECK_SECONDS if is_urgent else URGENT_RETRY_SECONDS))
     if not nodes:
         return builder, updated(state, error=NO_NODE, failed_at=None)
-    node = nodes[state.failures % len(nodes)]
+    site = nodes[state.failures % len(nodes)]
+    node = site.name
     attempt = fingerprint([builder.view.epoch, repository.url, node, state.failures])[:12]
-    request = ListBackups(CopyRef(f"backups-of-{volume.uid}", volume.project, volume.name), repository)
+    ref = CopyRef(f"backups-of-{volume.uid}", volume.project, volume.name)
+    request = ListBackups(ref, repository, incomplete=site.detects_changes)
     builder, record = builder.send_to(node, f"repository/{attempt}", request, is_awaited=False)
     if record is None:
         return builder, updated(state, error="") if state.failed_at is None else state
@@ -61,7 +63,11 @@ def _read(
         error = f"{node}: {record.error or 'it rejected the command'}"
         return builder, updated(state, error=error, failed_at=builder.now, failures=state.failures + 1)
     snapshots = LatestBackups.parse(record.external_ref or "").snapshots
-    latest = {each.host: backup_of(each, record) for each in snapshots}
+    latest = {each.host: backup_of(each, record) for each in snapshots if not each.incomplete}
+    origins = {copy.lineage or copy.id for copy in builder.status.copies}
+    own = [each for each in snapshots if each.host in origins]
+    if own and record.request.get("incomplete"):
+        builder = builder.with_status(incomplete_backup=backup_of(own[-1], record) if own[-1].incomplete else None)
     return builder, CatchUp(since=state.since, url=state.url, latest=latest)
 
 

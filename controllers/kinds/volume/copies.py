@@ -148,7 +148,7 @@ def follow_deletion(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
         builder = builder.with_status(persistent=not builder.volume.spec.implicit or view.is_kept)
     if current is None or not current.deleted or any(job.status.phase in ("running", "stopping") for job in view.users):
         return builder
-    return retire(builder, current).with_status(last_backup=None)
+    return retire(builder, current).with_status(last_backup=None, incomplete_backup=None)
 
 
 def retire(builder: VolumeDecisionBuilder, copy: Copy) -> VolumeDecisionBuilder:
@@ -216,7 +216,7 @@ def new_copy(builder: VolumeDecisionBuilder, node: str) -> Copy:
 
 def _create(builder: VolumeDecisionBuilder, node: str) -> VolumeDecisionBuilder:
     builder = builder.with_copy(new_copy(builder, node), state="current", claim=builder.view.claim)
-    return builder.with_status(last_backup=None, backups_since=None, chosen_in_epoch=None)
+    return builder.with_status(last_backup=None, incomplete_backup=None, backups_since=None, chosen_in_epoch=None)
 
 
 def command_nodes(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, get_args
 
-from rmctl.controllers.fleet.volumes.lookup import copy_ref, new_id
+from rmctl.controllers.fleet.volumes.lookup import copy_ref, describe_unchecked, new_id
 from rmctl.controllers.fleet.volumes.requests import REPLACING
 from rmctl.controllers.kinds.volume import copies, drill_job, dumps, retention
 from rmctl.controllers.kinds.volume.clearance import Clearance, backup_stops_users
@@ -332,7 +332,9 @@ def _switch(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecis
         inherited |= {"lineage": old.lineage or old.id, "size_bytes": old.size_bytes}
     elif new is not old:
         is_good = operation.backup is not None and not operation.backup.incomplete
-        builder = builder.with_status(last_backup=operation.backup if is_good else None, backups_since=None)
+        builder = builder.with_status(
+            last_backup=operation.backup if is_good else None, incomplete_backup=None, backups_since=None
+        )
     if operation.action not in ("adopt", "move"):
         builder = builder.with_status(catch_up=None)
     builder = builder.with_copy(new.entering("current", builder.now), sealed=True, created=True, **inherited)
@@ -410,6 +412,7 @@ def _back_up(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDeci
         trigger=retention.trigger(operation),
         failed_on=_list_failed_nodes(builder, copy),
         must_exist=operation.automatic and _has_opened(builder, copy, repository),
+        detect_changes=builder.volume.needs_unchanged_files and builder.site(copy).detects_changes,
     )
     if policy.dump is not None and not operation.stops_users and f"{copy.id}/{step}" not in builder.view.effects:
         running = (job for job in builder.view.users if job.status.phase == "running" and job.status.node == copy.node)
@@ -422,25 +425,31 @@ def _back_up(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDeci
     if record is None or record.state == "rejected":
         return _wait_or_fail(builder, operation, record)
     snapshot = Snapshot.parse(record.external_ref or "")
+    builder = builder.adding(events=retention.list_events(snapshot))
+    builder = builder.with_status(maintained_at=builder.now if is_due or maintained_at is None else maintained_at)
     if snapshot.incomplete:
-        error = f"backup {snapshot.id[:8]} is incomplete: {snapshot.warning}"
-        return _fail(builder, updated(operation, backup=backup_of(snapshot, record)), error)
+        incomplete, error = backup_of(snapshot, record), f"backup {snapshot.id[:8]} is incomplete: {snapshot.warning}"
+        return _fail(builder.with_status(incomplete_backup=incomplete), updated(operation, backup=incomplete), error)
     is_new = snapshot.is_first and builder.status.last_backup is not None
     warning = f"{repository.url} had to be created, so it lacks the earlier backups" if is_new else ""
     warning = warning or _describe_sharing(builder)
     warning = _describe_repository(builder, repository_of(record)) or warning
     warning = "" if request.prepare_only and not is_new else warning  # the backup itself repeats it
     operation = updated(operation, warning=join_clauses(operation.warning, snapshot.warning, warning))
-    builder = builder.adding(events=retention.list_events(snapshot))
-    builder = builder.with_status(maintained_at=builder.now if is_due or maintained_at is None else maintained_at)
     if request.prepare_only:
         return _enter(builder, operation, "filled")
     backup = backup_of(snapshot, record)
     backup = updated(backup, at=min(backup.at, whole_milliseconds(record.created_at)))  # the node's clock may be ahead
+    if builder.volume.needs_unchanged_files and not (
+        record.request.get("detect_changes") or operation.stops_users or backup.kind != "files"
+    ):
+        backup = updated(backup, unchecked=True)
+        operation = updated(operation, warning=join_clauses(operation.warning, describe_unchecked(backup)))
     if (wanted := builder.status.backup_request) is not None and (operation.request or wanted.state == "done"):
         backup = updated(backup, request=wanted.text)
         builder = builder.with_status(backup_request=updated(wanted, state="done"))
-    return _finish(builder.with_status(last_backup=backup, catch_up=None), updated(operation, backup=backup))
+    builder = builder.with_status(last_backup=backup, incomplete_backup=None, catch_up=None)
+    return _finish(builder, updated(operation, backup=backup))
 
 
 def _describe_repository(builder: VolumeDecisionBuilder, url: str) -> str:

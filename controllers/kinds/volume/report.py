@@ -98,7 +98,9 @@ def _state(builder: VolumeDecisionBuilder) -> tuple[VolumeState, str]:
     if current is not None and builder.volume.image_job:
         return _state_of_image_volume(builder, current)
     if current is not None and (loss := _loss(builder, current)):
-        if (other := find_awaited_volume(builder)) is not None:
+        if status.incomplete_backup is not None and builder.volume.spec.restore_after_seconds is not None:
+            loss += "; restoreAfterSeconds is waiting, because the newest backup is incomplete"
+        elif (other := find_awaited_volume(builder)) is not None:
             loss += f"; restoreAfterSeconds is waiting, because its jobs also need {other.ref}"
         if (node := builder.view.stale_node) is not None:
             loss += f"; but first wait for {node}, which has yet to report to the restored server, and may have a copy"
@@ -146,6 +148,13 @@ def _remedy(builder: VolumeDecisionBuilder) -> str:
         return reset
     unknown = None if catch_up is None else catch_up.unknown
     backup = unknown if builder.status.doubts_last_backup else backup
+    if (incomplete := builder.status.incomplete_backup) is not None and not builder.status.doubts_last_backup:
+        choices = [
+            f"{quoted('volume restore', ref, '--from', each.id[:8])} for the {state} backup of {rfc3339(int(each.at))}"
+            for state, each in (("good", backup), ("incomplete", incomplete))
+            if each is not None and each.kind != "dump"
+        ]
+        return f"{', '.join(choices)}, or {reset}"
     if backup is None:
         verb = "volume export" if policy.dump is not None and not policy.dump.tar else "volume restore"
         return f"{quoted('volume history', ref)} to find a backup for {quoted(verb, ref, '--from', 'ID')}, or {reset}"

@@ -39,7 +39,7 @@ class VolumeView:
     """0, or the Unix time of the server's last restore."""
     snapshot_at: float
     """When the restored records end. Read only while the volume is catching up."""
-    reading_nodes: Sequence[str]
+    reading_nodes: Sequence[Site]
     """The nodes that could read the repository for that, best first."""
     stale_node: str | None
     """A node that has yet to report to the restored server, and may have the data. Read only if that is missing."""
@@ -133,15 +133,13 @@ def observe(volume: Volume, reader: FleetReader) -> VolumeView:
     )
 
 
-def _list_reading_nodes(volume: Volume, users: Sequence[Job], reader: FleetReader) -> list[str]:
+def _list_reading_nodes(volume: Volume, users: Sequence[Job], reader: FleetReader) -> list[Site]:
     """Such a node receives the password, so it must be in a pool of the volume's users or copies, if there is any."""
     homes = list(filter(None, (reader.by_name(Node, copy.node) for copy in volume.status.copies)))
     pools = {job.spec.pool for job in users} | {node.spec.pool for node in homes}
     names = (node.name for node in (*homes, *reader.nodes(None)) if not pools or node.spec.pool in pools)
     sites = (Site.read(name, reader) for name in dict.fromkeys((volume.node, *names)) if name is not None)
-    able = (
-        site.name for site in sites if site.connected and not site.is_too_old and {RESTIC, CONTAINER} <= site.drivers
-    )
+    able = (site for site in sites if site.connected and not site.is_too_old and {RESTIC, CONTAINER} <= site.drivers)
     return list(islice(able, MAX_READING_NODES))
 
 

@@ -275,7 +275,8 @@ def test_a_file_is_overwritten_only_with_replace_and_only_by_a_complete_backup(s
     site.stop()
     assert site.rmctl("backup", str(file), "--replace").code == 4
     assert subprocess.run(["ls", "-A", str(tmp_path)], capture_output=True, text=True, check=True).stdout.split() == [
-        "backup.db"
+        "backup.db",
+        "backup.db.keys",
     ]
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -130,6 +131,16 @@ async def test_recent_backups_stay_whatever_the_rules(shell: Shell) -> None:
     kept = {shell.add(days, "files", "good") for days in (0, 0.01, 1.9)}
     shell.add(3, "files", "good")
     await restic.tidy(shell, a_request("--keep-last=1"), TAKEN, NOW)
+    assert shell.ids() == kept
+
+
+@pytest.mark.anyio
+@pytest.mark.needs("restic")
+async def test_incomplete_backups_are_retained_among_themselves_and_displace_no_good_one(shell: Shell) -> None:
+    kept = {shell.add(days, "files", "incomplete") for days in (0, 3)}
+    kept |= {shell.add(days, "files", "good") for days in (30, 31, 32)}
+    shell.add(4, "files", "incomplete")
+    await restic.tidy(shell, a_request("--keep-last=2"), replace(TAKEN, incomplete=True), NOW)
     assert shell.ids() == kept
 
 

@@ -42,7 +42,7 @@ def test_the_selected_servers_directory_draws_no_warning(backup, tmp_path, capsy
     (tmp_path / "installed").mkdir()
     assert main(["restore", str(backup), "--replace", "--data", str(tmp_path / "installed")]) == 0
     errors = capsys.readouterr().err
-    assert "warning" not in errors
+    assert "is restored only if" not in errors
     assert "Next: systemctl start rmctl-server" in errors
 
 

@@ -175,7 +175,7 @@ def test_an_older_server_does_not_see_these_copies() -> None:
     assert ([copy.copy.name for copy in message.copies], copies_from_wire(message)) == (["x"], (named, image))
 
 
-def test_an_incomplete_backup_is_a_problem_and_is_not_retried(fleet: ElasticFleet) -> None:
+def test_an_incomplete_backup_is_a_problem_and_is_retried_twice(fleet: ElasticFleet) -> None:
     saved, snapshot = [], Snapshot("0123456789", 0, 1, "files", "host", warning="it lacks /x")
 
     def respond(_agent: Any, command: Any) -> Applied | None:
@@ -187,9 +187,9 @@ def test_an_incomplete_backup_is_a_problem_and_is_not_retried(fleet: ElasticFlee
     fleet.copy_result = respond
     shop(fleet)
     fleet.apply(PG, {"backup": {**BACKUP, "schedule": {"cron": "0 0 1 6 *"}}})
-    fleet.advance(1800, step=300)
+    fleet.advance(3600, step=300)
     reason, message = fleet.condition(PG)
-    assert (len(saved), fleet.get(PG).status.last_backup, reason) == (1, None, "BackupFailed")
+    assert (len(saved), fleet.get(PG).status.last_backup, reason) == (3, None, "BackupFailed")
     assert "backup 01234567 is incomplete: it lacks /x" in message
 
 
