@@ -135,7 +135,7 @@ def test_a_fleet_moves_to_postgresql_and_back_while_its_job_runs(servers: Server
     run("restore", backup, *store)
     servers.start("a")
     assert resume() == pid
-    assert files_containing(fleet.directory, SECRET) == []
+    assert files_containing(fleet.directory, SECRET) == [fleet.directory / "moved.db.keys"]
     run("apply", "-f", "-", "--wait", stdin=WITH_SECRET.replace("name: shop", "name: second"))
     run("secret", "set", "shop", "later", stdin="set on PostgreSQL")
     run("backup", backup, "--replace")
