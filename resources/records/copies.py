@@ -119,10 +119,7 @@ class Snapshot:
         return Snapshot(**values | {"expired": tuple(map(tuple, values.get("expired", ())))})
 
     def encode(self) -> str:
-        """Newer fields are omitted if they are empty, because servers and clients of 0.3.0 reject unknown fields."""
-        newer = ("expired", "discarded", "others", "incomplete", "is_empty")
-        values = {name: value for name, value in asdict(self).items() if name != "directory"}
-        return json.dumps({name: value for name, value in values.items() if value or name not in newer})
+        return json.dumps({name: value for name, value in asdict(self).items() if name != "directory"})
 
 
 def find_latest(snapshots: Sequence[Snapshot], own: Collection[str]) -> Snapshot | None:

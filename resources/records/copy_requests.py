@@ -67,7 +67,7 @@ class BackUp:
     prepare_only: bool = False
     """Only open or create the repository, and maintain it."""
     trigger: Literal["", "schedule", "manual"] = ""
-    """Empty if the server or the agent is of 0.3.0. The result then lists no removals."""
+    """Empty in a request that 0.3.0 stored."""
     survey: bool = False
     """With `prepare_only`, also count the good backups of other hosts."""
     dump_path: str = ""
@@ -124,7 +124,7 @@ class VolumeStream:
     snapshot: str = ""
     repository: Repository | None = None
     incomplete: bool = False
-    """Whether `history` lists incomplete backups too. A client of 0.3.0 would take one for the latest."""
+    """Whether `history` lists incomplete backups too."""
     own: tuple[str, ...] = ()
     """As in `FillCopy`."""
 
