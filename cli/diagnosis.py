@@ -289,6 +289,7 @@ def connections(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
 def volumes(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
     """Report the data that a dead disk would take with it."""
     yield from (DoctorFinding("warn", "volumes", problem) for problem in facts.get("backupProblems", ()))
+    yield from (DoctorFinding("warn", "volumes", problem) for problem in facts.get("reclaimableVolumes", ()))
     if unprotected := facts.get("volumesWithoutBackup"):
         remedy = "set spec.backup, or run `rmctl volume backup NAME` if it is set"
         yield DoctorFinding("warn", "volumes", f"no backup of {abridged(unprotected, MAX_NAMED_VOLUMES)}; {remedy}")

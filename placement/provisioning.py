@@ -14,7 +14,7 @@ from rmctl.placement.node import NodeView
 from rmctl.placement.policy import PoolPolicy, Shape
 from rmctl.placement.request import ANY_VALUE, CONTAINER, PERMISSION_PREFIX, PROCESS, Request, driver_label, label_text
 from rmctl.placement.services import Service, expected_service_claims
-from rmctl.placement.wording import pinned, port_in_use, shortage, unselected
+from rmctl.placement.wording import NEEDS_DURABLE, pinned, port_in_use, shortage, unselected
 from rmctl.placement.zones import without_avoided
 from rmctl.resources.ports import find_conflict
 
@@ -51,6 +51,8 @@ def machine_for(request: Request, context: PlanContext, policy: PoolPolicy, node
         return NoMachine(request.pin_reason or pinned(request.pin, by_choice=request.may_run_elsewhere))
     if request.launch_tier not in (None, tier.name):
         return NoMachine(f"the job's launchTier is {request.launch_tier}")
+    if request.durable and tier.interruptible:
+        return NoMachine(NEEDS_DURABLE)
     if tier.closed:
         return NoMachine(tier.closed)
     if not policy.provisioning:

@@ -136,6 +136,8 @@ class Request:
     """The job may borrow capacity that is reserved from this time or later."""
     launch_tier: str | None = None
     """The only tier in which an instance may be launched, of any of its types."""
+    durable: bool = False
+    """Whether no interruptible instance may be launched. Existing interruptible nodes are in `excluded`."""
     want: DeviceRequest | None = field(init=False, repr=False, compare=False)
     """All devices that must be free, or None if no devices are requested."""
 

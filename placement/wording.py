@@ -19,6 +19,7 @@ MAX_LISTED_REASONS = 5
 PLURAL_VERBS = {"has": "have", "is": "are", "lacks": "lack"}
 """Every reason starts with one of these verbs."""
 LEASED = "is reserved as a whole during the requested time"
+NEEDS_DURABLE = "a persistent volume needs a node that cannot be reclaimed"
 SHARED = "is in use by other jobs, but exclusive use is required"
 
 

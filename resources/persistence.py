@@ -5,6 +5,8 @@ from __future__ import annotations
 from enum import Enum, auto
 
 from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import JobSpec
+from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.labels import OWNER_KIND_LABEL
 
 GIT_SYNC = "git-sync"
@@ -22,11 +24,29 @@ class Persistence(Enum):
 
 
 def persistence_of(bundle: Bundle) -> Persistence:
-    """Read the stored document, because the parsed spec cannot tell `false` from an omitted field."""
-    stated = bundle.document.get("persistentVolumes")
+    stated = bundle.spec.persistent_volumes
     if stated is not None:
         return Persistence.STATED if stated else Persistence.DECLINED
     is_manifest = bundle.labels.get(OWNER_KIND_LABEL) in (None, GIT_SYNC)  # a sync applies what someone has written
     if is_manifest and bundle.spec.delete_after_seconds is None:
         return Persistence.DEFAULT
     return Persistence.TEMPORARY
+
+
+def keeps_by_default(bundle: Bundle, job: JobSpec) -> bool:
+    """Return True if the job's volumes are persistent although its bundle does not say so.
+
+    Finite work is left out, since its volumes would keep a cloud instance for good. That includes a job that is never
+    restarted.
+    """
+    is_finite = job.runs_to_completion or job.schedule is not None or job.requirements.on_runtime_failure == "drop"
+    return persistence_of(bundle) is Persistence.DEFAULT and not is_finite
+
+
+def will_persist(volume: Volume | None, bundle: Bundle, job: JobSpec) -> bool:
+    """Return True if a volume of this job is persistent, or will be once it has been created and reconciled."""
+    if persistence_of(bundle) is Persistence.STATED or (volume is not None and volume.is_persistent):
+        return True
+    if volume is not None and volume.status.has_data and volume.status.default_persistence is None:
+        return False  # its first reconcile may find it exempt
+    return keeps_by_default(bundle, job) and (volume is None or volume.status.default_persistence != "exempt")

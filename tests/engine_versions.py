@@ -16,7 +16,11 @@ from pathlib import Path
 from tests.proxy_versions import ROOT, download, output_of
 
 CACHE = ROOT / ".engines"
-TESTS = ("tests/e2e/agent/containers/test_image_stores.py", "tests/e2e/cli/test_apply_build.py")
+TESTS = (
+    "tests/e2e/agent/containers/test_image_stores.py",
+    "tests/e2e/cli/test_apply_build.py",
+    "tests/e2e/volumes/test_default_lifetimes.py",
+)
 # The patchelf in unstable breaks Go programs. The later release's libraries overwrite the earlier one's.
 PACKAGES = {"bookworm": ["patchelf"], "sid": ["docker.io", "docker-cli", "docker-buildx", "podman"]}
 PROGRAMS = ("dockerd", "docker", "docker-proxy", "containerd", "containerd-shim-runc-v2", "podman", "docker-buildx")

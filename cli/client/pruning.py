@@ -55,8 +55,8 @@ class PruneOptions(NamedTuple):
         if not recursive:
             _check_subdirectories([Path(name) for name in files if name != "-"])
 
-    def request_fields(self, *, delete_volumes: bool) -> Document:
-        return {"prune": {"selector": self.selector, "deleteVolumes": delete_volumes}} if self.enabled else {}
+    def request_fields(self) -> Document:
+        return {"prune": {"selector": self.selector}} if self.enabled else {}
 
     def arguments(self) -> list[str]:
         return ["--prune", "-l", self.selector] if self.enabled else []

@@ -23,7 +23,6 @@ metadata:
 spec:
   pool: default                          # rmctl get pools
   # resiliencePolicy: {{sameNode: forbid}} # a backup replica on another node
-  persistentVolumes: true                # keep volumes until they are deleted by name
   jobs:
     - jobName: main
       command: [sh, -c, "echo {name} started; exec sleep infinity"]

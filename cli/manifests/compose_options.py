@@ -30,9 +30,7 @@ ComposeName = Annotated[
     str,
     typer.Option("--name", metavar="NAME", help="bundle name for a compose file [default: the compose project's name]"),
 ]
-DeleteVolumes = Annotated[
-    bool, typer.Option("--delete-volumes", help="allow a compose file or --prune to remove scoped volumes")
-]
+DeleteVolumes = Annotated[bool, typer.Option("--delete-volumes", hidden=True, help="has no effect")]
 
 
 class ComposeOptions(NamedTuple):

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from rmctl.controllers.fleet.changes import Reserve
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.volumes.lookup import needs_durable_node
 from rmctl.controllers.kinds.job.place.scheduling import seed_of
 from rmctl.controllers.kinds.job.replace.reloading import changed_files
 from rmctl.controllers.kinds.node_service import NodeServiceController, planned_documents
@@ -332,7 +333,9 @@ class JobPreviews:
         job, policy = reader.by_name(Job, subject.ref.name, subject.ref.project), provisioner.policy
         others, pin = [other for other in subject.siblings if other.ref != subject.ref], job.data_node if job else None
         with reader.fleet().without(subject.allocation_ids(reader)) as view:
-            request = request_for(subject.ref, subject.spec, others, view, now=reader.now, pin=pin)
+            group = (subject.spec, *(other.spec for other in others if subject.spec.is_colocated_with(other.spec)))
+            durable = needs_durable_node(group, subject.ref.project, reader)
+            request = request_for(subject.ref, subject.spec, others, view, now=reader.now, pin=pin, durable=durable)
             request = changed(
                 request, returns_by=earliest_return(subject.spec, reader.now), lenders=reader.lenders(request.pool)
             )

@@ -512,7 +512,7 @@ def shape_of(
     Pass `request` if it is known from an earlier call with the same spec.
     """
     status = job.status
-    state = (_reason(job), status.data_node, status.queue is None)
+    state = (_reason(job), status.data_node, status.needs_durable_node, status.queue is None)
     unschedulable = conditions.find(status.conditions, "Unschedulable")
     has_missed = status.queue is not None or (unschedulable is not None and unschedulable.reason != "NoPool")
     is_growing = status.phase != "pending"

@@ -31,6 +31,7 @@ from rmctl.placement import (
 )
 from rmctl.placement.gang import member_request
 from rmctl.placement.request import ANY_VALUE, NO_FORBID, OWNER, SparePreference
+from rmctl.placement.wording import NEEDS_DURABLE
 from rmctl.resources.counted import counts_of
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.instants import earliest, next_after, rfc3339
@@ -100,11 +101,14 @@ def request_for(
     now: float | None = None,
     pin: str | None = None,
     waited_in: float | None = None,
+    durable: bool | None = None,
 ) -> Request:
     """Build the job's placement request, given the other jobs in both replicas of its bundle.
 
     `pin` is the node that holds the job's data. A co-located job may also be pinned to a node. No node fits a job whose
     own data and replica's data are on different nodes, because one of them would be empty.
+
+    `durable` keeps a job that is not pinned off interruptible nodes.
 
     The first job of a co-located group to be placed requests capacity, ports and labels for the whole group.
     """
@@ -135,6 +139,11 @@ def request_for(
         )
     required_nodes = (job_spec.node for job_spec in (spec, *(member.spec for member in group)))
     pin = pin or spec.data_node or next(filter(None, required_nodes), None)
+    durable = bool(durable) and pin is None
+    if durable:
+        reclaimable = [node.name for node in fleet.pool(spec.pool) if node.interruptible]
+        excluded = {**(excluded or {}), **dict.fromkeys(reclaimable, NEEDS_DURABLE)}
+        second_chance = second_chance.difference(reclaimable)
     named = _named_bookings(ref, spec, fleet)
     if named:
         others = {node.name for node in fleet.pool(spec.pool)} - {booking.node for booking in named}
@@ -153,6 +162,7 @@ def request_for(
         room=group_amounts,
         pin=pin,
         launch_tier=spec.launch_tier,
+        durable=durable,
         may_run_elsewhere=pin is None,
         ports=spec.requirements.host_ports,
         group_ports=tuple(port for member in unplaced for port in member.spec.requirements.host_ports),
@@ -195,7 +205,15 @@ def requests_of(job: Job, fleet: FleetView, now: float) -> list[Request]:
     refused = {refusal.node: refusal.reason for refusal in status.recent_refusals(now)}
     waited_in = status.waited_in_reservation
     request = request_for(
-        job.ref, job.spec, (), fleet, excluded=refused, now=now, pin=job.data_node, waited_in=waited_in
+        job.ref,
+        job.spec,
+        (),
+        fleet,
+        excluded=refused,
+        now=now,
+        pin=job.data_node,
+        waited_in=waited_in,
+        durable=status.needs_durable_node,
     )
     members = [member_request(request, number) for number in range(job.spec.gang_size or 1)]
     if job.spec.gang_size is None or not request.separate:

@@ -169,5 +169,12 @@ def _may_host(request: Request, view: FleetView, name: str) -> bool:
 def _request_of(job: Job, view: FleetView, now: float) -> Request:
     status = job.status
     return request_for(
-        job.ref, job.spec, (), view, now=now, pin=status.data_node, waited_in=status.waited_in_reservation
+        job.ref,
+        job.spec,
+        (),
+        view,
+        now=now,
+        pin=status.data_node,
+        waited_in=status.waited_in_reservation,
+        durable=status.needs_durable_node,
     )

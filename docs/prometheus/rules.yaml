@@ -258,3 +258,10 @@ groups:
         annotations:
           summary: "Node resources that report GpuFailed: {{ $value }}"
           command: rmctl get node -A
+      - alert: RmctlNodeUnusedVolumes
+        expr: sum by (instance) (rm_resources{kind="node", condition="Ready", reason="UnusedVolumes"}) > 0
+        for: 300s
+        labels: {severity: ticket}
+        annotations:
+          summary: "Node resources that report UnusedVolumes: {{ $value }}"
+          command: rmctl get node -A

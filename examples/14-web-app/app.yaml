@@ -10,7 +10,6 @@ metadata:
   name: visits
   annotations: {rmctl/expect: Ready}
 spec:
-  persistentVolumes: true
   volumes: [pg]
   jobs:
     - jobName: db

@@ -9,7 +9,6 @@ metadata:
   name: registry
   annotations: {rmctl/expect: Ready}
 spec:
-  persistentVolumes: true
   volumes: [images]
   jobs:
     - jobName: registry

@@ -37,7 +37,7 @@ from rmctl.placement.request import (
 )
 from rmctl.placement.result import Placed, Unschedulable
 from rmctl.placement.search.search import place
-from rmctl.placement.wording import amount, expression_text
+from rmctl.placement.wording import NEEDS_DURABLE, amount, expression_text
 from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.names import Ref
@@ -400,6 +400,25 @@ def enlarge_tier(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
             yield diagnosis.trial(text, _edit_pool(diagnosis), policy=policy)
 
 
+def accept_reclaims(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
+    """Propose the two ways to put a volume on an interruptible tier."""
+    request = diagnosis.request
+    if not request.durable:
+        return
+    excluded = {node: reason for node, reason in request.excluded.items() if reason != NEEDS_DURABLE}
+    relaxed = replace(request, durable=False, excluded=excluded)
+    yield diagnosis.trial("its bundle had persistentVolumes: false", diagnosis.edit_command(), request=relaxed)
+    for tier in diagnosis.policy.tiers:
+        if tier.interruptible:
+            closed = {
+                node.name: NEEDS_DURABLE for node, _ in diagnosis.nodes if node.interruptible and node.tier != tier.name
+            }
+            opened = replace(request, excluded=closed | excluded)
+            policy = _with_tier(diagnosis.policy, replace(tier, interruptible=False))
+            text = f"tier {tier.name} had reliability: durable"
+            yield diagnosis.trial(text, _edit_pool(diagnosis), request=opened, policy=policy)
+
+
 def raise_budget(diagnosis: Diagnosis) -> Iterator[SuggestionTrial]:
     """Propose raising the pool's budget."""
     for budget in diagnosis.policy.budgets if diagnosis.policy.provisioning else ():
@@ -508,6 +527,7 @@ PROPOSALS: tuple[tuple[Callable[[Diagnosis], Iterator[SuggestionTrial]], int], .
     (wait_for_reservation, 1),
     (uncordon_node, 1),
     (label_node, 1),
+    (accept_reclaims, 2),
     (request_less, 1),
     (request_fewer_devices, 1),
     (remove_other_job, 1),

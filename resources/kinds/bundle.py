@@ -145,9 +145,10 @@ class BundleSpec(Declared, Spec):
     ] = ()
     """Volumes that belong to the replica rather than to one job. The jobs that mount them share their data, and run on
     one node."""
-    persistent_volumes: Annotated[Bool, Use("live", "revert", to_agent=True)] = False
-    """Keep the jobs' volumes until they are deleted by name. Otherwise, a volume's data is retired when its job, its
-    name in `volumes` or the bundle is removed."""
+    persistent_volumes: Annotated[Bool | None, Use("live", "revert", to_agent=True)] = None
+    """Whether the jobs' volumes are kept until they are deleted by name. If false, a volume's data is retired when its
+    job, its name in `volumes` or the bundle is removed. If unset, the volumes of services are kept, unless the bundle
+    has `deleteAfterSeconds`, or belongs to a custom resource other than a Git sync."""
     priority: Annotated[Int, Field(ge=-1000, le=1000), Use("live", "keepInRollout")] = 0
     """Pending jobs with a higher priority are scheduled first. Only `preemptible` jobs are preempted. A smaller job
     that fits is scheduled ahead of one that does not, unless the pool has `queue.backfill`."""

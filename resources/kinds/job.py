@@ -134,7 +134,7 @@ class JobSpec(EntryFields, Work, Spec):
     used_volumes: Annotated[dict[Text, Text], Use("restart", "derived", to_agent=True)] = Field(default_factory=dict)
     """The `use` of each of `bundleVolumes` that has one."""
     persistent_volumes: Bool = False
-    """The bundle's `persistentVolumes`."""
+    """Whether the bundle states `persistentVolumes: true`."""
     data_node: Annotated[Text | None, Use("nextStart", "derived", runtime=True)] = None
     """The node that holds the replica's data, from the bundle's status."""
     owner: Annotated[Text | None, Use("nextStart", "derived", to_agent=True)] = None
@@ -957,6 +957,8 @@ class JobStatus(Status):
     instance to another boot."""
     data_node: str | None = None
     """The node that holds the job's named volumes. The job cannot run on any other node."""
+    needs_durable_node: Bool | None = None
+    """Set if the job or a co-located job has a persistent volume, which is not created on an interruptible node."""
     volumes: tuple[str, ...] = ()
     """The stored names of the volumes that the job names, and of its own volumes that it no longer mounts."""
     image_volumes: tuple[str, ...] = ()

@@ -176,8 +176,8 @@ class Tier(Frozen):
     """`spot` launches spot instances on AWS and preemptible instances on OCI. `reserved` launches into
     `machine.capacityReservation`."""
     reliability: Literal["durable", "interruptible"] | None = None
-    """Whether the provider may reclaim the tier's nodes, for `bothInterruptible` and `ResilienceDegraded`. Defaults to
-    `interruptible` for `spot`, otherwise `durable`."""
+    """Whether the provider may reclaim the tier's nodes, for persistent volumes, `bothInterruptible` and
+    `ResilienceDegraded`. Defaults to `interruptible` for `spot`, otherwise `durable`."""
     max_nodes: Count | None = None
     """The maximum number of nodes, at which the tier stops launching instances. If unset, there is no limit."""
     root_volume: RootVolume | None = None

@@ -304,6 +304,9 @@ class VolumeStatus(Status):
     copy is being prepared. `Lost`: the current copy or its node is gone. `Unclaimed`: it is waiting for `adopt`."""
     persistent: bool = False
     """Whether the data stays until it is deleted by name. Otherwise, it is retired with its job or bundle."""
+    default_persistence: Literal["applies", "off", "exempt"] | None = None
+    """`applies`: it is persistent only because its bundle does not set `persistentVolumes`, so the bundle can still
+    make it scoped. `exempt`: it stays scoped, because 0.7.0 or earlier created it on an interruptible instance."""
     copies: tuple[Copy, ...] = ()
     """All known copies, oldest first."""
     tracked_since: Instant | None = None
@@ -483,6 +486,11 @@ class Volume(ManagedResource[VolumeSpec, VolumeStatus]):
             return False
         copies = (copy for copy in self.status.copies if copy.node == node and copy.state != "removing")
         return any(self.keeps(copy) or copy.state != "retired" for copy in copies if copy.created)
+
+    def is_unused_on(self, node: str) -> bool:
+        """Return True if no job names the volume, or all of its copies on this node have been replaced."""
+        copies = (copy for copy in self.status.copies if copy.node == node)
+        return not self.status.users or all(copy.state == "retired" for copy in copies)
 
     def keeps(self, copy: Copy) -> bool:
         """Return True if the copy stays until it is deleted by name."""

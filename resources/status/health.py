@@ -32,6 +32,8 @@ SERVER_ERRORS: Final = "ServerErrors"
 """The condition of a route whose jobs are ready but are failing most requests, and the verdict on it."""
 GPU_FAILED: Final = "GpuFailed"
 """The condition of a node that works but has a failed or missing GPU, and the verdict on it."""
+UNUSED_VOLUMES: Final = "UnusedVolumes"
+"""The verdict on an idle cloud instance that is retained only for data that no job uses."""
 AUDIT_REFUSED: Final = "AuditRefused"
 """The condition of a pool whose provider is refusing to list its instances, and the verdict on it."""
 ROUTE_FAILING: Final = "RouteFailing"
@@ -148,6 +150,9 @@ def assess(
         return ResourceHealth(kind, "False", STALE_EDGE, f"is serving, but {by_type[STALE_EDGE].message}")
     if kind == "node" and GPU_FAILED in by_type and ready.reason == "Connected":
         return ResourceHealth(kind, "False", GPU_FAILED, f"is connected, but {by_type[GPU_FAILED].message}")
+    retained = by_type.get("Retained")
+    if kind == "node" and retained is not None and retained.reason == UNUSED_VOLUMES and ready.reason == "Connected":
+        return ResourceHealth(kind, "False", UNUSED_VOLUMES, retained.message)
     if kind == "pool" and AUDIT_REFUSED in by_type and ready.reason == "HasCapacity":
         refusal = on_one_line(by_type[AUDIT_REFUSED].message)
         return ResourceHealth(kind, "False", AUDIT_REFUSED, f"{message}, but {refusal}", stalled)

@@ -38,6 +38,8 @@ class NodeData(NamedTuple):
     persistent: bool = False
     prefix: str = ""
     """Which part of the resource's data is on the node, if not all."""
+    is_unused: bool = False
+    """Whether no job would mount the data, even after a start."""
 
     def describe(self) -> str:
         project = "" if self.ref.project == "default" else f" in project {self.ref.project}"
@@ -47,7 +49,9 @@ class NodeData(NamedTuple):
 def list_data_on(tx: Tx, node: str) -> tuple[NodeData, ...]:
     """Return the data that would be lost with the node. Raises Corrupt rather than skipping a damaged resource."""
     volumes = (
-        NodeData(volume.ref, volume.is_persistent, "" if volume.node == node else "a copy of ")
+        NodeData(
+            volume.ref, volume.is_persistent, "" if volume.node == node else "a copy of ", volume.is_unused_on(node)
+        )
         for volume in list_on(tx, node)
         if volume.needs(node)
     )

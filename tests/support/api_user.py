@@ -48,7 +48,7 @@ class ApiUser:
         self._write(lambda tx: meta.put(tx, EXPERIMENTS, [NODE_SERVICES]))
 
     def scale(self, name: str, entry: str, count: int) -> WriteResult:
-        request, options = ScaleRequest(entry, count, delete_volumes=False), WriteOptions("rmctl")
+        request, options = ScaleRequest(entry, count), WriteOptions("rmctl")
         return self._write(lambda tx: _recorded(tx, scale(tx, ref_of(name), request, options, References(tx))))
 
     def delete(self, name: str) -> None:

@@ -176,6 +176,8 @@ class InlinePromise:
 
 
 class ElasticFleet:
+    default_regions: Mapping[str, str] = {}
+
     def __init__(self, directory: Path, clouds: Clouds | None, provider: str = "aws") -> None:
         """Without `clouds`, the provider is a provider file."""
         self.provider = provider
@@ -236,7 +238,9 @@ class ElasticFleet:
         self.audit = MachineAudit(self.store, self.clock, [machines])
         self.boot_watch = BootWatch(self.store, RetryingWriter(self.store, self.clock), [machines])
         controllers = {controller.kind: type(controller)() for controller in CONTROLLERS}  # they cache by UID
-        scheduling = Scheduling(clouds=frozenset({self.provider}), agents="server.invalid:7443")
+        scheduling = Scheduling(
+            clouds=frozenset({self.provider}), agents="server.invalid:7443", regions=self.default_regions
+        )
         self.manager = Manager(
             self.store, self.clock, controllers, drivers, scheduling=scheduling, retention=self.retention
         )

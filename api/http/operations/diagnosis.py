@@ -29,11 +29,13 @@ from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
 from rmctl.controllers.definitions.files.misnamed import list_misnamed_on_server
 from rmctl.controllers.fleet import refused_agents
-from rmctl.controllers.fleet.volumes.lookup import describe_doubt, describe_unchecked
+from rmctl.controllers.fleet.volumes.lookup import describe_doubt, describe_unchecked, is_interruptible
+from rmctl.controllers.runtime.reader import Reader
 from rmctl.placement import CONTAINER, PROCESS
 from rmctl.resources import conditions
 from rmctl.resources.backups import OVERDUE
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.commands import quoted
 from rmctl.resources.installation import is_public
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.volume import Volume
@@ -182,9 +184,22 @@ def describe_traffic(tx: Tx) -> Document:
     }
 
 
+def _describe_reclaimable(tx: Tx, volume: Volume, name: str) -> str | None:
+    """Say how to move data off an interruptible instance, unless its bundle has declared it expendable."""
+    is_exempt = volume.status.default_persistence == "exempt"
+    if volume.node is None or not (volume.is_persistent or is_exempt) or volume.status.state == "Lost":
+        return None
+    if not is_interruptible(volume.node, Reader(tx, 0.0)):
+        return None
+    remedy = f"run {quoted('migrate', volume.ref)}"
+    if is_exempt:
+        remedy = f"set persistentVolumes: true and {remedy}, or set it to false for a cache"
+    return f"{name} is on {volume.node}, which may be reclaimed; {remedy}"
+
+
 def describe_volumes(tx: Tx) -> Document:
     """Return the persistent volumes that have no backup of their data, and the problems of the backups."""
-    unprotected, problems = [], []
+    unprotected, problems, reclaimable = [], [], []
     for ref in listing.list_refs(tx, "volume"):
         with suppress(Corrupt):  # reported separately
             volume = resources.get(tx, ref)
@@ -194,6 +209,8 @@ def describe_volumes(tx: Tx) -> Document:
                 problems.append(f"{name}: {doubt}")
             elif volume.is_persistent and volume.status.has_data and volume.status.last_backup is None:
                 unprotected.append(name)
+            if finding := _describe_reclaimable(tx, volume, name):
+                reclaimable.append(finding)
             health, overdue = health_of(volume), conditions.find(volume.status.conditions, OVERDUE)
             if health.meaning.concerns_backups:
                 problems.append(f"{name} {health.message}")
@@ -205,6 +222,7 @@ def describe_volumes(tx: Tx) -> Document:
                 problems.append(f"{name}: {describe_unchecked(last)}")
     return {
         "volumesWithoutBackup": unprotected,
+        "reclaimableVolumes": reclaimable,
         "backupProblems": problems,
         "imageFiles": image_files.describe_fleet(tx),
     }

@@ -71,11 +71,9 @@ async def _promote(request: Request, target: ActionTarget, _form: Form) -> str:
     return f"{target.title} has been promoted."
 
 
-async def _request_scale(request: Request, target: ActionTarget, form: Form, query: Mapping[str, str]) -> ApiResponse:
+async def _request_scale(request: Request, target: ActionTarget, query: Mapping[str, str]) -> ApiResponse:
     body = {"job": request.query_params.get("job", ""), "count": _count(request)}
-    return await call(
-        request, "POST", f"{target.path}/scale", {**body, "deleteVolumes": "volumes" in form}, query=query
-    )
+    return await call(request, "POST", f"{target.path}/scale", body, query=query)
 
 
 async def _confirm_scale(request: Request, target: ActionTarget) -> Confirmation:
@@ -85,20 +83,14 @@ async def _confirm_scale(request: Request, target: ActionTarget) -> Confirmation
         fields = (FormField("job", "Entry", ",".join(counts)), FormField("count", "New count", "count", required=True))
         current = ", ".join(f"{name} has count {count}" for name, count in counts.items())
         return Confirmation(f"Currently, {current}.", fields=fields, is_query=True)
-    plan = await _request_scale(request, target, {}, DRY_RUN)
+    plan = await _request_scale(request, target, DRY_RUN)
     entry = request.query_params.get("job") or next(iter(counts))
     message = f"The count of {entry} will change from {counts[entry]} to {_count(request)}"
-    preview = _preview(f"{message}, until a manifest that sets a count is applied.", plan)
-    loses_data = plan.body["items"][0].get("deletesVolumes")
-    return (
-        preview._replace(fields=(FormField("volumes", "Delete these volumes", "tick", True),))
-        if loses_data
-        else preview
-    )
+    return _preview(f"{message}, until a manifest that sets a count is applied.", plan)
 
 
-async def _scale(request: Request, target: ActionTarget, form: Form) -> str:
-    await _request_scale(request, target, form, {})
+async def _scale(request: Request, target: ActionTarget, _form: Form) -> str:
+    await _request_scale(request, target, {})
     return f"{target.title} is being scaled. To undo: {quoted('undo', target.ref)}."
 
 

@@ -456,6 +456,7 @@ def _store(
             generation=generation,
             spec=checked.parsed,
         )
+        hooks_of(ref.kind).validate_creation(tx, created, lookups)
         deployers.check_after_write(tx, before)
         return created, warnings + ownership.warn_of_annotations(tx, None, created)
     if options.manager == VERBS_MANAGER:  # an apply or an undo may repeat an earlier restart

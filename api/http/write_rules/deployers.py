@@ -28,8 +28,9 @@ from rmctl.resources.commands import quoted
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job_fields.protection import Protection, protection_of
-from rmctl.resources.labels import SYSTEM
+from rmctl.resources.labels import BUNDLE_LABEL, SYSTEM
 from rmctl.resources.names import ONE_OFF_JOB, ROLES, Ref, to_display_name
+from rmctl.resources.persistence import Persistence, persistence_of
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.records.workload import TITLE_ANNOTATION
 from rmctl.resources.resource import USER_ANNOTATION
@@ -102,10 +103,20 @@ def check_after_write(tx: Tx, affected: Sequence[AffectedBundle]) -> None:
         after = resources.get(tx, before.ref)
         if _lifetime_seconds(after) < _lifetime_seconds(before):
             raise denied(caller, ref, "to set deleteAfterSeconds, or to lower it, would delete it", ref.project)
-        loses_persistence = before.spec.persistent_volumes and not after.spec.persistent_volumes
-        kept = set() if loses_persistence or not volumes else _list_volumes(tx, after)
-        if lost := sorted(to_display_name("volume", name) for name in volumes - kept):
+        if _loses_persistence(before, after):  # the default also covers the volumes that no job names any more
+            labelled = resources.labelled(tx, "volume", BUNDLE_LABEL, before.name, before.project)
+            given_up = volumes | {each.name for each in labelled if each.status.default_persistence == "applies"}
+        else:
+            given_up = volumes - _list_volumes(tx, after) if volumes else set()
+        if lost := sorted(to_display_name("volume", name) for name in given_up):
             raise denied(caller, ref, f"{before.ref} would give up volumes: {abridged(lost, MAX_NAMED)}", ref.project)
+
+
+def _loses_persistence(before: Bundle, after: AnyResource) -> bool:
+    assert isinstance(after, Bundle)
+    if before.spec.persistent_volumes:
+        return not after.spec.persistent_volumes
+    return persistence_of(before) is Persistence.DEFAULT and persistence_of(after) is Persistence.DECLINED
 
 
 def check_target(tx: Tx, caller: Caller, ref: Ref) -> None:

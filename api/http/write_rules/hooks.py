@@ -22,6 +22,7 @@ from rmctl.api.http.write_rules import (
     volumes,
 )
 from rmctl.api.http.write_rules.interruptible_replicas import warn_of_interruptible_replicas
+from rmctl.api.http.write_rules.interruptible_volumes import check_durable_tier
 from rmctl.api.http.write_rules.lost_results import warn_of_lost_results
 from rmctl.api.http.write_rules.outdated_instances import warn_of_instances
 from rmctl.api.http.write_rules.retry_exceptions import warn_of_retry_exceptions
@@ -64,6 +65,8 @@ class Hooks(NamedTuple):
     always_rehearsed: bool = False
     """Whether even a small write runs on a draft first."""
     on_create: Callable[[Tx, Ref, Document], migrations.SystemFields] = lambda *_: migrations.NO_FIELDS
+    validate_creation: Callable[[Tx, Any, Lookups], None] = lambda *_: None
+    """Checks a new resource once it has its labels. Raises Problem."""
     validate_update: Callable[[Any, Document, Document], None] = lambda *_: None
     """Checks a replace or patch, given the resource and its fields before and after."""
     update_manager: str = ""
@@ -139,6 +142,7 @@ HOOKS = {
     "bundle": Hooks(
         check_counts=check_route_count,
         validate=validate_bundle,
+        validate_creation=check_durable_tier,
         warnings=lambda *write: (*affected_jobs.warn_of_stopped_jobs(*write), *warn_of_failing_probes(*write)),
         interrupted=affected_jobs.interrupted_by_bundle,
         is_restart=lambda live, written: written.spec.restarted_at != live.spec.restarted_at,

@@ -54,8 +54,16 @@ def describe_volumes(volumes: Iterable[LostVolume]) -> str:
 
 def scoped(tx: Tx, project: str, volumes: Iterable[LostVolume]) -> tuple[LostVolume, ...]:
     """Leave out the persistent volumes, which outlive their jobs."""
-    stored = ((lost, resources.find(tx, lost.ref(project))) for lost in volumes)
-    return tuple(lost for lost, volume in stored if not (isinstance(volume, Volume) and volume.is_persistent))
+    return tuple(lost for lost in volumes if not _is_kept(tx, lost.ref(project)))
+
+
+def _is_kept(tx: Tx, ref: Ref) -> bool:
+    """The volume's status does not reflect a `persistentVolumes: false` that is being written."""
+    volume = resources.by_name(tx, Volume, ref.name, ref.project)
+    if volume is None or volume.status.default_persistence != "applies":
+        return volume is not None and volume.is_persistent
+    bundle = resources.by_name(tx, Bundle, ref.name.partition(".")[0], ref.project)
+    return bundle is None or bundle.spec.persistent_volumes is not False
 
 
 def volumes_of_job(tx: Tx, job: Job) -> tuple[LostVolume, ...]:
@@ -161,7 +169,7 @@ def describe_existing_data(tx: Tx, bundle: Bundle, lookups: Lookups) -> Iterator
     """Say which data an applied bundle leaves behind, and which it finds, if its jobs are not using it already."""
     may_mount = bundle.spec.volumes or any(entry.container or entry.template for entry in bundle.spec.jobs)
     named = _list_named(tx, bundle, lookups) if may_mount else {}
-    for ref in _list_persistent(tx, bundle) if bundle.status.data or bundle.spec.persistent_volumes else ():
+    for ref in _list_persistent(tx, bundle) if bundle.generation > 1 else ():
         if ref not in named:
             yield f"no job of {bundle.ref} mounts {ref} any more; its data is kept, but no other volume takes it over"
     for ref, volume in named.items():

@@ -14,6 +14,7 @@ from rmctl.cli.client.targets import Target, parse_job_reference
 from rmctl.cli.client.waiting import DEFAULT_TIMEOUT
 from rmctl.cli.commands.apply import fits, print_plan
 from rmctl.cli.errors import UNSCHEDULABLE, UsageError
+from rmctl.cli.manifests.compose_options import DeleteVolumes
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.terminal import out, out_lines, print_info
@@ -25,9 +26,7 @@ def scale(
     context: typer.Context,
     what: Annotated[str, typer.Argument(metavar="BUNDLE/JOB", help="the entry; BUNDLE is enough if it has only one")],
     count: Annotated[int, typer.Argument(metavar="N", help="the new count, which applies to each replica")],
-    delete_volumes: Annotated[
-        bool, typer.Option("--delete-volumes", help="allow deleting the volumes of the jobs that are removed")
-    ] = False,
+    _delete_volumes: DeleteVolumes = False,
     dry_run: Annotated[
         str, typer.Option("--dry-run", metavar="server", help="show what would change, like `rmctl plan`")
     ] = "",
@@ -36,8 +35,7 @@ def scale(
 ) -> int:
     """Set an entry's count, until a manifest that sets a count is applied.
 
-    Exits 2 if volumes would be deleted, 6 if a dry run finds an unschedulable job, 7 on timeout, and 8 as soon as the
-    bundle is stalled.
+    Exits 6 if a dry run finds an unschedulable job, 7 on timeout, and 8 as soon as the bundle is stalled.
     """
     session: Session = context.obj
     timeout_seconds = parse_duration(timeout, "--timeout")
@@ -49,7 +47,7 @@ def scale(
     response = session.client.send(
         "POST",
         f"{paths.item(bundle, session.project)}/scale",
-        {"job": entry, "count": count, "deleteVolumes": delete_volumes},
+        {"job": entry, "count": count},
         query={"dryRun": "All"} if dry_run else {},
     )
     (item,) = response["items"]

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.disruption.policy import co_located
 from rmctl.resources.canonical_json import fingerprint
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import RETIRED_VOLUME_DAYS, Pool
 from rmctl.resources.kinds.volume import Backup, Copy, Volume, VolumeStatus
 from rmctl.resources.labels import BUNDLE_LABEL, USES_VOLUMES
 from rmctl.resources.names import Ref
+from rmctl.resources.persistence import will_persist
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.copies import (
     DETECTS_CHANGES_SINCE,
@@ -90,6 +92,24 @@ def retired_days(node_name: str | None, reader: Reader) -> float:
     node = None if node_name is None else reader.by_name(Node, node_name)
     pool = None if node is None else reader.by_name(Pool, node.spec.pool)
     return RETIRED_VOLUME_DAYS if pool is None else pool.spec.retired_volume_days
+
+
+def is_interruptible(node_name: str, reader: Reader) -> bool:
+    node = reader.by_name(Node, node_name)
+    if node is None:
+        return False
+    pool = reader.by_name(Pool, node.spec.pool)
+    return node.spec.is_interruptible(None if pool is None else pool.spec)
+
+
+def needs_durable_node(specs: Iterable[JobSpec], project: str, reader: Reader) -> bool:
+    """Return True if one of these jobs, which share a node, has a persistent volume."""
+    for spec in specs:
+        bundle = reader.by_name(Bundle, spec.bundle, project) if spec.volumes and not spec.node_service else None
+        volumes = (reader.by_name(Volume, name, project) for name in spec.volumes.values())
+        if bundle is not None and any(will_persist(volume, bundle, spec) for volume in volumes):
+            return True
+    return False
 
 
 def describe_doubt(status: VolumeStatus) -> str | None:

@@ -14,6 +14,7 @@ from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.volume import ABANDON_ANNOTATION
 from rmctl.resources.records.allocation import Allocation
+from rmctl.resources.status.health import UNUSED_VOLUMES
 from rmctl.store.capacity.volumes import NodeData
 
 RETAINED: Final = "Retained"
@@ -38,10 +39,12 @@ def node_condition(node: Node, data: Sequence[NodeData]) -> Condition:
     """Return the Retained condition. The message omits names, since it is visible to every project."""
     kinds = Counter("volume" if item.ref.kind == "volume" else "job" for item in data)
     totals = " and ".join(counted(count, kind) for kind, count in kinds.items())
-    message = (
-        f"is retained because it holds the data of {totals}. Run {quoted('why', node.ref)} to see how to release it"
-    )
-    return condition(RETAINED, True, "Volumes", message)
+    advice = f"Run {quoted('why', node.ref)} to see how to release it"
+    if not all(item.is_unused for item in data):
+        return condition(RETAINED, True, "Volumes", f"is retained because it holds the data of {totals}. {advice}")
+    price = None if node.spec.instance is None else node.spec.instance.shape.price_per_hour
+    cost = "" if price is None else f", at {price:g} per hour"
+    return condition(RETAINED, True, UNUSED_VOLUMES, f"is retained only for {totals} that no job uses{cost}. {advice}")
 
 
 def pool_conditions(nodes: Iterable[Node]) -> Iterator[Condition]:

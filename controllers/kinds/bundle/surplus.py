@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.volumes.lookup import needs_durable_node
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, policy_of, request_for
 from rmctl.controllers.workloads.disruption.policy import is_available, is_serving, is_unheard
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
@@ -199,10 +200,14 @@ def _obstacles_of(job: Job, kept: Sequence[Job], others: Sequence[Job], reader: 
     policy = policy_of(pool.spec, reader.scheduling(), archived=pool.deleting, supply=Supply.of(reader, pool.name))
     siblings = [SiblingSpec.of(other) for other in others if other.uid != job.uid]
 
+    durable = needs_durable_node([job.spec], job.project, reader)
+
     def find_node(*gone: Job) -> str | None:
         allocations = [allocation.id for other in gone for allocation in reader.allocations(uid=other.uid)]
         with reader.fleet().without(allocations) as fleet:
-            request = request_for(job.ref, job.spec, siblings, fleet, now=reader.now, pin=job.data_node)
+            request = request_for(
+                job.ref, job.spec, siblings, fleet, now=reader.now, pin=job.data_node, durable=durable
+            )
             outcome = place(request, fleet, policy, seed=0).outcome
         return outcome.node if isinstance(outcome, Placed) else None
 

@@ -76,7 +76,16 @@ def _request(job: Job, siblings: Sequence[Job], fleet: FleetView, node: str, now
     excluded = {refusal.node: refused_start(refusal.reason) for refusal in image_refusals(job.status, now)}
     excluded[node] = BEING_DRAINED
     others = list(map(SiblingSpec.of, siblings))
-    request = request_for(job.ref, job.spec, others, fleet, ever_ran=True, excluded=excluded, now=now)
+    request = request_for(
+        job.ref,
+        job.spec,
+        others,
+        fleet,
+        ever_ran=True,
+        excluded=excluded,
+        now=now,
+        durable=job.status.needs_durable_node,
+    )
     return replace(request, spare="any")
 
 

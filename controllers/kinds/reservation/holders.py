@@ -305,7 +305,9 @@ def can_follow(leaving: Sequence[Resident], placed: Placed, context: PlacerConte
     """Return True if each job that is leaving a drained node would be placed in the new booking."""
     with context.fleet.with_claims([_as_claim(member) for member in placed.allocations]) as fleet:
         for _, job, _ in leaving:
-            request = request_for(job.ref, job.spec, (), fleet, now=context.now, pin=job.data_node)
+            request = request_for(
+                job.ref, job.spec, (), fleet, now=context.now, pin=job.data_node, durable=job.status.needs_durable_node
+            )
             outcome = place(request, fleet, context.policy).outcome
             if not isinstance(outcome, Place) or outcome.inside is None:
                 return False

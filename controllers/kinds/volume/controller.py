@@ -12,6 +12,7 @@ from rmctl.controllers.kinds.volume import (
     copies,
     drill,
     image_copies,
+    lifetime,
     operations,
     report,
 )
@@ -54,9 +55,10 @@ def _use_of(job: Job) -> tuple[object, ...]:
     return job.generation, job.deleting, status.phase, status.node, is_serving(job), data, obstacles
 
 
-def _volumes_of_bundle(_tx: Tx, bundle: Bundle) -> list[Ref]:
-    names = (f"{bundle.name}.{role}.{name}" for role, data in bundle.status.data.items() for name in data.volumes)
-    return [Ref("volume", name, bundle.project) for name in names]
+def _volumes_of_bundle(tx: Tx, bundle: Bundle) -> list[Ref]:
+    names = {f"{bundle.name}.{role}.{name}" for role, data in bundle.status.data.items() for name in data.volumes}
+    names |= {volume.name for volume in resources.labelled(tx, "volume", BUNDLE_LABEL, bundle.name, bundle.project)}
+    return [Ref("volume", name, bundle.project) for name in sorted(names)]
 
 
 def _volumes_on(tx: Tx, node: Node) -> list[Ref]:
@@ -73,7 +75,7 @@ class VolumeController:
     kind = "volume"
     watches = (
         Watches(Job, _volumes_of_job, when=lambda before, after: _use_of(before) != _use_of(after)),
-        Watches(Bundle, _volumes_of_bundle, on=("spec", "removal")),
+        Watches(Bundle, _volumes_of_bundle, on=("spec", "metadata", "removal")),
         Watches(Node, _volumes_on, on=("status", "removal"), when=_has_changed_state),
     )
     hooks: Hooks[Volume] = Hooks(finalizers=lambda _tx, volume: (VOLUME_FINALIZER,) if volume.status.copies else ())
@@ -118,9 +120,13 @@ def enqueue_dependents(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
         refs += (Ref("volume", name, volume.project) for name in group if name != volume.name)
     updated_volume = changed(volume, status=after)
     removed = {copy.node for copy in before.copies if after.find_copy(copy.id) is None}
-    nodes = (name for name in view.sites if name in removed or volume.needs(name) != updated_volume.needs(name))
+    nodes = (name for name in view.sites if name in removed or _hold_on(volume, name) != _hold_on(updated_volume, name))
     refs += (Ref("node", name) for name in sorted(nodes) if view.sites[name].exists)
     return builder.adding(enqueue=refs)
+
+
+def _hold_on(volume: Volume, node: str) -> tuple[bool, ...]:
+    return (volume.is_persistent, volume.is_unused_on(node)) if volume.needs(node) else ()
 
 
 def _as_seen_by_jobs(status: VolumeStatus) -> tuple[object, ...]:
@@ -137,7 +143,7 @@ def _progress(status: VolumeStatus) -> tuple[object, ...]:
 
 STEPS: tuple[Callable[[VolumeDecisionBuilder], VolumeDecisionBuilder], ...] = (
     copies.follow_reports,
-    copies.follow_claim,
+    lifetime.follow_owner,
     copies.follow_deletion,
     copies.follow_users,
     image_copies.follow_job,

@@ -125,27 +125,11 @@ def _is_overruled(builder: VolumeDecisionBuilder, copy: Copy, report: CopyReport
     return is_chosen and copy.state != "current" and predates_restore(builder, report)
 
 
-def follow_claim(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
-    """Retire a scoped volume's data when its job or bundle lets go of it, unless an undo has asked for it back."""
-    view, status = builder.view, builder.status
-    if builder.volume.image_job:
-        return builder
-    builder = builder.with_status(persistent=status.persistent or builder.volume.is_persistent or view.is_kept)
-    current = status.current
-    if current is None or current.deleted or current.claim == view.claim:
-        return builder
-    if builder.status.persistent or not current.claim:
-        return builder if view.is_claim_ending else builder.with_copy(current, claim=view.claim)
-    return builder if status.operation is not None else retire(builder, current)
-
-
 def follow_deletion(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     """Retire the data of a volume whose document was deleted. Its node would kill a job that is still shutting down."""
     status, current, view = builder.status, builder.status.current, builder.view
     if status.operation is not None:
         return builder
-    if status.is_deleted:
-        builder = builder.with_status(persistent=not builder.volume.spec.implicit or view.is_kept)
     if current is None or not current.deleted or any(job.status.phase in ("running", "stopping") for job in view.users):
         return builder
     return retire(builder, current).with_status(last_backup=None, incomplete_backup=None)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.volumes.lookup import Site, VolumeGroup
+from rmctl.controllers.fleet.volumes.lookup import Site, VolumeGroup, is_interruptible
 from rmctl.controllers.fleet.volumes.requests import REPLACING
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, request_for
 from rmctl.controllers.scheduling.provisioner import Provisioner
@@ -24,6 +24,7 @@ from rmctl.resources.model import updated
 from rmctl.resources.records.copies import RESTIC, RSYNC
 
 PROGRAMS = {"backup": RESTIC, "restore": RESTIC, "verify": RESTIC, "move": RSYNC}
+MAY_BE_RECLAIMED = "may be reclaimed, so it is used only if --to names it"
 
 
 class TargetNode(NamedTuple):
@@ -105,6 +106,9 @@ def _choose(
         return TargetNode(node)
     candidates = [other.name for other in reader.nodes(None) if not (other.status.no_schedule or other.is_spare)]
     excluded = {name: problem for name in candidates if (problem := _unsuitable(name, volume, operation, reader))}
+    if node is None and operation.action != "verify" and any(other.is_persistent for other in group.volumes):
+        reclaimable = (other.name for other in reader.nodes(None) if is_interruptible(other.name, reader))
+        excluded = dict.fromkeys(reclaimable, MAY_BE_RECLAIMED) | excluded
     if jobs and operation.action != "verify":
         stops_jobs = operation.action == "move" or any(job.status.phase == "running" for job in jobs)
         return _place(jobs[0], group, node, excluded, chosen, reader, turn=reader.turn(jobs[0]) if stops_jobs else None)

@@ -9,7 +9,14 @@ from typing import NamedTuple
 
 from rmctl.controllers.fleet.node_loss import fenced, is_unconfirmed
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.volumes.lookup import Site, list_neighbors, list_users, retired_days, wants_to_run
+from rmctl.controllers.fleet.volumes.lookup import (
+    Site,
+    is_interruptible,
+    list_neighbors,
+    list_users,
+    retired_days,
+    wants_to_run,
+)
 from rmctl.controllers.kinds.volume import drill_job
 from rmctl.controllers.kinds.volume.clearance import Clearance, read_clearance
 from rmctl.controllers.kinds.volume.targets import TargetNode, choose_target
@@ -54,7 +61,10 @@ class VolumeView:
     is_claim_ending: bool
     """Whether that job or bundle is being deleted."""
     is_kept: bool
-    """Whether that bundle has `persistentVolumes`, or a job mounts the volume with `use`."""
+    """Whether that bundle has `persistentVolumes: true`, or a job mounts the volume with `use`."""
+    bundle: Bundle | None
+    is_on_interruptible_node: bool
+    """Read only until the volume's lifetime has first been decided."""
     sites: Mapping[str, Site]
     reports: Mapping[tuple[str, str], CopyReport]
     """The copies that the nodes report, by node and engine name."""
@@ -115,8 +125,12 @@ def observe(volume: Volume, reader: FleetReader) -> VolumeView:
         neighbors=[job for user in users for job in list_neighbors(user, reader)],
         claim=claim,
         is_claim_ending=is_claim_ending,
-        is_kept=(bool(claim) and bundle is not None and bundle.spec.persistent_volumes)
+        is_kept=(bool(claim) and bundle is not None and bundle.spec.persistent_volumes is True)
         or any(volume.name in job.spec.used_volumes.values() for job in users),
+        bundle=bundle,
+        is_on_interruptible_node=status.default_persistence is None
+        and home is not None
+        and is_interruptible(home.name, reader),
         sites=sites,
         reports={(node, report.copy.name): report for node, report in reports if sites[node].has_reported},
         starts=tuple(_creating_starts(volume, users, reader)),

@@ -257,24 +257,17 @@ def start_with_scoped_volumes(shop: Shop) -> None:
     ],
     ids=["named", "anonymous"],
 )
-def test_apply_removes_scoped_volumes_only_with_delete_volumes(shop: Shop, removed: str, volume: str) -> None:
+def test_a_plan_names_the_scoped_volumes_that_an_apply_retires(shop: Shop, removed: str, volume: str) -> None:
     start_with_scoped_volumes(shop)
     before = shop.spec()
     write("compose.yaml", WITH_DATA.replace(removed, ""))
     write(".env", "DB_PASSWORD=battery-staple\n")
     plan = shop.rmctl("plan -f compose.yaml")
     assert "would be deleted" in plan.out
-    assert plan.err.endswith("Next: rmctl apply -f compose.yaml --delete-volumes\n")
+    assert plan.err.endswith("Next: rmctl apply -f compose.yaml\n")
     (item,) = json.loads(shop.rmctl("diff -f compose.yaml -o json").out)["items"]
     assert [lost["name"] for lost in item["deletesVolumes"]] == [volume.split()[1]]
-    for flags in ("", "--force-conflicts", "--dry-run=server"):
-        result = shop.rmctl(f"apply -f compose.yaml {flags}")
-        assert (result.code, result.err.splitlines()[-2]) == (
-            2,
-            f"rmctl: error: bundle/shop: this would delete the data in {volume}",
-        )
-    assert (shop.spec(), shop.files.value("default", "shop-compose", "db.DB_PASSWORD")) == (before, PASSWORD)
-    assert shop.rmctl("apply -f compose.yaml --delete-volumes").code == 0
+    assert shop.rmctl("apply -f compose.yaml").code == 0
     assert shop.spec() != before
 
 

@@ -138,8 +138,8 @@ def test_prune_and_delete_reach_the_volumes_of_descendants(site):
     inner = {"bundle/pg": {"volumes": ["data"], "jobs": [job]}}
     assert send(site, "data", {"app/inner": {"own": inner}}, "apply", labels={"set": "x"}).code == 0
     until(lambda: "spec" in get(site, "jobs/pg.primary.j"))
-    refused = send(site, "other", {}, "apply", "--prune", "-l", "set=x", labels={"set": "x"})
-    assert "pruning would delete data: app/data has volumes: data of pg/primary" in refused.err
+    preview = send(site, "other", {}, "apply", "--prune", "-l", "set=x", "--dry-run=server", labels={"set": "x"})
+    assert "data of pg/primary" in preview.out
     site.apply("volume", "pg/data")
     assert site.rmctl("delete", "app/data", "--delete-volumes") == "app/data deleted\nvolume/pg/primary/data deleted\n"
 

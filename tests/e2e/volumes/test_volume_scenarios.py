@@ -98,13 +98,13 @@ def test_a_scoped_volume_starts_empty_until_undo_or_adopt_brings_its_data_back(e
     site = empty
     site.server()
     site.add_node("a")
-    site.apply(a_bundle())
+    site.apply(a_bundle(persistentVolumes=False))
     site.insert(1000)
     assert "`rmctl undo bundle/shop` brings the data back for 7 days" in site.ok("delete", "bundle/shop")
     site.ok("undo", "bundle/shop")
     assert site.rows() == 1000
     site.ok("delete", "bundle/shop")
-    assert "retired" in site.apply(a_bundle())
+    assert "retired" in site.apply(a_bundle(persistentVolumes=False))
     assert site.rows() == 0
     site.ok("volume", "adopt", "shop/pg_data", "--yes")
     assert site.rows() == 1000

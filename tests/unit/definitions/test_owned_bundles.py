@@ -176,9 +176,9 @@ def test_a_volume_is_neither_dropped_nor_pruned_without_consent(user, fleet, dat
 
 
 def test_scaling_down_deletes_no_volume(user, fleet):
-    user.apply("bundle/b", {**DATABASE, "jobs": [{**DATABASE["jobs"][0], "count": 2}]})
+    user.apply("bundle/b", {**DATABASE, "persistentVolumes": False, "jobs": [{**DATABASE["jobs"][0], "count": 2}]})
     user.apply("app/a", {"scale": {"b": 1}})
-    assert fleet.condition("app/a", "Stalled")[1].endswith("run `rmctl scale b 1 --delete-volumes`")
+    assert fleet.condition("app/a", "Stalled")[1].endswith("run `rmctl scale b 1`")
     assert len(fleet.list("job")) == 2
 
 

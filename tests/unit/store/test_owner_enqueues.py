@@ -131,6 +131,7 @@ CHANGED_VALUES: dict[str, Any] = {
     "closed_by": "Maintenance",
     "data_node": "n",
     "volumes": ("b.primary.data",),
+    "needs_durable_node": True,
     "resuming": True,
     "shares_replica": True,
     "image_digest": "sha256:7",

@@ -317,7 +317,7 @@ def test_batch_work_continues_where_it_was(upgraded: Upgraded) -> None:
         assert job_in_lab(tx, "slow", "main").status.last_exit.cause == "timeLimit"
         assert resources.get(tx, Ref("bundle", "store", "shop")).spec.volume_names == ("assets",)
         assets = resources.get(tx, Ref("volume", "store.primary.assets", "shop")).status
-        assert (assets.state, assets.persistent, len(assets.users)) == ("New", False, 2)
+        assert (assets.state, assets.persistent, len(assets.users)) == ("New", True, 2)
         array = job_in_lab(tx, "render", "frames")
         assert [(row.task, row.attempt, row.state) for row in tasks.list_latest(tx, array.uid, limit=10)] == [
             (0, 1, "completed"),

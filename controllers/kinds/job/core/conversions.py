@@ -34,6 +34,7 @@ RECORDED_FIELDS = {
     "ever_ran",
     "refusals",
     "launches",
+    "needs_durable_node",
     "resuming",
     "retry",
     "waited_in_reservation",
@@ -77,6 +78,7 @@ def placement_request(
         now=now,
         pin=status.data_node or job.spec.data_node or _data_of_group(job, view) or view.awaiting_node,
         waited_in=status.waited_in_reservation,
+        durable=status.needs_durable_node,
     )
     if job.spec.preemptible:
         request = changed(request, returns_by=earliest_return(job.spec, now, view.protected_until))

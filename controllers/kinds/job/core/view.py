@@ -13,7 +13,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.rollout_origin import expects_undo
 from rmctl.controllers.fleet.traffic import read_bundle_tags, read_table
 from rmctl.controllers.fleet.volumes.image_volumes import list_in_bundle
-from rmctl.controllers.fleet.volumes.lookup import list_users
+from rmctl.controllers.fleet.volumes.lookup import list_users, needs_durable_node
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.rivals import Rival
@@ -245,6 +245,7 @@ class JobView:
     """The volumes that the job names, by stored name. None if a volume does not exist."""
     neighbor_volumes: Sequence[Volume] = ()
     """The co-located jobs' volumes whose node was not chosen by scheduling those jobs, unless they were left behind."""
+    needs_durable_node: bool = False
     image_volumes: Sequence[Volume] = ()
     """The volumes for the `VOLUME` paths of its image, and of the co-located jobs' images."""
     awaiting_node: str | None = None
@@ -382,6 +383,8 @@ def _with_volumes(job: Job, view: JobView, siblings: Sequence[Job], reader: Flee
         for mount, name in other.spec.volumes.items()
         if (volume := reader.by_name(Volume, name, job.project)) is not None and not other.deleting
     ]
+    if needs_durable_node((member.spec for member in (job, *co_located(job, siblings))), job.project, reader):
+        view = changed(view, needs_durable_node=True)
     known = (*filter(None, volumes.values()), *(volume for volume, _ in nearby))
     if any(volume.status.hold and volume.status.operation for volume in known):
         leaving = (volume for volume, _ in nearby if volume.status.hold and volume.status.is_moving)

@@ -56,6 +56,8 @@ def track(builder: DecisionBuilder) -> DecisionBuilder:
     """Create the job's missing volumes, and pin it to the node that holds their data."""
     job = builder.job
     before = builder.status.volumes
+    if builder.view.needs_durable_node != bool(builder.status.needs_durable_node):
+        builder = builder.with_status(needs_durable_node=builder.view.needs_durable_node or None)
     if not (builder.view.volumes or before or builder.status.resuming):
         return builder
     names = {*builder.view.volumes, *(name for name in before if name.startswith(f"{job.name}."))}

@@ -148,13 +148,12 @@ def test_only_what_was_applied_with_the_label_in_this_project_is_pruned(served: 
     assert (live(served, "pool"), live(served, "job")) == (["local", "spare"], ["web.primary.web"])
 
 
-@pytest.mark.parametrize("phase", ["running", "pending"])
-def test_a_bundle_with_volumes_is_pruned_only_on_request(served: ApiServer, run: Run, phase: str) -> None:
+@pytest.mark.parametrize(("phase", "flags"), [("running", []), ("pending", ["--delete-volumes"])])
+def test_a_prune_names_the_scoped_volumes_that_it_retires(
+    served: ApiServer, run: Run, phase: str, flags: list[str]
+) -> None:
     add_job(served, "old", phase, image="db:1", container={"volumes": {"/data": "data"}})
-    refused = run([bundle("web"), bundle("new")], *PRUNE)
-    assert (refused.code, live(served)) == (2, ["old", "web"])
-    assert "bundle/old has volumes: data of old/primary/web\nhint: pass --delete-volumes" in refused.err
-    assert run([bundle("web")], *PRUNE, "--delete-volumes").out.endswith("data in volume data of old/primary/web\n")
+    assert run([bundle("web")], *PRUNE, *flags).out.endswith("data in volume data of old/primary/web\n")
     assert live(served) == ["web"]
 
 

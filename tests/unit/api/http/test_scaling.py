@@ -92,13 +92,12 @@ def test_bad_requests_name_the_problem_and_change_nothing(served):
     assert counts(served) == [2, None]
 
 
-def test_scaling_down_deletes_volumes_only_on_request(served):
+@pytest.mark.parametrize("fields", [{}, {"deleteVolumes": True}])
+def test_scaling_down_names_the_scoped_volumes_that_it_retires(served, fields):
     container = {"image": "app:1", "container": {"volumes": {"/data": "data"}}}
     served.apply(a_shop(**container)).raise_for_status()
     job, spec = Ref("job", "shop.primary.web-2", "default"), a_job_spec("web-2", bundle="shop", **container)
     served.store.write(lambda tx: put(tx, job, spec, owner=resources.get(tx, SHOP).uid, phase="running", node="n1"))
-    refused = scale(served, {"job": "web", "count": 1})
-    assert (refused.status_code, "would delete volumes: data of shop/primary/web-2" in refused.text) == (400, True)
-    assert counts(served) == [2, None]
-    scale(served, {"job": "web", "count": 1, "deleteVolumes": True}).raise_for_status()
+    (item,) = scale(served, {"job": "web", "count": 1, **fields}).raise_for_status().json()["items"]
+    assert [volume["job"] for volume in item["deletesVolumes"]] == ["shop/primary/web-2"]
     assert counts(served) == [1, None]

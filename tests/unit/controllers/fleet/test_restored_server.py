@@ -116,7 +116,7 @@ def test_an_instance_that_was_idle_in_the_backup_keeps_its_newer_data(fleet, tmp
     assert len(fleet.cloud.live_instances) == 1
     fleet._connect(agent)
     fleet.advance(120, step=10)
-    assert fleet.condition(f"node/{node}", "Retained")[0] == "Volumes"
+    assert fleet.condition(f"node/{node}", "Retained")[0] == "UnusedVolumes"
 
 
 @pytest.mark.parametrize("is_reapplied", [True, False])

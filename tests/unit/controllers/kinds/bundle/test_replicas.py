@@ -129,7 +129,7 @@ def test_a_replica_without_data_leaves_a_lost_node_as_a_whole(fleet: ElasticFlee
 
 def test_a_replica_with_data_starts_over_only_when_its_node_is_declared_lost(fleet: ElasticFleet) -> None:
     entries = service("init", "data"), service("web", "data:ro", after={"init": "completed"})
-    deploy(fleet, *entries, volumes=["data"])
+    deploy(fleet, *entries, volumes=["data"], persistentVolumes=False)
     fleet.exit(INIT, 0)
     fleet.join("b")
     agent = fleet.agents["a"]
@@ -145,7 +145,7 @@ def test_a_replica_with_data_starts_over_only_when_its_node_is_declared_lost(fle
 
 def test_a_kept_spec_that_starts_over_waits_for_its_dependencies_again(fleet: ElasticFleet) -> None:
     init, after = service("init", "data"), {"init": "completed"}
-    deploy(fleet, init, service("web", "data:ro", after=after), volumes=["data"])
+    deploy(fleet, init, service("web", "data:ro", after=after), volumes=["data"], persistentVolumes=False)
     fleet.exit(INIT, 0)
     fleet.join("b")
     deploy(
@@ -161,7 +161,7 @@ def test_a_kept_spec_that_starts_over_waits_for_its_dependencies_again(fleet: El
 
 
 def test_a_replica_that_returns_to_an_abandoned_node_does_not_find_its_stale_data(fleet: ElasticFleet) -> None:
-    deploy(fleet, service("db", "data"), volumes=["data"])
+    deploy(fleet, service("db", "data"), volumes=["data"], persistentVolumes=False)
     data, agent = volume(fleet), fleet.agents["a"]
     fleet.join("b")
     declare_lost(fleet, "a")
@@ -213,7 +213,7 @@ def test_why_suggests_uncordoning_the_node_with_the_data(fleet: ElasticFleet, na
 
 
 def test_a_stopped_replica_stays_bound_to_a_lost_node_until_it_is_started(fleet: ElasticFleet) -> None:
-    deploy(fleet, service("db", "data"), service("web"), volumes=["data"])
+    deploy(fleet, service("db", "data"), service("web"), volumes=["data"], persistentVolumes=False)
     set_active(fleet, active=False)
     fleet.join("b")
     declare_lost(fleet, "a")
@@ -223,7 +223,9 @@ def test_a_stopped_replica_stays_bound_to_a_lost_node_until_it_is_started(fleet:
 
 
 def test_a_replica_whose_node_was_deleted_waits_for_a_restart(fleet: ElasticFleet) -> None:
-    deploy(fleet, service("db", "data"), volumes=["data"], restartedAt=rfc3339(fleet.clock.time))
+    deploy(
+        fleet, service("db", "data"), volumes=["data"], restartedAt=rfc3339(fleet.clock.time), persistentVolumes=False
+    )
     set_active(fleet, active=False)
     fleet.join("b")
     fleet.delete("node/a")
@@ -264,7 +266,7 @@ def test_jobs_on_different_nodes_gather_when_their_bundle_becomes_private(fleet:
 def test_a_backup_replica_has_its_own_node_and_volumes(fleet: ElasticFleet) -> None:
     fleet.join("b")
     entries = service("db", "data"), service("web")
-    deploy(fleet, *entries, volumes=["data"], resiliencePolicy={"sameNode": "forbid"})
+    deploy(fleet, *entries, volumes=["data"], resiliencePolicy={"sameNode": "forbid"}, persistentVolumes=False)
     fleet.advance(2)
     assert sorted(running(fleet).values()) == [["backup.db", "backup.web"], ["db", "web"]]
     primary, backup = volume(fleet), volume(fleet, role="backup")
@@ -273,7 +275,7 @@ def test_a_backup_replica_has_its_own_node_and_volumes(fleet: ElasticFleet) -> N
 
 
 def test_a_volume_is_retired_with_its_name_and_starts_empty_when_named_again(fleet: ElasticFleet) -> None:
-    deploy(fleet, service("db", "data"), volumes=["data"])
+    deploy(fleet, service("db", "data"), volumes=["data"], persistentVolumes=False)
     data = volume(fleet)
     deploy(fleet, service("db"), volumes=["data"])
     assert not is_retired(fleet, data)
@@ -296,7 +298,7 @@ def test_a_volume_survives_a_change_that_is_undone_before_its_job_has_stopped(fl
 
 
 def test_a_stopped_bundle_is_deleted_while_its_node_is_offline(fleet: ElasticFleet) -> None:
-    deploy(fleet, service("db", "data"), volumes=["data"])
+    deploy(fleet, service("db", "data"), volumes=["data"], persistentVolumes=False)
     data = volume(fleet)
     set_active(fleet, active=False)
     fleet.disconnect("a")
@@ -317,12 +319,12 @@ def test_a_cron_job_runs_on_the_node_with_the_replicas_data(fleet: ElasticFleet)
 def test_an_idle_instance_is_retained_for_a_volume_that_no_job_mounts(fleet: ElasticFleet) -> None:
     fleet.apply("pool/local", {"tiers": [*a_pool()["tiers"], a_tier(idleSeconds=10)]})
     fleet.apply("node/a", {"cordoned": True})
-    deploy(fleet, service("db", "data"), volumes=["data"], network=None)
+    deploy(fleet, service("db", "data"), volumes=["data"], network=None, persistentVolumes=False)
     fleet.wait(fleet.is_running, 60)
     node = f"node/{fleet.get(DB).status.node}"
     deploy(fleet, service("web", startMode="manual"), volumes=["data"], network=None)
     fleet.advance(40, step=5)
-    assert "holds the data of 1 volume" in fleet.condition(node, "Retained")[1]
+    assert "only for 1 volume that no job uses" in fleet.condition(node, "Retained")[1]
     deploy(fleet, service("web", startMode="manual"), network=None)
     fleet.advance(10, step=5)
     assert not fleet.cloud.live_instances

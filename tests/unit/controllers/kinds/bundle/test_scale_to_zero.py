@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from rmctl.api.http.problems import Problem
 from rmctl.controllers.fleet import drains
 from rmctl.resources.canonical_json import Document
 from rmctl.store import resources
@@ -104,9 +103,6 @@ def test_it_keeps_the_first_members_volumes_and_the_shared_ones(shop: Shop) -> N
         return [shop.fleet.get(f"volume/shop/primary/{name}").status.current.id for name in ("web/own", "shared")]
 
     before = copies()
-    with pytest.raises(Problem, match=r"would delete volumes: own of shop/primary/web-2$"):
-        shop.resize(0)
-    shop.fleet.apply(SHOP, {"jobs": [service("web", "own", "shared", count=1)]})
     assert shop.resize(0).volumes == ()
     shop.fleet.advance(30 * 86_400, step=10 * 86_400)
     shop.resize(1)

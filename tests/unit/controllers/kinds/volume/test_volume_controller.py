@@ -461,7 +461,7 @@ def test_a_persistent_volume_keeps_a_drained_cloud_instance(fleet: ElasticFleet)
     fleet.delete(SHOP)
     fleet.apply(f"drain/{node}", {"node": node, "force": True, "reason": "a test", "timeoutMs": 0})
     fleet.advance(40, step=5)
-    assert (fleet.condition(f"node/{node}", "Retained")[0], len(fleet.cloud.live_instances)) == ("Volumes", 1)
+    assert (fleet.condition(f"node/{node}", "Retained")[0], len(fleet.cloud.live_instances)) == ("UnusedVolumes", 1)
     fleet.write(lambda tx: volume_requests.delete(tx, ref_of(PG)))
     fleet.advance(20, step=5)
     assert not fleet.cloud.live_instances
