@@ -52,6 +52,7 @@ from tests.simulation.rollouts.advice_mix import AdviceMix
 from tests.simulation.storage.compose_mix import COMPOSE_LAWS, ComposeMix
 from tests.simulation.storage.data_laws import DataLaws
 from tests.simulation.storage.drill_laws import DrillLaws
+from tests.simulation.storage.kept_data_laws import KeptDataLaws
 from tests.simulation.storage.restore_story import RestoreStory
 from tests.simulation.storage.volume_mix import VolumeMix
 from tests.simulation.traffic.failover_laws import FailoverLaws
@@ -163,6 +164,7 @@ class World:
         feature_laws = groups.laws_of(self.profile, self.groups) if self.groups else feature_laws
         self.readiness = ReadinessLaws(self)
         self.feature_laws = [*(laws(self) for laws in feature_laws), self.data_laws, DrillLaws(self), self.readiness]
+        self.feature_laws.append(KeptDataLaws(self))
         self.feature_laws += (PhaseLaws(self), LossLaws(self))
         if self.machines.cloud is not None:
             self.feature_laws.append(RelaunchLaws(self))

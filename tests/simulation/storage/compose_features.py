@@ -62,6 +62,7 @@ def bundle_volume(mix: Mix) -> None:
     mix.bundle["volumes"] = [VOLUME]
     _add_container(mix, "store", {"volumes": {"/shared": VOLUME}})
     mix.traits.add("volume")
+    mix.draw_volume_lifetime()
 
 
 @register(TRAITS, 0.5, requires=("bundle_volume",))

@@ -89,13 +89,6 @@ def _prune_and_check(mix: EverythingMix, kept: dict[Ref, Document], tx: Tx) -> N
         world.fail(DataLost(f"{ref} is pruned, although it is applied, unlabelled or in use"))
     if not _is_gone(tx, EXTRA):
         world.fail(f"{EXTRA} is not pruned, although nothing uses it")
-    for process in world.processes() if is_main_pruned and not mix.bundle.get("persistentVolumes") else ():
-        job = world.watcher.jobs.get(process.facts.uid)
-        volumes = {mount.copy.volume for mount in process.command.mounts.values()}
-        scoped = [name for name in volumes if not world.data_laws.volumes[name].is_persistent]
-        if scoped and job is not None and not job.deleting:
-            text = f"{BUNDLE} is pruned without --delete-volumes, but {process.facts.job} is writing to {scoped}"
-            world.fail(DataLost(text))
 
 
 def _is_gone(tx: Tx, ref: Ref) -> bool:

@@ -40,6 +40,7 @@ class VolumeMix(Mix):
         """Earlier statuses of the shared volume, as a backup of the server would have them."""
         self.finales.append(self._resolve_volumes)
         super().draw_traits()
+        self.draw_volume_lifetime()
 
     def await_startup(self) -> None:
         if "backups" in self.traits:

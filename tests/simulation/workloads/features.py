@@ -95,6 +95,7 @@ def image(mix: Mix) -> None:
 @register(TRAITS, 0.25, requires=("image",), excludes=("overlap",))
 def volume(mix: Mix) -> None:
     mix.web["container"]["volumes"] = {"/data": "data"}
+    mix.draw_volume_lifetime()
 
 
 @register(TRAITS, 0.25)

@@ -70,6 +70,12 @@ class Mix:
                 self.traits.add(trait.name)
                 self.use(trait)
 
+    def draw_volume_lifetime(self) -> None:
+        """Unless another trait has stated it, the bundle says either nothing about its volumes, or that they may go."""
+        is_drawn = "persistentVolumes" in self.bundle or "unstated_lifetime" in self.world.traits.selected
+        if not is_drawn and not self.world.traits.select("unstated_lifetime", 0.6):
+            self.bundle["persistentVolumes"] = False
+
     def _selects(self, trait: Feature) -> bool:
         if trait.name in BASE_TRAITS:
             return self.world.random.random() < trait.weight
