@@ -335,7 +335,7 @@ def test_a_drain_launches_an_image_without_the_program_once(fleet: ElasticFleet)
 def test_an_idle_instance_with_a_volume_is_retained_until_the_job_is_deleted(fleet: ElasticFleet, how: str) -> None:
     fleet.apply(POOL, a_pool(tiers=[a_tier(idleSeconds=20)]))
     schedule = {"schedule": {"cron": "0 0 1 1 *"}} if how == "cron" else {}
-    fleet.apply(BUNDLE, a_bundle(a_job_entry(**DATABASE, **schedule)))
+    fleet.apply(BUNDLE, a_bundle(a_job_entry(**DATABASE, **schedule), persistentVolumes=False))
     if how == "cron":
         restart(fleet, JOB)
     fleet.becomes_ready = how != "never ready"
