@@ -79,6 +79,8 @@ class Container:
     keep_image_volumes: bool = False
     floating_ip: str = ""
     """An address on which the ports are published in addition to the node's."""
+    kept_files: tuple[str, ...] = ()
+    """The mounted files whose changes outlive the instance."""
 
     def address_of(self, port: str, node_address: str) -> str:
         """Return the address on which a host port, such as `8101/tcp`, is published."""
@@ -235,6 +237,7 @@ def _without_unused(value: ProbeRequest | Container) -> Document:
         "mounts",
         "keep_image_volumes",
         "floating_ip",
+        "kept_files",
     )
     fields = {name: item for name, item in asdict(value).items() if name not in newer or item != defaults[name]}
     if isinstance(value, Container) and "options" in fields:
@@ -259,7 +262,7 @@ def from_document(document: Document) -> StartRequest:
     lists = {name: tuple(document.get(name, ())) for name in list_fields}
     stored = document.get("container", {})
     options = options_from_document(stored.get("options", {}))
-    container_lists = {name: tuple(stored.get(name, ())) for name in ("entrypoint", "loopback_ports")}
+    container_lists = {name: tuple(stored.get(name, ())) for name in ("entrypoint", "loopback_ports", "kept_files")}
     mounts = {name: Mount(CopyRef(**it["copy"]), it["create"]) for name, it in stored.get("mounts", {}).items()}
     container = Container(**(stored | container_lists | {"options": options, "mounts": mounts}))
     network = _stored_network(document.get("private_network"))
@@ -324,6 +327,7 @@ def from_wire(start: wire.Start) -> StartRequest:
             _mounts(start.container),
             start.container.keep_image_volumes,
             start.container.floating_ip,
+            tuple(start.container.kept_files),
         ),
         log_mib=start.log_mib or DEFAULT_LOG_MIB,
         time_limit_seconds=start.time_limit_seconds,

@@ -1,4 +1,4 @@
-"""Runs the tests of images and builds on Docker's two image stores and on a current Podman: `./dev night engines`.
+"""Runs the tests that depend on the engine on Docker's two image stores and a current Podman: `./dev night engines`.
 
 The engines come from Debian's unstable packages. They are unpacked into `.engines`, and nothing is installed on the
 machine. Delete that directory to get newer ones. Needs root.
@@ -20,6 +20,7 @@ TESTS = (
     "tests/e2e/agent/containers/test_image_stores.py",
     "tests/e2e/cli/test_apply_build.py",
     "tests/e2e/volumes/test_default_lifetimes.py",
+    "tests/e2e/volumes/test_undeclared_data.py::test_a_host_directory_ties_a_service_to_its_node",
 )
 # The patchelf in unstable breaks Go programs. The later release's libraries overwrite the earlier one's.
 PACKAGES = {"bookworm": ["patchelf"], "sid": ["docker.io", "docker-cli", "docker-buildx", "podman"]}

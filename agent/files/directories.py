@@ -77,6 +77,10 @@ class InstanceDirectory:
         """The file that is written once the instance's container, if any, is running."""
         return self.path / "container.json"
 
+    def unsaved_file(self, mount: str) -> Path:
+        """Return the record of a kept file, which exists until the file has been saved."""
+        return self.path / f"{mount}.json"
+
     @property
     def reason(self) -> Path:
         """The file that is written if a container's exit code does not explain why it exited."""

@@ -35,18 +35,21 @@ async def attach(request: StartRequest, paths: Iterable[str], copies: Copies) ->
     """Return the request with a copy mounted at each path, if the job keeps them. Raises EngineError and OSError."""
     container = request.container
     volumes = dict(container.volumes)
-    mounts = {name: mount for name, mount in container.mounts.items() if not name.startswith(MOUNT_PREFIX)}
+    files = set(map(mount_name, container.kept_files))
+    mounts = {
+        name: mount for name, mount in container.mounts.items() if name in files or not name.startswith(MOUNT_PREFIX)
+    }
     for path in paths if container.keep_image_volumes else ():
         volumes[path] = name = mount_name(path)
-        mounts[name] = Mount(await _choose(request, name, copies))
+        mounts[name] = Mount(await find_copy(request, name, copies) or await create_copy(request, name, copies))
     return replace(request, container=replace(container, volumes=volumes, mounts=mounts))
 
 
-async def _choose(request: StartRequest, mount: str, copies: Copies) -> CopyRef:
-    """Take the copy that the server has named, or else the one that the job used last, or else a new one."""
+async def find_copy(request: StartRequest, mount: str, copies: Copies) -> CopyRef | None:
+    """Take the copy that the server has named, or else the one that the job used last, and retire the others."""
     await copies.refresh()
-    volume, named = stored_name(request.job, mount), request.container.mounts.get(mount)
-    current = list_current(request.project, volume, copies)
+    named = request.container.mounts.get(mount)
+    current = list_current(request.project, stored_name(request.job, mount), copies)
     wanted = None if named is None else copies.find(named.copy.name)
     if named is not None and wanted is not None and not wanted.missing:
         chosen = named.copy
@@ -55,15 +58,20 @@ async def _choose(request: StartRequest, mount: str, copies: Copies) -> CopyRef:
     elif current:
         chosen = current[-1].copy
     else:
-        copy_id = f"{int(time.time() * 1000):011x}{secrets.token_hex(3)[:5]}"
-        name = f"{legacy_name(request.project, request.job, mount)}-{copy_id}"
-        chosen = CopyRef(name, request.project, volume, copy_id)
-        async with copies.lock(name):
-            await copies.create(chosen, is_current=True)
+        return None
     for other in current:
         if other.copy.name != chosen.name:
             await copies.set_state(other.copy, "retired")
     return chosen
+
+
+async def create_copy(request: StartRequest, mount: str, copies: Copies) -> CopyRef:
+    copy_id = f"{int(time.time() * 1000):011x}{secrets.token_hex(3)[:5]}"
+    name = f"{legacy_name(request.project, request.job, mount)}-{copy_id}"
+    copy = CopyRef(name, request.project, stored_name(request.job, mount), copy_id)
+    async with copies.lock(name):
+        await copies.create(copy, is_current=True)
+    return copy
 
 
 def list_current(project: str, volume: str, copies: Copies) -> list[CopyReport]:

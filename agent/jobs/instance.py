@@ -125,6 +125,8 @@ class JobInstance:
         self._report_lock = anyio.Lock(fast_acquire=True)
         self._ready = anyio.Event()
         self.ended = anyio.Event()
+        self.before_exit: Callable[[JobInstance], Awaitable[None]] | None = None
+        """Called once the container is gone, while the instance still counts as alive."""
         self.listed = False
         """True if the instance was included in a Hello."""
         self.watched = False
@@ -144,6 +146,11 @@ class JobInstance:
     @property
     def engine(self) -> ImageManager | None:
         return self._engine
+
+    @property
+    def has_run_container(self) -> bool:
+        """Until then, no helper may mount its new volumes: Podman gives them to the first container's user."""
+        return self.directory.container.exists()
 
     async def disown(self) -> None:
         """Release ownership of the data, so the next job with this name inherits it. Raises OSError."""
@@ -201,6 +208,8 @@ class JobInstance:
             scopes.kill(self.request.instance)
         self.handover.close()
         await self._remove_container()
+        if self.before_exit is not None:
+            await self.before_exit(self)
         written = self.directory.exit()
         exit_record = await to_thread.run_sync(determine_exit, self.directory) if written is None else written
         if self._shim_pidfd is not None:

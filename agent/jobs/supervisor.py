@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 from ipaddress import IPv4Network
 from pathlib import Path
+from typing import Protocol
 from weakref import WeakValueDictionary
 
 import structlog
@@ -108,6 +109,16 @@ log = structlog.get_logger()
 Report = Callable[[Instance], Awaitable[None]]
 
 
+class DataHooks(Protocol):
+    """Looks after a container's data outside its named volumes."""
+
+    async def prepare(
+        self, instance: JobInstance, earlier: Iterable[JobInstance], mounts: Mapping[str, str]
+    ) -> Mapping[str, str]: ...
+
+    async def finish(self, instance: JobInstance) -> None: ...
+
+
 class Supervisor:
     """Manages all instances on this node, during agent startup and in response to server commands.
 
@@ -151,6 +162,7 @@ class Supervisor:
         self._files = InstanceFiles(data, self._memory, address, images)
         self.blobs = self._files.blobs
         self.copies = Copies(data, images, self.instances)
+        self.data_hooks: DataHooks | None = None
         self.job_data = JobData(data, images, self.copies, has_owners=self._has_owners)
         self.networks = PrivateNetworks(data, network_range, images, self._list_running)
         self._permissions = permissions
@@ -263,7 +275,12 @@ class Supervisor:
                 scopes.kill(stored.request.instance)
             instance.ended.set()
             if not directory.exit_acknowledged:
+                await self._finish_data(instance)
                 await self._report(stored.facts)
+
+    async def _finish_data(self, instance: JobInstance) -> None:
+        if self.data_hooks is not None:
+            await self.data_hooks.finish(instance)
 
     async def _report_image_volumes(self, instance: JobInstance) -> None:
         """The paths are not stored with an instance, and the agent that started it may not have known them."""
@@ -617,6 +634,8 @@ class Supervisor:
             fence = self.fence if request.on_disconnect == "stop" else None
             runner_input = ""
             mounts = await self._files.write(request, directory, prepared.files)
+            if request.image and not request.slot and self.data_hooks is not None:
+                mounts = await self.data_hooks.prepare(instance, self.instances_of(request), mounts)
             if request.image and request.writable_directory:  # its parent keeps the node's other users out
                 await to_thread.run_sync(self._job_directory(request).chmod, 0o777)
             if request.image:
@@ -848,6 +867,7 @@ class Supervisor:
         """Start an instance's monitoring task. `failures` holds the times at which previous tasks failed."""
         assert self._tasks is not None, "call open() first"
         instance.watched = True
+        instance.before_exit = self._finish_data
         recover = partial(self._watch_again, instance, failures)
         self._tasks.start_soon(partial(supervised, self._run, instance, recover=recover))
 

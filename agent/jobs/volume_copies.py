@@ -32,7 +32,7 @@ from rmctl.resources.records.copies import (
     CopyState,
     parse_legacy_name,
 )
-from rmctl.resources.records.image_volumes import MOUNT_PREFIX, stored_name
+from rmctl.resources.records.image_volumes import MOUNT_PREFIX, find_job, mount_name, mount_of, stored_name
 
 LABELS = {"project": "rmctl.project", "volume": "rmctl.volume", "id": "rmctl.copy"}
 """These identify a copy whose record is lost."""
@@ -140,7 +140,8 @@ class Copies:
 
     async def open(self, request: StartRequest, orphans: Collection[str]) -> None:
         """Call before each start. No copy is marked as opened unless all of them can be mounted."""
-        mounts = request.container.mounts.values()
+        files = set(map(mount_name, request.container.kept_files))  # their copies are optional, and opened later
+        mounts = [mount for name, mount in request.container.mounts.items() if name not in files]
         if not mounts:
             return
         await self.refresh()
@@ -215,10 +216,18 @@ class Copies:
 
     async def _check_unused(self, name: str) -> None:
         """The engine also knows about orphans and other people's containers, but not about a start in progress."""
-        if self.list_users(name):
+        if self.list_users(name) or self._lacks_file(name):
             raise CopyBusy("waiting for its jobs to stop")
         if users := await self._images.call(partial(Engine.list_volume_users, name=name)):
             raise CopyBusy(f"waiting for the container {users[0]}, which has it open, to stop")
+
+    def _lacks_file(self, name: str) -> bool:
+        """Return True if an instance has yet to save a kept file in the copy."""
+        if (copy := self.find(name)) is None or find_job(copy.copy.volume) is None:
+            return False
+        instances = (instance for instance in self._list_instances() if instance.request.container.kept_files)
+        records = (read_json(each.directory.unsaved_file(mount_of(copy.copy.volume))) for each in instances)
+        return any(record["copy"] == name for record in records if record)
 
     async def update(self, name: str, /, **changes: object) -> None:
         """Change a copy's record durably."""

@@ -27,6 +27,7 @@ from rmctl.agent.volumes import archives, completeness, drill, restic, rsync
 from rmctl.agent.volumes.completeness import Omission
 from rmctl.agent.volumes.helper import Helper, Helpers, OperationFailed
 from rmctl.agent.volumes.image_files import ImageFiles, list_paths
+from rmctl.agent.volumes.undeclared_data import UndeclaredData
 from rmctl.api.stream_calls import PULL_TICKET, AgentCall, Disconnected
 from rmctl.resources.records import copy_requests
 from rmctl.resources.records.copies import OPERATION_FAILED, RSYNC, CheckResult, Inspection, LatestBackups, Snapshot
@@ -76,7 +77,8 @@ class CopyOperations:
         self._supervisor = supervisor
         self._copies = supervisor.copies
         self.helpers = Helpers(supervisor.data, supervisor.node, images, self._copies)
-        self._image_files = ImageFiles(supervisor, images, self._reading)
+        supervisor.data_hooks = undeclared_data = UndeclaredData(self._copies, self.helpers)
+        self._image_files = ImageFiles(supervisor, images, self._reading, undeclared_data)
         self._omitted_before_stop: dict[str, Omission] = {}
         """What each copy's backup was about to lack. A stop discards a `VOLUME` that its job does not keep."""
         self._operations: dict[str, Operation] = {}

@@ -484,6 +484,7 @@ def _container(command: StartJob) -> wire.Container:
         mounts=mounts_to_wire(command.mounts),
         floating_ip=command.spec.floating_ip or "",
         keep_image_volumes=command.keep_image_volumes,
+        kept_files=command.kept_files,
         inner_ports={port: inner for port, inner in ports.items() if not port.startswith(f"{inner}/")},
         loopback_ports=spec.requirements.loopback_ports,
         login=command.login,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import threading
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -32,6 +32,7 @@ from rmctl.resources.records.agent_report import Instance, LogTail
 from rmctl.resources.records.copies import CopyReport
 from rmctl.resources.records.event import AUDIT, Event
 from rmctl.resources.records.floating import Rank
+from rmctl.resources.records.image_volumes import find_job
 from rmctl.resources.records.images import digest_of, short_reference
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.records.requests import without_requests
@@ -366,6 +367,14 @@ def _update_facts(tx: Tx, node: str, **fields: Any) -> None:
         nodes.put_facts(tx, after := replace(facts, **fields))
         enqueue_addresses(tx, {*facts.ranks} ^ {*after.ranks})
         enqueue_routes(tx, {*facts.hosts_without_backend} ^ {*after.hosts_without_backend})
+        _enqueue_jobs_with_data(tx, (key for key, _ in after.image_files.items() - facts.image_files.items()))
+
+
+def _enqueue_jobs_with_data(tx: Tx, keys: Iterable[str]) -> None:
+    """`keys` are those of `NodeFacts.image_files`."""
+    for project, _, volume in sorted(key.partition("/") for key in keys):
+        if (name := find_job(volume)) is not None and resources.contains(tx, ref := Ref("job", name, project)):
+            queue.enqueue(tx, ref)
 
 
 def _store_images(tx: Tx, node: str, references: tuple[str, ...]) -> None:

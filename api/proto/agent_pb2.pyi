@@ -897,7 +897,9 @@ Global___BackendChecks: _TypeAlias = BackendChecks  # noqa: Y015
 
 @_typing.final
 class ImageFiles(_message.Message):
-    """Whether the VOLUME paths that the agent has checked have files, by PROJECT/VOLUME."""
+    """Whether the paths in containers that the agent has checked have undeclared data, by PROJECT/VOLUME: a VOLUME has
+    files, a kept file has changed, or a writable host directory is on a local disk.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2042,6 +2044,7 @@ class Container(_message.Message):
     MOUNTS_FIELD_NUMBER: _builtins.int
     KEEP_IMAGE_VOLUMES_FIELD_NUMBER: _builtins.int
     FLOATING_IP_FIELD_NUMBER: _builtins.int
+    KEPT_FILES_FIELD_NUMBER: _builtins.int
     network: _builtins.str
     """bridge or host. Empty selects the engine's default."""
     user: _builtins.str
@@ -2084,6 +2087,12 @@ class Container(_message.Message):
     def mounts(self) -> _containers.MessageMap[_builtins.str, Global___Mount]:
         """Maps names in `volumes` to their copies."""
 
+    @_builtins.property
+    def kept_files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The absolute paths of the files whose changes are kept like the image's volumes, while their content in the Start
+        stays the same. A blob at such a path is writable if it is a single file.
+        """
+
     def __init__(
         self,
         *,
@@ -2101,10 +2110,11 @@ class Container(_message.Message):
         mounts: _abc.Mapping[_builtins.str, Global___Mount] | None = ...,
         keep_image_volumes: _builtins.bool = ...,
         floating_ip: _builtins.str = ...,
+        kept_files: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_pull", b"always_pull", "bundle_volumes", b"bundle_volumes", "entrypoint", b"entrypoint", "floating_ip", b"floating_ip", "image_digest", b"image_digest", "inner_ports", b"inner_ports", "keep_image_volumes", b"keep_image_volumes", "login", b"login", "loopback_ports", b"loopback_ports", "mounts", b"mounts", "network", b"network", "options", b"options", "user", b"user", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_pull", b"always_pull", "bundle_volumes", b"bundle_volumes", "entrypoint", b"entrypoint", "floating_ip", b"floating_ip", "image_digest", b"image_digest", "inner_ports", b"inner_ports", "keep_image_volumes", b"keep_image_volumes", "kept_files", b"kept_files", "login", b"login", "loopback_ports", b"loopback_ports", "mounts", b"mounts", "network", b"network", "options", b"options", "user", b"user", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -111,7 +111,8 @@ def _volume_to_move(session: Session, target: Target) -> Target | None:
         return target
     job, neighbors = str(target).partition("/")[2], document["spec"].get("coLocateWith", ())
     group = {job, *(f"{job.rpartition('/')[0]}/{name}" for name in neighbors)}
-    listed = volumes.list_all(session) if neighbors or document.get("status", {}).get("volumes") else ()
+    has_data = any(document.get("status", {}).get(field) for field in ("volumes", "undeclaredData"))
+    listed = volumes.list_all(session) if neighbors or has_data else ()
     used = (volume for volume in listed if not group.isdisjoint(volume["status"].get("users", ())))
     return next((Target(VOLUME, volume["metadata"]["name"]) for volume in used), None)
 

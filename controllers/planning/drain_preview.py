@@ -9,7 +9,6 @@ from functools import partial
 
 from rmctl.controllers.fleet import drains
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.volumes.image_volumes import describe_move
 from rmctl.controllers.fleet.volumes.lookup import list_users
 from rmctl.controllers.kinds.drain import report
 from rmctl.controllers.kinds.drain.jobs import REQUEUED, ObservedJob, name_of
@@ -96,7 +95,7 @@ def preview_without_moves(sandbox: Sandbox, nodes: Sequence[str], spec: DrainSpe
         if find_obstacles(jobs[node.spec.node], node):
             return None
         for seen in jobs[node.spec.node]:
-            if seen.job is not None and (describe_move(seen.job) or _slow_stop_warning(seen, node)):
+            if seen.job is not None and (seen.left_behind or _slow_stop_warning(seen, node)):
                 return None
             previews.append(DrainedJobPreview(node.spec.node, name_of(seen), seen.ref.project, reason=NOT_SIMULATED))
     return {"jobs": list(map(asdict, previews)), "warnings": volumes}
@@ -254,7 +253,7 @@ def _with_warnings(planned: _Planned, victims: Mapping[str, str]) -> DrainedJobP
         warnings.append(f"would be killed {kill} after its eviction, although its stopGraceSeconds is {grace}")
     follows_volume = planned.preview.obstacle is None and planned.terms.volume_move_of(planned.seen.ref) is not None
     if job is not None and not job.deleting and (planned.preview.target or planned.terms.forced or follows_volume):
-        warnings.append(describe_move(job))
+        warnings.append(planned.seen.left_behind)
     if victims:
         warnings.append(f"would preempt {name_victims(victims)}")
     return replace(planned.preview, warning=", and ".join(filter(None, warnings)))

@@ -213,7 +213,7 @@ class SurvivalCheck:
         ):
             return False
         return not self._never_restarts(job) and not any(
-            other.spec.on_disconnect == "hold" or (other.spec.node or other.data_node) in case.nodes
+            other.spec.on_disconnect == "hold" or (other.spec.node or other.awaited_data_node) in case.nodes
             for other in (job, *co_located(job, siblings))
         )
 

@@ -95,6 +95,10 @@ class StartRequest:
     """A `StartStamp` in JSON."""
     routed_ports: tuple[int, ...] = ()
     """The TCP host ports that routes lead to. Until they are open, the agent reports where the instance listens."""
+    keep_image_volumes: bool = False
+    """Whether the image's `VOLUME` paths outlive the instance. It is stored only if the spec does not say so."""
+    kept_files: tuple[str, ...] = ()
+    """The mounted files whose changes outlive the instance."""
 
     @property
     def image(self) -> str:
@@ -129,7 +133,6 @@ class StartJob(StartRequest):
     files: tuple[File, ...] = ()
     mounts: Mapping[str, Mount] = field(default_factory=dict)
     """The copies to mount, by their names in `container.volumes`."""
-    keep_image_volumes: bool = False
 
     @property
     def capacity_milli(self) -> int:
@@ -401,6 +404,7 @@ def start_command(
     spec, mounts = JobSpec.model_validate(request["spec"]), request.get("mounts", {})
     # An older agent deletes a bundle volume that it knows under another ID.
     ids = {name: mounts.get(name, {}).get("firstClaim", claim) for name, claim in spec.volume_ids.items()}
+    values["keep_image_volumes"] = spec.keeps_image_volumes or values.get("keep_image_volumes", False)
     values["spec"] = spec.model_copy(update={"volume_ids": ids}) if mounts else spec
     return StartJob(
         effect=effect.id,
@@ -413,7 +417,6 @@ def start_command(
             name: Mount(CopyRef(mount["name"], request["project"], mount["volume"], mount["id"]), mount["create"])
             for name, mount in mounts.items()
         },
-        keep_image_volumes=spec.keeps_image_volumes,
         **values,
     )
 

@@ -45,6 +45,8 @@ class MoveState(NamedTuple):
     """The reason why the move should be aborted, if any."""
     superseded: bool = False
     """True if the job has a new spec, which must not wait for the target to become ready with the old one."""
+    left_behind: str = ""
+    """Why the target must not begin: the source has turned out to have data on its node."""
 
 
 def has_had_turn(phase: MovePhase) -> bool:
@@ -73,6 +75,8 @@ def next_phase(strategy: Strategy, phase: MovePhase, state: MoveState) -> tuple[
     """Return the next phase, with a reason if it ends the move. An unchanged phase means that the move must wait."""
     if phase in ("done", "aborted", "lost"):
         return phase, ""
+    if state.left_behind and state.source_over and is_committed(strategy, phase):
+        return "lost", state.left_behind
     if phase == "stoppingSource":
         return _while_source_stops(strategy, state)
     if is_committed(strategy, phase):

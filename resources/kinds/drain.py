@@ -142,7 +142,7 @@ class DrainedJob(Frozen):
     protection. A dry run does not treat this as blocking.
     `Protected`: Wait, or end the protection with `rmctl protect` and `--clear`.
     `Paused`: Run the `rmctl resume` command in the message.
-    `Pinned`: The job sets `node`, or has data there. `--move-volumes` moves its volumes.
+    `Pinned`: The job sets `node`, or has data there. `--move-volumes` moves its volumes, but no host directory.
     `CoLocated`: Unblock the job with which it must share a node.
     `NoSecret`: Restore the missing key with `rmctl secret set`. `--force` would leave the job down.
     `UpdateBlocked`: Fix or undo the job's pending update, which will move the job when it restarts it. With `--force`,

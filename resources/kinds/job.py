@@ -33,6 +33,7 @@ from rmctl.resources.kinds.job_fields.references import READY, Place
 from rmctl.resources.kinds.job_fields.startup import Startup
 from rmctl.resources.kinds.job_fields.survivor import Survivor
 from rmctl.resources.kinds.job_fields.tasks import MAX_SLOTS, TaskProgress, Tasks
+from rmctl.resources.kinds.job_fields.undeclared_data import UndeclaredData
 from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.model import Bool, Count, Frozen, Instant, Int, Number, Text, Timestamp
 from rmctl.resources.names import Ref, bundle_of
@@ -261,7 +262,7 @@ class JobSpec(EntryFields, Work, Spec):
 
     @property
     def keeps_image_volumes(self) -> bool:
-        """Whether the data in its image's `VOLUME` paths outlives an instance. No two instances can share it."""
+        """Whether `persistentVolumes` keeps its image's `VOLUME` paths. No two instances can share their data."""
         return self.persistent_volumes and self.migration_strategy == "stopThenStart" and self.tasks is None
 
     @property
@@ -956,13 +957,17 @@ class JobStatus(Status):
     """The booting instance to which the job or its move was last assigned. Until the job runs, it prefers that
     instance to another boot."""
     data_node: str | None = None
-    """The node that holds the job's named volumes. The job cannot run on any other node."""
+    """The node that holds the job's named volumes or `undeclaredData`. The job cannot run on any other node."""
     needs_durable_node: Bool | None = None
     """Set if the job or a co-located job has a persistent volume, which is not created on an interruptible node."""
+    undeclared_data: UndeclaredData | None = None
+    """Set while data outside its named volumes ties the job to a node."""
     volumes: tuple[str, ...] = ()
     """The stored names of the volumes that the job names, and of its own volumes that it no longer mounts."""
     image_volumes: tuple[str, ...] = ()
     """The `VOLUME` paths of its image at which the job mounts nothing else, as of its last instance."""
+    keeps_image_volumes: bool = False
+    """Whether that instance keeps them although the job lacks `persistentVolumes`."""
     added_image_volumes: AddedImageVolumes | None = None
     """The last addition to those paths."""
     resuming: bool = False
@@ -1128,6 +1133,19 @@ class Job(ManagedResource[JobSpec, JobStatus]):
     def data_node(self) -> str | None:
         """The node that the job is pinned to because it holds the job's data, or its replica's."""
         return self.status.data_node or self.spec.data_node
+
+    @property
+    def awaited_data_node(self) -> str | None:
+        """The `data_node`, unless the job would start elsewhere once that node is lost."""
+        data = self.status.undeclared_data
+        if data is None or data.directories or self.spec.keeps_data:
+            return self.data_node
+        return self.spec.data_node
+
+    @property
+    def keeps_image_volumes(self) -> bool:
+        """Whether the data in `status.image_volumes` outlives the last instance."""
+        return self.spec.keeps_image_volumes or self.status.keeps_image_volumes
 
     @property
     def volume_node(self) -> str | None:

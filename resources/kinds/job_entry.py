@@ -363,8 +363,9 @@ class Container(Frozen):
     """The user to run as, or `USER:GROUP`, by name or number. Defaults to the image's user."""
     volumes: Annotated[dict[Text, Text], AfterValidator(_volumes)] = Field(default_factory=dict)
     """Mounts, keyed by the absolute path in the container. A value is either a volume name, which ties the job to the
-    node that holds the volume, or a host directory that the agent shares with `--share`. The suffix `:ro` makes either
-    read-only. A volume belongs to the job, unless the bundle lists its name in `volumes`."""
+    node that holds the volume, or a host directory that the agent shares with `--share`, which ties a service to its
+    node if it is writable and on a local disk. The suffix `:ro` makes either read-only. A volume belongs to the job,
+    unless the bundle lists its name in `volumes`."""
     aliases: Aliases = ()
     """Additional host names of the job on its bundle's private network."""
     hostname: HostName | None = None

@@ -116,7 +116,8 @@ class NodeFacts:
     hosts_without_backend: tuple[str, ...] = ()
     """The host names for which the node's proxy gets no response from any backend."""
     image_files: Mapping[str, bool] = field(default_factory=dict)
-    """Whether the `VOLUME` paths that the agent has checked have files, by `image_volumes.report_key`."""
+    """Whether a path in a container has undeclared data, by `image_volumes.report_key`: a `VOLUME` has files, a mounted
+    file has changed, or a writable host directory is on a local disk. A path that has not been checked is missing."""
     address_problem: str = ""
     """Set while the agent's `--address` differs from the node's address, with the remedy."""
     agent_address: str = ""

@@ -16,7 +16,7 @@ MAX_PATHS = 32
 MAX_PATH_LENGTH = 1024
 MOVE_TO_NAMED_VOLUME = (
     "to back it up, import the data into a new named volume, and only then mount that at exactly this path "
-    """(see "An image's VOLUME" in docs/reference/data-rules.md)"""
+    """(see "Undeclared data" in docs/reference/data-rules.md)"""
 )
 
 

@@ -55,8 +55,15 @@ def list_data_on(tx: Tx, node: str) -> tuple[NodeData, ...]:
         for volume in list_on(tx, node)
         if volume.needs(node)
     )
-    jobs = (job for job in _list_mentioning(tx, "job", node) if isinstance(job, Job) and job.volume_node == node)
-    return (*volumes, *(NodeData(job.ref, prefix="the directories of ") for job in jobs if job.spec.keeps_directories))
+    jobs = (job for job in _list_mentioning(tx, "job", node) if isinstance(job, Job) and _has_directories(job, node))
+    return (*volumes, *(NodeData(job.ref, prefix="the directories of ") for job in jobs))
+
+
+def _has_directories(job: Job, node: str) -> bool:
+    if job.spec.keeps_directories:
+        return job.volume_node == node
+    data = job.status.undeclared_data
+    return data is not None and data.node == node and bool(data.directories)
 
 
 def list_on(tx: Tx, node: str) -> list[Volume]:

@@ -66,6 +66,11 @@ class ContainerNode:
         assert result.returncode == 0, result.stderr.decode()
         return result.stdout.decode()
 
+    def load_into_docker(self) -> None:
+        """Give a node whose engine is Docker the image that every node has."""
+        command = ["docker", "--host", f"unix://{self.socket}", "load"]
+        subprocess.run(command, input=_image_archive(), capture_output=True, check=True)
+
     def mount_small_disk(self, path: Path, size: str = "64k") -> None:
         """Only the engine and its containers see it."""
         subprocess.run([*self._enter_all, "mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", path], check=True)

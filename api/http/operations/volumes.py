@@ -167,7 +167,7 @@ def _restore(tx: Tx, bundle: Ref, caller: Caller, wanted: BundleRestoreRequest) 
 
 def _warn_of_left_behind(tx: Tx, ref: Ref) -> list[str]:
     jobs = VolumeGroup.of(_get(tx, ref), Reader(tx, 0.0)).jobs
-    return [f"{job_display_name(job.name)} {text}" for job in jobs if (text := describe_move(job))]
+    return [f"{job_display_name(job.name)} {text}" for job in jobs if (text := describe_move(job, Reader(tx, 0.0)))]
 
 
 def forced_move_warnings(tx: Tx, ref: Ref) -> list[str]:

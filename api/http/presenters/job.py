@@ -319,8 +319,10 @@ def _container_facts(job: Job) -> Iterator[Fact]:
     if spec.image and spec.container is not None and spec.container.volumes:
         volumes = joined(*(f"{source} at {path}" for path, source in spec.container.volumes.items()))
         yield Fact("Volumes", joined(volumes, job.data_node, separator=" on "))
+    if (data := status.undeclared_data) is not None:
+        yield Fact("Pinned", f"to {data.node} by its {data.describe()}", wide=True)
     for path in status.image_volumes:
-        if spec.keeps_image_volumes:
+        if job.keeps_image_volumes:
             volume = image_volumes.ref_of(job, path)
             yield Fact("Image volume", f"{path} is kept in {volume}, which is not backed up", volume, wide=True)
         else:

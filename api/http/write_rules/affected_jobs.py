@@ -136,7 +136,7 @@ def interrupted_by_bundle(tx: Tx, bundle: Bundle, lookups: Lookups, find_crowded
     warnings += _protection_warnings(change.removed)
     specs = {new_job.key: new_job.spec for new_job in new_jobs}
     restarts = {*interrupted.restarts, *dependents}
-    texts = ((job, describe_update(job, specs.get(key), restarts=key in restarts)) for key, job in jobs.items())
+    texts = ((job, describe_update(job, specs.get(key), bundle, restarts=key in restarts)) for key, job in jobs.items())
     warnings += tuple(JobWarning.of(job, text) for job, text in texts if text)[:MAX_NAMED]
     pending = list_pending_jobs(tx, ((jobs[key], specs[key]) for key in others if key in specs and key not in restarts))
     return Interrupted(restarted, affected(interrupted.ends), affected(deleted), volumes, reruns, warnings, pending)

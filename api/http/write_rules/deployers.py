@@ -181,6 +181,7 @@ def _lifetime_seconds(bundle: AnyResource) -> float:
 
 def _list_volumes(tx: Tx, bundle: AnyResource) -> set[str]:
     """Return stored names. Include the volumes that have no data yet, since a job may be about to write some."""
+    assert isinstance(bundle, Bundle)
     jobs = [job for job in list_jobs(tx, bundle.uid) if not job.deleting]
     try:
         specs = {job.key.wire: job.spec for job in expected_jobs(bundle.ref, bundle.spec, References(tx))}
@@ -188,7 +189,8 @@ def _list_volumes(tx: Tx, bundle: AnyResource) -> set[str]:
         specs = {job.name: job.spec for job in jobs}
     names = {name for spec in specs.values() for name in spec.volumes.values()}
     for job in jobs:
-        if job.spec.keeps_image_volumes and not image_volumes.describe_update(job, specs.get(job.name), restarts=False):
+        is_dropped = image_volumes.describe_update(job, specs.get(job.name), bundle, restarts=False)
+        if job.keeps_image_volumes and not is_dropped:
             names |= {image_volumes.ref_of(job, path).name for path in job.status.image_volumes}
     declared = [volume.name for volume in bundle.spec.volumes if volume.use is None]
     return names | {f"{bundle.name}.{role}.{name}" for role in ROLES[: bundle.spec.replica_count] for name in declared}

@@ -75,7 +75,7 @@ def warn_of_left_behind(tx: Tx, migration: Migration) -> list[str]:
     key = job_key(migration.spec.job)
     job = None if key is None else resources.by_name(tx, Job, key.wire, migration.project)
     jobs = () if job is None else (job, *list_neighbors(job, Reader(tx, 0.0)))
-    return [f"{job_display_name(each.name)} {text}" for each in jobs if (text := describe_move(each))]
+    return [f"{job_display_name(each.name)} {text}" for each in jobs if (text := describe_move(each, Reader(tx, 0.0)))]
 
 
 def _target_errors(tx: Tx, job: Job, target: str | None) -> list[FieldError]:

@@ -21,6 +21,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import RETIRED_VOLUME_DAYS
 from rmctl.resources.kinds.volume import Copy, Volume
 from rmctl.resources.names import ROLES, Ref, job_display_name, volume_name
+from rmctl.resources.persistence import Persistence, persistence_of
 from rmctl.resources.quoting import describe_type
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.validation import Invalid
@@ -193,7 +194,7 @@ def reclaim_volumes(tx: Tx, restored: AnyResource, lookups: Lookups) -> tuple[st
     named = _list_named(tx, restored, lookups) if isinstance(restored, Bundle) else {}
     in_use = {name for job in list_jobs(tx, restored.uid) if not job.deleting for name in job.spec.volumes.values()}
     empty = [str(ref) for ref in named if not reclaim(tx, ref) and ref.name not in in_use]
-    if isinstance(restored, Bundle) and restored.spec.persistent_volumes:
+    if isinstance(restored, Bundle) and persistence_of(restored) in (Persistence.STATED, Persistence.DEFAULT):
         _reclaim_image_volumes(tx, restored, lookups)
     return (f"will start with empty volumes: {abridged(empty, MAX_NAMED)}",) if empty else ()
 

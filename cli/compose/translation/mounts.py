@@ -26,9 +26,6 @@ SECRETS_DIRECTORY = "/run/secrets"
 SHARE_INSTEAD = (
     "to share a directory with the host, mount its absolute path on the node, and give the agent --share PATH"
 )
-KEEP_IN_A_VOLUME = "add :ro, or keep the file in a directory that is a named volume"
-COPIED_FILE = f"is copied to the node, and changes to it are lost at each restart; {KEEP_IN_A_VOLUME}"
-COPIED_FILES = f"{{}} are copied to the node, and changes to them are lost at each restart; {KEEP_IN_A_VOLUME}"
 NEW_VOLUMES = f"{{}} are missing or empty; using volumes on the node instead; {SHARE_INSTEAD}"
 UNSENT_FILES = "the local files are not sent; to send them instead, mount them from a directory with another name"
 NODE_PATHS = "{} are paths on the node, so its agent must share them with --share"
@@ -195,8 +192,9 @@ def _mount_local_path(bundle: BundleDraft, job: JobDraft, mount: Setting, source
         bundle.warn(
             mount, f"{shown} is copied to the node and cannot store data; add :ro, or {_as_volume(bundle, source)}"
         )
-    else:
-        bundle.warn(mount, f"{shown} {COPIED_FILE}", Cause(COPIED_FILES, shown))
+    elif "secret" in entry:
+        remedy = "add :ro, or keep the file in a directory that is a named volume"
+        bundle.warn(mount, f"{shown} contains a secret, so it is mounted read-only; {remedy}")
 
 
 def _as_volume(bundle: BundleDraft, source: str) -> str:
@@ -283,9 +281,10 @@ def _file_entry(bundle: BundleDraft, path: str, local: LocalPath, origin: Settin
     if text and (is_private or is_confidential):  # only a read-only secret is readable by the image's own user
         return {**bundle.store_secret(f"file.{names.volume_name(path)}", text, origin), "readOnly": True}
     if local.is_executable or bundle.text_bytes + local.size_bytes > MAX_BUNDLE_BYTES:
-        return {"from": path, "upload": True}
+        return {"from": path, "upload": True} if is_read_only else {"from": path, "upload": True, "readOnly": False}
     bundle.text_bytes += local.size_bytes
-    return {"from": path, "readOnly": True} if is_read_only else {"from": path}
+    is_binary = "\0" in text or text != text.encode(errors="replace").decode()  # it becomes a blob too
+    return {"from": path, "readOnly": is_read_only} if is_read_only or is_binary else {"from": path}
 
 
 def translate_secrets_and_configs(bundle: BundleDraft, job: JobDraft) -> None:

@@ -88,7 +88,7 @@ def begin(
     force: bool = False,
 ) -> Operation:
     """Request an operation. If `node` is None, the reconciler chooses one. Raises VolumeRefused or NotFound."""
-    if find_job(ref.name) is not None and (action != "adopt" or engine_volume is not None):
+    if find_job(ref.name) is not None and (action not in ("adopt", "move") or engine_volume is not None):
         problem = "stands in for an image's VOLUME; import its data into a new named volume, and mount that instead"
         raise VolumeRefused(ref, problem, _suggest_import(tx, ref))
     if action == "import" or engine_volume is not None:
@@ -255,8 +255,9 @@ def _get_moving_group(tx: Tx, volume: Volume, target: str | None) -> list[tuple[
     problem = f"it is already on {volume.node}" if target == volume.node else None
     if problem := problem or group.move_problem(_site(tx, volume.node)):
         raise VolumeRefused(volume.ref, f"cannot move: {problem}")
-    nested = (each for job in group.jobs for each in list_moving(job, volume.node, Reader(tx, 0.0)).values())
-    return [_get_idle(tx, member.ref) for member in (*group.volumes_on(volume.node), *nested)]
+    undeclared = (each for job in group.jobs for each in list_moving(job, volume.node, Reader(tx, 0.0)))
+    refs = dict.fromkeys(member.ref for member in (*group.volumes_on(volume.node), *undeclared))
+    return [_get_idle(tx, ref) for ref in refs]
 
 
 def _begin_move(tx: Tx, volume: Volume, operation: Operation) -> Operation:

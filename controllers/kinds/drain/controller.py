@@ -387,7 +387,8 @@ def _observe_state(context: _ReconcileContext, entries: tuple[DrainedJob, ...]) 
     node = view.node
     keep_machine = keeps_machine(context.drain, view)
     occupied = any(observed.on_node for observed in view.jobs)
-    occupied |= bool(view.volume_moves or status.address) and not (context.late and status.force)
+    is_returning = any(observed.returns_to(context.drain.spec.node) for observed in view.jobs)
+    occupied |= bool(view.volume_moves or status.address or is_returning) and not (context.late and status.force)
     is_unproven = context.drain.spec.targets is not None and any(observed.active_migration for observed in view.jobs)
     since = status.terminating_since
     leaving = [

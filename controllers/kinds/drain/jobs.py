@@ -44,12 +44,19 @@ class ObservedJob:
     budget: Budget = field(default_factory=Budget)
     missing_secret: SecretKey | WholeSecret | None = None
     """A secret key that the job needs in order to start, but that does not exist."""
+    left_behind: str = ""
+    """The data that a move would not take along, in words that follow the job's name."""
 
     @property
     def restarts_itself(self) -> bool:
         """True if the job has a new spec. It will restart on another node, which would abort a migration."""
         job = self.job
         return job is not None and job.status.run_fingerprint not in ("", run_fingerprint(job.spec))
+
+    def returns_to(self, node: str) -> bool:
+        """Return True if the job's move has turned back, because the job wrote data there while it stopped."""
+        status = None if self.job is None else self.job.status
+        return status is not None and status.resuming and bool(status.undeclared_data) and status.data_node == node
 
     @property
     def protected_user(self) -> Job | None:

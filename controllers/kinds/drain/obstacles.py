@@ -29,6 +29,8 @@ from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.reasons import nature_of
 from rmctl.resources.secret_references import describe_absence
 
+EXPENDABLE_DIRECTORY = "add :ro if it only reads there, set persistentVolumes: false if that data is expendable"
+
 
 class Obstacle(NamedTuple):
     reason: ObstacleReason
@@ -214,6 +216,10 @@ def _pinned(job: Job, node: str, move: VolumeMove | None) -> Obstacle | None:
         return find_pin_by_move(move, node)
     if job.spec.node == node:
         return Obstacle("Pinned", f"is pinned to {node} by its `node` field")
+    data = job.status.undeclared_data
+    if data is not None and job.data_node == node and not job.spec.keeps_data:
+        remedy = EXPENDABLE_DIRECTORY if data.directories else "use --move-volumes to move it"
+        return Obstacle("Pinned", f"is pinned to {node} by its {data.describe()}; {remedy}, or {_stop_remedy(job)}")
     container = job.spec.container
     if job.data_node != node or container is None or not job.spec.keeps_data:
         return _pinned_with_replica(job, node)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.traffic import find_edge_address
+from rmctl.controllers.fleet.volumes.image_volumes import describe_move
 from rmctl.controllers.fleet.volumes.retained_volumes import must_stay
 from rmctl.controllers.kinds.drain.jobs import ObservedJob
 from rmctl.controllers.kinds.drain.volumes import VolumeMove, read_volume_moves
@@ -123,6 +124,7 @@ def observe_jobs(here: Collection[Ref], left: Collection[Ref], reader: FleetRead
             siblings=[other for other in members[bundle] if other.uid != job.uid],
             budget=budgets[bundle],
             missing_secret=next((key for key in keys if not reader.has_secret(job.project, key.secret, key.key)), None),
+            left_behind=describe_move(job, reader),
         )
 
     return _sort_jobs(map(observe_job, {*here, *left}), bundles)

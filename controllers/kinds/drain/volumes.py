@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.reader import FleetReader
-from rmctl.controllers.fleet.volumes.lookup import Site, VolumeGroup
+from rmctl.controllers.fleet.volumes.image_volumes import is_holding
+from rmctl.controllers.fleet.volumes.lookup import Site, VolumeGroup, list_users
 from rmctl.resources import conditions
 from rmctl.resources.kinds.drain import DrainSpec
 from rmctl.resources.kinds.volume import ABORTED, Volume
@@ -36,17 +37,21 @@ def read_volume_moves(node: str, spec: DrainSpec, started: float | None, reader:
     """Return the movable volumes that are on the node, or whose move still has its source there."""
     moves = []
     for volume in reader.volumes_on(node) if spec.targets is None else ():
-        if volume.image_job is not None:  # it is left behind, or moves with a named volume
-            continue
         is_leaving = any(
             c.node == node and (c.state == "moved" or c.remove_if == "sealed") for c in volume.status.copies
         )
+        if volume.image_job is not None and not (is_leaving or _holds_its_job(volume, reader)):
+            continue
         if is_leaving or (volume.node == node and (spec.move_volumes or volume.spec.movable)):
             group = VolumeGroup.of(volume, reader)
             problem = _last_failure(volume, started, reader.now) or _problem(volume, group, node, spec, reader)
             problem = "" if is_leaving or volume.status.operation else problem
             moves.append(VolumeMove(volume, frozenset(job.ref for job in group.jobs), problem or ""))
     return moves
+
+
+def _holds_its_job(volume: Volume, reader: FleetReader) -> bool:
+    return any(is_holding(volume, job) for job in list_users(volume.ref, reader))
 
 
 def _last_failure(volume: Volume, started: float | None, now: float) -> str | None:

@@ -40,6 +40,7 @@ from rmctl.controllers.kinds.job.start import (
     probe_trial,
     shared_node,
     time_limit,
+    undeclared_data,
     volumes,
 )
 from rmctl.controllers.kinds.job.stop import delisting, open_requests, request_hold, stop_order
@@ -63,6 +64,7 @@ ACCEPT: Stage = (
     # A move needs to know where the job's data is.
     shared_node.track_data,
     volumes.track,
+    undeclared_data.track,
     # The move's phase decides whether another instance may be chosen.
     moves.advance,
 )

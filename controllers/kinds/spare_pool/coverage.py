@@ -46,7 +46,7 @@ def _recovers_elsewhere(job: Job) -> bool:
     spec = job.spec
     if not spec.active or job.deleting or spec.runs_to_completion or spec.schedule is not None:
         return False
-    return spec.requirements.on_runtime_failure != "drop" and not (job.data_node or spec.volumes)
+    return spec.requirements.on_runtime_failure != "drop" and not (job.awaited_data_node or spec.volumes)
 
 
 def describe_uncovered(

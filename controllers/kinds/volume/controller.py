@@ -50,7 +50,7 @@ def _use_of(job: Job) -> tuple[object, ...]:
     status = job.status
     if job.spec.image is None and not status.volumes:
         return ()
-    data = status.volumes, status.image_volumes, bool(status.image_volumes and status.move)
+    data = status.volumes, status.image_volumes, status.undeclared_data, bool(status.image_volumes and status.move)
     obstacles = status.protection, status.flap, was_paused(job)
     return job.generation, job.deleting, status.phase, status.node, is_serving(job), data, obstacles
 

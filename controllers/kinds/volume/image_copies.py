@@ -1,4 +1,4 @@
-"""Tracks the copies for an image's `VOLUME`, which follow their job instead of pinning it.
+"""Tracks the copies for an image's `VOLUME`, or a changed file, which follow their job.
 
 The job's node creates such a copy on its own. It is current while the job stays there, and is then retired. A current
 copy without a claim is waiting for its job: it was adopted, moved, or reported while the job had no node.
@@ -6,7 +6,7 @@ copy without a claim is waiting for its job: it was adopted, moved, or reported 
 
 from __future__ import annotations
 
-from rmctl.controllers.fleet.volumes.image_volumes import ref_of
+from rmctl.controllers.fleet.volumes.image_volumes import list_paths, ref_of
 from rmctl.controllers.kinds.volume import copies
 from rmctl.controllers.kinds.volume.decision import VolumeDecisionBuilder
 from rmctl.controllers.workloads.disruption.policy import is_serving
@@ -19,7 +19,7 @@ def follow_job(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     if builder.volume.image_job is None:
         return builder
     ref, job = builder.volume.ref, next((job for job in builder.view.users if not job.deleting), None)
-    paths = (path for job in builder.view.users for path in job.status.image_volumes if ref_of(job, path) == ref)
+    paths = (path for job in builder.view.users for path in list_paths(job) if ref_of(job, path) == ref)
     builder = builder.with_status(image_path=next(paths, builder.status.image_path), persistent=False)
     if builder.status.operation is not None:
         return builder

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from rmctl.controllers.fleet.volumes import adoption
+from rmctl.controllers.fleet.volumes.image_volumes import is_holding
 from rmctl.controllers.fleet.volumes.lookup import describe_doubt
 from rmctl.controllers.kinds.volume import backup_report, drill
 from rmctl.controllers.kinds.volume.automatic_restore import find_awaited_volume, restores_itself
@@ -39,7 +40,8 @@ def hold_users(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
 
 def report(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     status, operation = builder.status, builder.status.operation
-    users = tuple(job_display_name(job.name) for job in builder.view.users if not builder.volume.image_job)
+    jobs = (job for job in builder.view.users if not builder.volume.image_job or is_holding(builder.volume, job))
+    users = tuple(job_display_name(job.name) for job in jobs)
     state, message = _state(builder)
     is_ready = not meaning_of("volume", state).lacks_data
     if operation is not None:

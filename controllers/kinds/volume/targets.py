@@ -101,7 +101,7 @@ def _choose(
         return TargetNode(None, f"its users also need {staying[0].ref}, which is on {staying[0].node}")
     if node is not None and (problem := _unsuitable(node, volume, operation, reader)):
         return TargetNode(None, f"{node} {problem}")
-    jobs = [job for job in group.jobs if job.spec.volumes]
+    jobs = [job for job in group.jobs if job.spec.volumes or job.name == volume.image_job]
     if node is not None and (not jobs or node == volume.node or operation.action in ("backup", "verify")):
         return TargetNode(node)
     candidates = [other.name for other in reader.nodes(None) if not (other.status.no_schedule or other.is_spare)]

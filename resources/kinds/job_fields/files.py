@@ -62,7 +62,9 @@ class FileSource(Frozen):
     """With `secret`, a new `revision` rewrites the file and sends `reloadSignal` instead of restarting the job.
     Requires `mask: false`, because only the value that an instance was started with can be masked."""
     read_only: Bool = False
-    """Prevent the container from changing the file. Requires an absolute path, where a `blob` is always read-only."""
+    """Prevent the container from changing the file. Requires an absolute path. With `persistentVolumes: true`, a
+    service's changes to any other such file are kept until its source changes. A `blob` there is read-only, unless it
+    is a single file that is kept in this way, and states `false`."""
 
     @model_validator(mode="after")
     def _one_source(self) -> FileSource:

@@ -114,23 +114,17 @@ def test_no_method_passes_for_a_backup_of_the_wrong_directory(
 
 
 @night
-def test_a_database_without_a_named_volume_is_retired_by_a_move_and_can_be_adopted(site: DatabaseSite) -> None:
+def test_a_database_without_a_named_volume_holds_a_drain_and_follows_a_migration(site: DatabaseSite) -> None:
     compose, volume = deploy(site, 18), image_volume(HOME)
     site.kill_agent("a")
     site.restart_agent("a", *site.flags)
     site.add_node("b", "database:18")
     assert f"image's VOLUME {HOME}" in site.ok("get", "volumes")
-    left_behind = f"leaves behind the data in its image's VOLUME {HOME} (retired as {volume})"
-    assert left_behind in site.ok("drain", "a", "--dry-run", "server")
-    assert left_behind in site.ok("migrate", "shop/db")
-    assert site.rows() == 0
-    old, _ = await_states(site, volume, ("a", "retired"), ("b", "current"))
-    refused = site.rmctl("volume", "adopt", volume, "--yes")
-    assert (refused.code, "migrate shop/primary/db --to a" in refused.err) == (3, True), refused
-    site.ok("migrate", "shop/db", "--to", "a")
-    await_states(site, volume, ("a", "retired"), ("b", "retired"), ("a", "current"))
-    site.ok("volume", "adopt", volume, "--copy", old["id"], "--yes")
+    until(lambda: site.status(JOB).get("undeclaredData"))
+    assert f"by its data in {HOME}; use --move-volumes" in site.rmctl("drain", "a", "--dry-run", "server").out
+    site.ok("migrate", "shop/db")
     assert site.rows() == 777
+    await_states(site, volume, ("b", "current"))
     assert "retired as" not in site.ok("delete", "-f", "-", "--delete-volumes", stdin=json.dumps(compose))
     until(lambda: [*site.hosts["a"].volumes(), *site.hosts["b"].volumes()], lambda names: not names)
 
@@ -139,7 +133,7 @@ def test_a_database_without_a_named_volume_is_retired_by_a_move_and_can_be_adopt
 def test_a_volume_that_is_not_kept_is_named_and_fails_a_backup_that_stops_its_job(site: DatabaseSite) -> None:
     site.add_node("a", "database:17")
     job = {"jobName": "db", "image": "database:17", "container": {"volumes": {HOME: "pg_data", "/usr": "/usr:ro"}}}
-    spec = {"volumes": ["pg_data"], "network": "private", "jobs": [job]}
+    spec = {"volumes": ["pg_data"], "persistentVolumes": False, "network": "private", "jobs": [job]}
     site.apply({"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "shop"}, "spec": spec})
     site.insert(777)
     assert f"{DATA} is not kept" in site.ok("describe", JOB)

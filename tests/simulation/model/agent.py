@@ -56,7 +56,7 @@ from tests.simulation.model.images import MISSING_IMAGE
 from tests.simulation.model.machine import CONFIG_FILE, REFUSED_TEXT, Machine, Process
 from tests.simulation.model.network import Ack, Beat, Link, Result, Session
 from tests.simulation.model.scheduler import FairLock
-from tests.simulation.model.volumes import CopyList
+from tests.simulation.model.volumes import CopyList, DataReport
 from tests.simulation.model.vrrp import IP, RankFile
 from tests.simulation.storage.compose_features import PERMISSION
 from tests.support.copies import COPY_DRIVERS
@@ -309,6 +309,7 @@ class SimAgent:
         self._renew(beats, 0, welcome)
         self._resume(hello, welcome)
         self._wakeup, copies, ranks = down.wakeup, hello.copies, hello.ranks
+        has_data: dict[str, bool] = {}
         self._pace = promised = 0.0
         seq, next_heartbeat, last_sent, notice = 0, scheduler.monotonic, hello.report_seq, None
         while True:
@@ -330,6 +331,9 @@ class SimAgent:
             if copies != self.machine.volumes.reports():
                 copies = self.machine.volumes.reports()
                 session.send_up(CopyList(copies))
+            if has_data != self.machine.volumes.has_data:
+                has_data = self.machine.volumes.has_data
+                session.send_up(DataReport(has_data))
             if self._notice is not notice:
                 notice = self._notice
                 session.send_up(notice)

@@ -33,7 +33,7 @@ from tests.simulation.model.machines import join_token
 from tests.simulation.model.messages import Mailbox
 from tests.simulation.model.network import Ack, Beat, Result, Session
 from tests.simulation.model.scheduler import FairLock, SimSignal
-from tests.simulation.model.volumes import CopyList
+from tests.simulation.model.volumes import CopyList, DataReport
 from tests.simulation.planning.improvement_mix import EagerSweeper
 from tests.simulation.storage.volume_mix import BACKUP_SECRET
 from tests.support.agent_facts import UnbatchedFacts, hurry
@@ -260,6 +260,8 @@ class SimServer:
                 self._handle_heartbeat(message, name, session)
             case CopyList(reports=reports):
                 self.facts.copies(name, reports)
+            case DataReport(has_data=has_data):
+                self.facts.image_files(name, has_data)
             case EdgeReport():
                 self.facts.responses(name, message)
             case SlotProgress():

@@ -22,7 +22,7 @@ ACTIONS: list[Feature] = []
 POLICY = {"to": "/backups", "secret": BACKUP_SECRET}
 
 
-@register(TRAITS, 0.6, requires=("image",), excludes=("overlap", "handover", "volume"))
+@register(TRAITS, 0.6, requires=("image",), excludes=("overlap", "handover", "volume", "host_directory"))
 def web_with_data(mix: VolumeMix) -> None:
     """Each job of `web` has a volume of its own."""
     mix.web["container"]["volumes"] = {"/data": "data"}

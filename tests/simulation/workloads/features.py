@@ -98,6 +98,11 @@ def volume(mix: Mix) -> None:
     mix.draw_volume_lifetime()
 
 
+@register(TRAITS, 0.4, requires=("image",), excludes=("overlap", "volume"))
+def host_directory(mix: Mix) -> None:
+    mix.web["container"]["volumes"] = {"/data": "/srv/web"}
+
+
 @register(TRAITS, 0.25)
 def ready_list(mix: Mix) -> None:
     upstreams = {"each": "web", "ready": True, "text": "${each.address}:${each.port} "}
@@ -180,7 +185,7 @@ def bad_update(mix: Mix) -> None:
     mix.release(mix.pick({"exits": 0.5}, {"exits": 3}, {"unready": 4}))
 
 
-@register(ACTIONS, 1, excludes=("volume",))
+@register(ACTIONS, 1, excludes=("volume", "host_directory"))
 def oversized_update(mix: Mix) -> None:
     requirements = mix.web["requirements"]
     with mix.temporarily(requirements, "requiredCapacity", 64):

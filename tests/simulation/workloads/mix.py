@@ -217,7 +217,7 @@ class Mix:
         jobs = [job for job in world.watcher.jobs.values() if not job.spec.runs_to_completion]
         fits = self.fit_elsewhere(jobs)
         healthy = all(ready_instance(job) and job.spec.active and job.status.deferred is None for job in jobs)
-        has_data = "volume" in self.traits or world.profile.volumes
+        has_data = not self.traits.isdisjoint({"volume", "host_directory"}) or world.profile.volumes
         if not (jobs and fits and healthy) or has_data or any(always_exits(job.spec) for job in jobs):
             return
         for node in world.nodes:

@@ -107,12 +107,7 @@ def test_local_paths_become_files_that_fit_in_a_bundle(shop: Shop) -> None:
         "/c": {"from": "./c.conf"},
         "/run.sh": {"from": "./run.sh", "upload": True},
     }
-    assert findings(conversion) == [
-        (
-            'warning 4 services.web.volumes: "./c.conf" is copied to the node, and changes to it are lost at each '
-            "restart; add :ro, or keep the file in a directory that is a named volume"
-        )
-    ]
+    assert findings(conversion) == []
     assert len(inline_files(conversion.document, str(shop.directory / "compose.yaml"))) == 3
     parse(BundleSpec, conversion.document["spec"])
 

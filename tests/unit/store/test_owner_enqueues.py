@@ -46,6 +46,7 @@ from rmctl.resources.kinds.job_fields.references import Place
 from rmctl.resources.kinds.job_fields.startup import Startup
 from rmctl.resources.kinds.job_fields.survivor import StartStamp, Survivor
 from rmctl.resources.kinds.job_fields.tasks import TaskProgress
+from rmctl.resources.kinds.job_fields.undeclared_data import UndeclaredData
 from rmctl.resources.kinds.pool_queue import QueueStatus
 from rmctl.resources.names import Ref
 from rmctl.store import resources
@@ -136,6 +137,8 @@ CHANGED_VALUES: dict[str, Any] = {
     "shares_replica": True,
     "image_digest": "sha256:7",
     "image_volumes": ("/7",),
+    "keeps_image_volumes": True,
+    "undeclared_data": UndeclaredData(node="n", paths=("/7",)),
     "added_image_volumes": AddedImageVolumes(generation=7, paths=("/7",)),
     "history_generation": 7,
     "verdict": Verdict(reason="Dropped", message="exit 1"),

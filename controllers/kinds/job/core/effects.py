@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
+from rmctl.controllers.fleet.volumes.undeclared_data import NO_RULE, DataRule
 from rmctl.controllers.kinds.job.core import instances, ready_lists
 from rmctl.controllers.providers.agent_commands import ConnectionDrain, StartRequest, pull_request
 from rmctl.resources.canonical_json import Document
@@ -60,6 +61,7 @@ def start(
     owner_generation: int = 0,
     stamp: str = "",
     routed_ports: tuple[int, ...] = (),
+    data_rule: DataRule = NO_RULE,
 ) -> Effect:
     """Build a StartJob effect. `key` is the instance key and defaults to the job's role.
 
@@ -89,6 +91,8 @@ def start(
         owner_generation=owner_generation,
         stamp=stamp,
         routed_ports=routed_ports,
+        keep_image_volumes=data_rule.keeps_image_volumes and not job.spec.keeps_image_volumes,
+        kept_files=data_rule.kept_files,
         is_first_run=is_first_run and instance.attempt > 1,
     )
     document = request.to_document() | filled_values(job.spec) | ready_lists.request_fields(job.spec)

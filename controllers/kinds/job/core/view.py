@@ -12,8 +12,9 @@ from rmctl.controllers.fleet.node_loss import fenced, has_machine_ended, is_mach
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.rollout_origin import expects_undo
 from rmctl.controllers.fleet.traffic import read_bundle_tags, read_table
-from rmctl.controllers.fleet.volumes.image_volumes import list_in_bundle
+from rmctl.controllers.fleet.volumes.image_volumes import list_holding, list_in_bundle
 from rmctl.controllers.fleet.volumes.lookup import list_users, needs_durable_node
+from rmctl.controllers.fleet.volumes.undeclared_data import NO_RULE, DataRule, rule_for
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.rivals import Rival
@@ -109,6 +110,9 @@ class NodeState:
     lost_at: float | None = None
     give_up_at: float | None = None
     """When a lost node's work that would not run again is given up."""
+    is_launched: bool = False
+    has_data: Mapping[str, bool] = field(default_factory=dict)
+    """As in `NodeFacts.image_files`."""
 
 
 @dataclass(frozen=True)
@@ -246,6 +250,7 @@ class JobView:
     neighbor_volumes: Sequence[Volume] = ()
     """The co-located jobs' volumes whose node was not chosen by scheduling those jobs, unless they were left behind."""
     needs_durable_node: bool = False
+    data_rule: DataRule = NO_RULE
     image_volumes: Sequence[Volume] = ()
     """The volumes for the `VOLUME` paths of its image, and of the co-located jobs' images."""
     awaiting_node: str | None = None
@@ -304,7 +309,10 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
     siblings = () if job.spec.node_service else _siblings(job, reader)
     if job.spec.image is not None or job.spec.co_locate_with:
         own = _with_volumes(job, own, siblings, reader)
-        own = _with_image_volumes(job, own, reader) if job.spec.persistent_volumes else own
+        if job.spec.image is not None and not job.spec.node_service:
+            own = changed(own, data_rule=rule_for(job.spec, reader.by_name(Bundle, job.spec.bundle, job.project)))
+        if job.spec.persistent_volumes or own.data_rule.keeps_image_volumes:
+            own = _with_image_volumes(job, own, reader)
         if any(node.lost for node in own.nodes.values()):
             partners = (other.ref for other in co_located(job, siblings) if fenced(_find_start(other, reader)))
             own = changed(own, fenced_partners=frozenset(partners))
@@ -385,15 +393,18 @@ def _with_volumes(job: Job, view: JobView, siblings: Sequence[Job], reader: Flee
     ]
     if needs_durable_node((member.spec for member in (job, *co_located(job, siblings))), job.project, reader):
         view = changed(view, needs_durable_node=True)
-    known = (*filter(None, volumes.values()), *(volume for volume, _ in nearby))
+    undeclared = [volume for other in co_located(job, siblings) for volume in list_holding(other, reader)]
+    known = (*filter(None, volumes.values()), *(volume for volume, _ in nearby), *undeclared)
     if any(volume.status.hold and volume.status.operation for volume in known):
-        leaving = (volume for volume, _ in nearby if volume.status.hold and volume.status.is_moving)
+        others = (*(volume for volume, _ in nearby), *undeclared)
+        leaving = (volume for volume in others if volume.status.hold and volume.status.is_moving)
         view = changed(view, is_held_for_operation=True, leaving_volume=next(leaving, None))
     fixed = [
         volume
         for volume, claim in nearby
         if volume.node and (volume.is_persistent or (volume.was_placed and volume.is_for(claim)))
     ]
+    fixed += undeclared
     if not (volumes or fixed):
         return view
     names = sorted({copy.node for volume in (*volumes.values(), *fixed) if volume and (copy := volume.status.current)})
@@ -411,7 +422,10 @@ def _with_image_volumes(job: Job, view: JobView, reader: FleetReader) -> JobView
     nodes = (reader.by_name(Node, name) for volume in volumes if (name := volume.awaits_job_on))
     running = (node for node in nodes if node is not None and node.status.phase == "running")
     awaiting = next((node.name for node in running if job.status.resuming or not node.status.no_schedule), None)
-    return changed(view, image_volumes=volumes, awaiting_node=awaiting) if volumes else view
+    if not volumes:
+        return view
+    homes = {name: state for volume in volumes if (name := volume.node) and (state := _find_node(name, reader))}
+    return changed(view, image_volumes=volumes, awaiting_node=awaiting, nodes=homes | dict(view.nodes))
 
 
 def _find_start(job: Job, reader: FleetReader) -> EffectRecord | None:
@@ -550,6 +564,8 @@ def _node_names(
     }
     if job.spec.on_disconnect != "replace":
         names |= {record.target for record in effects.values() if record.kind == START_JOB and record.attempts}
+    if job.status.undeclared_data is not None:
+        names.add(job.status.undeclared_data.node)
     return names.union(filter(None, (job.status.data_node, job.spec.data_node)))
 
 
@@ -685,6 +701,8 @@ def node_state(node: Node, facts: NodeFacts | None, *, just_started: bool = Fals
         silent=silent,
         lost=silent and status.phase == "lost",
         abandoned=status.given_up,
+        is_launched=node.spec.provider != "agent",
+        has_data={} if facts is None else facts.image_files,
         connected=connected and not silent,
         silent_since=status.silent_since,
         address=status.address or "",

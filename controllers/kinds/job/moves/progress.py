@@ -29,7 +29,7 @@ from rmctl.controllers.kinds.job.moves import colocation, dependency_wait, pause
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.kinds.job.moves import start as move_start
 from rmctl.controllers.kinds.job.place import launches
-from rmctl.controllers.kinds.job.start import checks, replica_restart, shared_node, slow_start
+from rmctl.controllers.kinds.job.start import checks, replica_restart, shared_node, slow_start, undeclared_data
 from rmctl.controllers.kinds.job.start.command import build_start, target_key
 from rmctl.controllers.kinds.job.stop import delisting
 from rmctl.controllers.scheduling.loans import is_loan_due
@@ -276,6 +276,8 @@ def _fail(builder: DecisionBuilder, phase: MovePhase, reason: str, observed: Mov
     is_unpausable = bool(_handover_refusal(builder, move)) and not observed.source_over
     if move.is_replacement and phase == "aborted" and (refused or crashed or observed.late or is_unpausable):
         builder = builder.with_status(failed_replacement=FailedReplacement(fingerprint=move.fingerprint, reason=reason))
+    if phase == "lost" and observed.left_behind:
+        builder = builder.with_status(resuming=True)
     return move_record.end(builder, phase, reason)
 
 
@@ -305,7 +307,14 @@ def _observe_move(builder: DecisionBuilder, move: Move) -> MoveState:
         late=move_record.is_timed_out(move, builder.now) and not pause_delay.is_delaying(builder, move),
         abort=_handover_refusal(builder, move) or (None if follows else _abort_reason(builder, move)) or "",
         superseded=builder.outdated,
+        left_behind=_describe_left_behind(builder, move) or "",
     )
+
+
+def _describe_left_behind(builder: DecisionBuilder, move: Move) -> str | None:
+    if move.target is None or instances.parse_id(move.target).begin_key in builder.view.effects:
+        return None
+    return undeclared_data.describe_left_behind(builder, move) if move.strategy == "stopThenStart" else None
 
 
 def _is_booting(builder: DecisionBuilder, move: Move) -> bool:
@@ -340,7 +349,7 @@ def _abort_reason(builder: DecisionBuilder, move: Move) -> str | None:
     reason = move_record.abort_reason(builder) or colocation.colocation_blocker(builder, move.source_node)
     if not reason and shared_node.data_node(builder) == move.source_node:
         return f"its replica has stored data on {move.source_node}"
-    reason = reason or _target_capacity_problem(builder, move)
+    reason = reason or _describe_left_behind(builder, move) or _target_capacity_problem(builder, move)
     is_grouped = bool(builder.job.spec.co_locate_with)
     may_be_protected = builder.status.protection or builder.view.budget.protected_users
     if reason or not (is_grouped or may_be_protected) or move.phase == "preparing":

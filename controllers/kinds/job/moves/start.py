@@ -20,6 +20,7 @@ from rmctl.controllers.kinds.job.gate import gate, permits
 from rmctl.controllers.kinds.job.moves import colocation
 from rmctl.controllers.kinds.job.moves import record as move_record
 from rmctl.controllers.kinds.job.place import launches, queueing, scheduling
+from rmctl.controllers.kinds.job.start import undeclared_data
 from rmctl.controllers.kinds.job.stop.stopping import LiveInstance, blocking_instances
 from rmctl.controllers.messages import counted, missing_pool
 from rmctl.controllers.scheduling.schedule import NoFit
@@ -201,6 +202,8 @@ def _allocate_target(builder: DecisionBuilder) -> DecisionBuilder | NoTarget:
     provisioner = view.provisioner(view.pool).for_job(job, builder.status, builder.now)
     without = _allocations_left_behind(builder)
     excluded = {**builder.facts.excluded, move.source_node: MOVING_AWAY}
+    if left_behind := undeclared_data.describe_left_behind(builder, move):
+        return NoTarget(left_behind)
     with view.fleet.without(without) as fleet:
         if (pin := placement_request(job, builder.status, view, fleet).pin) or job.spec.volumes:
             return NoTarget(f"it is pinned to {pin or move.source_node}")

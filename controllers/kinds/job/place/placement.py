@@ -435,6 +435,8 @@ def _describe_pin(builder: DecisionBuilder, request: Request, rejection: str) ->
 
 def _describe_data(job: Job) -> str:
     container = job.spec.container
+    if job.status.undeclared_data is not None and not job.spec.keeps_data:
+        return f"its {job.status.undeclared_data.describe()}"
     if container is None or not job.spec.keeps_data:
         return "its replica's data"
     names = [f'"{name}"' for name in container.data_sources]

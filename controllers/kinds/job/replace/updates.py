@@ -487,12 +487,17 @@ def _begin_run(builder: DecisionBuilder, request: Request, node: str | None) -> 
     if isinstance(outcome, Deferred):
         return builder
     status = builder.status
+    data = status.undeclared_data
+    if data is not None and data.node not in builder.view.nodes:  # a restart is consent to losing it
+        data = None
+    has_data = job.spec.keeps_data or data is not None
     new_run = updated(
         to_pending(with_new_run(job, status)),
+        undeclared_data=data,
         gang=None if size is None else GangProgress(size=size, queued_at=builder.now),
         issued=0,
         next_node=node,
-        data_node=status.data_node if job.spec.keeps_data and status.data_node in builder.view.nodes else None,
+        data_node=status.data_node if has_data and status.data_node in builder.view.nodes else None,
     )
     return changed(builder, status=new_run)
 

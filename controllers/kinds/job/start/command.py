@@ -40,6 +40,7 @@ def build_start(
         devices,
         status=status,
         owner_generation=job.spec.owner_generation,
+        data_rule=view.data_rule,
         after=dependency_names(job, view.sibling_jobs),
         stamp=stamp_of(builder, devices, status).model_dump_json(by_alias=True, exclude_defaults=True),
         routed_ports=routed_ports(builder, job.spec.requirements.host_ports) if has_tcp_route else (),

@@ -44,7 +44,8 @@ def find_unready(job: Job, view: JobView, node: str) -> Volume | None:
 
 def mounts(job: Job, view: JobView, node: str) -> Document:
     """Without such an entry, the node uses the job's last copy, or creates one."""
-    copies = ((volume, volume.status.current) for volume in list_own(job, view) if job.spec.keeps_image_volumes)
+    is_kept = view.data_rule.keeps_image_volumes
+    copies = ((volume, volume.status.current) for volume in list_own(job, view) if is_kept)
     return {
         mount_of(volume.name): {"name": copy.name, "volume": volume.name, "id": copy.id, "create": False}
         for volume, copy in copies

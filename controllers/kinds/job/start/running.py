@@ -10,7 +10,7 @@ from rmctl.controllers.kinds.job.core.instances import InstanceState, Running, S
 from rmctl.controllers.kinds.job.core.messages import delayed_start
 from rmctl.controllers.kinds.job.core.transitions import to_running, to_starting, to_stopping
 from rmctl.controllers.kinds.job.gate import gate
-from rmctl.controllers.kinds.job.start import checks, paused_output, shared_node, slow_start, volumes
+from rmctl.controllers.kinds.job.start import checks, paused_output, shared_node, slow_start, undeclared_data, volumes
 from rmctl.controllers.kinds.job.start.command import build_start
 from rmctl.controllers.kinds.job.start.pending_fields import placement_digests
 from rmctl.controllers.kinds.job.stop.stopping import (
@@ -197,6 +197,8 @@ def _report_instance(builder: DecisionBuilder, allocation: Allocation, row: Inst
         image_volumes=_image_volumes(builder, row),
         ever_ran=builder.status.ever_ran or is_running,
     )
+    if row.image_volumes and not builder.job.spec.keeps_image_volumes:
+        builder = builder.with_status(keeps_image_volumes=undeclared_data.keeps_image_volumes(builder, row))
     if row.image_volumes and before.ever_ran:
         builder = _report_added_image_volumes(builder, row)
     builder = _report_gpu_problem(builder, allocation, node_view)

@@ -99,7 +99,9 @@ def stop_for_data(builder: DecisionBuilder) -> DecisionBuilder:
         return builder
     # A backup or a move has passed the rules before it held the volume, and has given the job its permit.
     event = Event("JobUpdated", f"is stopping: {reason}")
-    resuming = bool(builder.view.volumes or builder.view.image_volumes or builder.view.leaving_volume)
+    view = builder.view
+    follows_undeclared_data = any(volume.image_job for volume in view.neighbor_volumes)
+    resuming = bool(view.volumes or view.image_volumes or view.leaving_volume or follows_undeclared_data)
     return gate.end_instance(builder, Request("volumeData"), event=event, resuming=resuming).builder
 
 
@@ -237,6 +239,9 @@ def describe_misplacement(builder: DecisionBuilder, node: str) -> str | None:
         return "it is waiting for a volume"
     if builder.view.node(node).lost and describe_start_wait(builder, node):
         return "the node is lost"  # only a connected node can end that wait
+    data = builder.status.undeclared_data
+    if data is not None and builder.status.data_node == data.node != node:
+        return f"it is pinned to {data.node} by its {data.describe()}"
     homes = _homes(builder)
     moved = _new_home(builder)
     if not homes and moved is not None and moved.node is not None:

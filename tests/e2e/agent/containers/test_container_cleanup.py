@@ -58,7 +58,7 @@ async def test_files_of_other_users_are_removed_by_an_agent_without_privileges(
     assert list((agent.data / "jobs").iterdir()) == [], agent.log_text
     assert (states(agent.data), site.podman("ps", "--all", "--quiet")) == (["retired"], "")
     images = site.podman("images", "--all", "--format", "{{.Repository}}").split()
-    assert sorted(images) == [f"{site.registry}/data", f"{site.registry}/shell"]
+    assert sorted(images) == [f"{site.registry}/data", f"{site.registry}/shell", "localhost/rmctl-helper"]
     assert (tmp_path / "kept" / "file").exists()
 
 

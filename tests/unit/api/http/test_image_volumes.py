@@ -60,8 +60,14 @@ def apply(rmctl: Rmctl, *jobs: Any, **spec: Any) -> str:
     return result.err
 
 
-def test_it_does_not_pin_its_job_and_expires_a_week_after_the_move(fleet: ElasticFleet, rmctl: Rmctl) -> None:
-    start_with_data(fleet)
+def test_the_data_of_a_job_that_is_meant_to_move_expires_a_week_after_the_move(
+    fleet: ElasticFleet, rmctl: Rmctl
+) -> None:
+    fleet.image_volumes["app:1"] = (PATH,)
+    job = {"jobName": "db", "image": "app:1", "requirements": {"onRuntimeFailure": "preferSpare"}}
+    deploy(fleet, job, persistentVolumes=True)
+    mounted(fleet).writes = DATA
+    fleet.join("b")
     assert f"leaves behind the data in its image's VOLUME {PATH}" in fleet.preview_drain("a")["jobs"][0]["warning"]
     assert f"{PATH} (retired as {volume()})" in rmctl("migrate", "shop/db", "--no-wait").err
     fleet.advance(10)
@@ -113,15 +119,14 @@ def test_after_a_failover_the_old_copy_is_kept_without_a_limit(fleet: ElasticFle
     assert (fleet.get(DB).status.node, listed) == ("b", [("a", "retired", None), ("b", "current", None)])
 
 
-def test_only_a_path_below_a_named_volume_moves_with_it(fleet: ElasticFleet, rmctl: Rmctl) -> None:
+def test_every_path_moves_with_a_named_volume(fleet: ElasticFleet, rmctl: Rmctl) -> None:
     fleet.image_volumes["app:1"] = (NESTED, PATH)
     shop(fleet)
     mounted(fleet, NESTED).writes = mounted(fleet).writes = DATA
     fleet.join("b")
-    warnings = rmctl("migrate", "shop/db", "--no-wait").err
-    assert (PATH in warnings, NESTED in warnings) == (True, False)
+    assert "VOLUME" not in rmctl("migrate", "shop/db", "--no-wait").err
     fleet.advance(10)
-    assert (mounted(fleet, NESTED).writes, mounted(fleet).writes) == (DATA, frozenset())
+    assert (mounted(fleet, NESTED).writes, mounted(fleet).writes) == (DATA, DATA)
     assert (copies(fleet, volume(NESTED)), len(fleet.agents["b"].starts)) == ([("b", "current")], 1)
 
 
@@ -204,15 +209,6 @@ def test_an_incomplete_backup_is_a_problem_and_is_retried_twice(fleet: ElasticFl
 def test_an_invalid_dump_path_is_rejected(fields: dict[str, Any], error: str) -> None:
     with pytest.raises(Invalid, match=f"path: {error}"):
         parse(Dump, {"job": "db", "command": ["dump"], **fields})
-
-
-def test_a_drain_that_moves_a_named_volume_names_the_path_that_stays(fleet: ElasticFleet) -> None:
-    fleet.image_volumes["app:1"] = (NESTED, PATH)
-    shop(fleet)
-    fleet.join("b")
-    assert fleet.preview_drain("a")["jobs"][0]["warning"] == ""
-    (job,) = fleet.preview_drain("a", move_volumes=True)["jobs"]
-    assert job["warning"] == f"leaves behind the data in its image's VOLUME {PATH} (retired as {volume()})"
 
 
 @pytest.mark.parametrize("is_kept", [True, False])
