@@ -8,7 +8,6 @@ from http import HTTPStatus
 from rmctl.cli import messages
 from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch
-from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.kinds import BUNDLE, find_kind
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, target_named
@@ -46,10 +45,10 @@ def print_requests(session: Session, route: Target, query: Mapping[str, str], ta
     last_lines = DEFAULT_LINES if is_default else tail
     limits = {**query, **({} if last_lines is None else {"tailLines": str(last_lines)})}
     path, lines = f"{paths.item(route, session.project)}/log", 0
-    for block in stream_output(session, path, limits | ({"follow": "true"} if follow else {}), {}):
-        if isinstance(block, bytes):
-            lines += block.count(b"\n")
-            write_log(block.decode("utf-8", "backslashreplace"))
+    for block in session.client.stream_blocks(path, limits | ({"follow": "true"} if follow else {})):
+        lines += block.count(b"\n")
+        write_log(block.decode("utf-8", "backslashreplace"))
+    session.check_login()
     if follow and exists(session, route):
         raise Unreachable(messages.LOST.format(address=session.address, why="it has ended the stream"))
     if follow:

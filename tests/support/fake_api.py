@@ -126,7 +126,7 @@ class FakeApi:
         with self._lock:
             reply = replies.pop(0) if len(replies) > 1 else replies[0]
         response = reply if isinstance(reply, Response) else reply(request)
-        mark = request.query.get("cursorMark")
+        mark = request.query.get("cursorMark") if "jobs/" in request.path else None  # only a job's log has cursors
         if mark and isinstance(response.body, str) and "Rmctl-Log-Cursors" not in response.headers:
             return replace(response, body=f"{response.body}{mark} end\n")  # the followed output is complete
         return response
