@@ -12,8 +12,9 @@ from sqlalchemy import bindparam, delete, insert, select
 from rmctl.resources.canonical_json import canonical
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.volume import Volume
-from rmctl.resources.names import Ref
+from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.records.copies import CopyRef, CopyReport
+from rmctl.resources.status.endings import has_ended_for_good
 from rmctl.store import queue, resource_rows
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import resources, volume_copies
@@ -39,7 +40,7 @@ class NodeData(NamedTuple):
     prefix: str = ""
     """Which part of the resource's data is on the node, if not all."""
     is_unused: bool = False
-    """Whether no job would mount the data, even after a start."""
+    """Whether no job will mount the data again, unless one that has ended is restarted."""
 
     def describe(self) -> str:
         project = "" if self.ref.project == "default" else f" in project {self.ref.project}"
@@ -48,15 +49,15 @@ class NodeData(NamedTuple):
 
 def list_data_on(tx: Tx, node: str) -> tuple[NodeData, ...]:
     """Return the data that would be lost with the node. Raises Corrupt rather than skipping a damaged resource."""
-    volumes = (
-        NodeData(
-            volume.ref, volume.is_persistent, "" if volume.node == node else "a copy of ", volume.is_unused_on(node)
-        )
-        for volume in list_on(tx, node)
-        if volume.needs(node)
-    )
-    jobs = (job for job in _list_mentioning(tx, "job", node) if isinstance(job, Job) and _has_directories(job, node))
-    return (*volumes, *(NodeData(job.ref, prefix="the directories of ") for job in jobs))
+    jobs = [job for job in _list_mentioning(tx, "job", node) if isinstance(job, Job)]
+    ended = {(job.project, job_display_name(job.name)) for job in jobs if has_ended_for_good(job)}
+    data = []
+    for volume in list_on(tx, node):
+        if volume.needs(node):
+            has_user = any((volume.project, user) not in ended for user in volume.status.users)
+            prefix = "" if volume.node == node else "a copy of "
+            data.append(NodeData(volume.ref, volume.is_persistent, prefix, not has_user or volume.is_unused_on(node)))
+    return (*data, *(NodeData(job.ref, prefix="the directories of ") for job in jobs if _has_directories(job, node)))
 
 
 def _has_directories(job: Job, node: str) -> bool:

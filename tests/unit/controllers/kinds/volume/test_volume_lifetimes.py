@@ -137,6 +137,19 @@ def test_an_instance_that_is_kept_for_unused_data_is_a_problem_with_its_price(fl
     assert fleet.cloud.live_instances == []
 
 
+@pytest.mark.parametrize("code", [0, 1])
+def test_an_instance_that_is_kept_for_the_volume_of_finished_work_is_a_problem_too(fleet, user, code) -> None:
+    fleet.apply("pool/local", a_pool(tiers=[ON_DEMAND]))
+    deploy(user, shop(service("db", "data") | {"requirements": {"requiredCapacity": 1, "onRuntimeFailure": "drop"}}))
+    node = f"node/{fleet.get(DB).status.node}"
+    fleet.exit(DB, code)
+    fleet.advance(120, step=10)
+    assert "retained only for 1 volume that no job uses, at 0.1 per hour" in health_of(fleet.get(node)).message
+    user.delete(SHOP)
+    fleet.advance(300, step=10)
+    assert fleet.cloud.live_instances == []
+
+
 @pytest.mark.parametrize(
     ("spec", "tier"),
     [
