@@ -7,7 +7,7 @@ import select
 import signal
 import termios
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Self
 
@@ -21,7 +21,10 @@ from tests.support.waiting import TIMEOUT_SECONDS, gave_up
 
 
 def client_of(fleet: Fleet) -> ApiClient:
-    return ApiClient(ServerAddress("unix", str(fleet.directory / "rmctl.sock"), 0))
+    """The client knows the server's version already, so opening a stream leaves no other connection open."""
+    with closing(ApiClient(ServerAddress("unix", str(fleet.directory / "rmctl.sock"), 0))) as client:
+        client.head("/livez")
+    return client
 
 
 def job_path(bundle: str, job: str = "main") -> str:
