@@ -82,7 +82,10 @@ def test_a_database_below_the_mount_point_fails_the_backup_but_survives_a_move_a
     error = back_up_in_vain(site)
     assert (f"it lacks the data in {DATA}, " in error, "into a new named volume" in error) == (True, True)
     assert "BackupFailed" in site.ok("get", "volumes", "--problems")
-    assert "has no good backup" in site.rmctl("volume", "restore", "shop/pg_data", "--yes").err
+    refused = site.rmctl("volume", "restore", "shop/pg_data", "--yes")
+    assert refused.code == 3
+    assert "is incomplete" in refused.err
+    assert "last good one" not in refused.err
     site.add_node("b", "database:17")
     site.ok("migrate", "volume/shop/pg_data", "--to", "b")
     assert (site.rows(), site.status(JOB)["node"]) == (777, "b")
