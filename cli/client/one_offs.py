@@ -14,6 +14,7 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch, fetch_all
 from rmctl.cli.client.kinds import BUNDLE, JOB, NODE, POOL
 from rmctl.cli.client.outages import Deadline, retry
+from rmctl.cli.client.patching import patch
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, target_named
 from rmctl.cli.client.tasks import task_pages
@@ -208,6 +209,16 @@ def list_tasks(session: Session, bundle: Target, state: str) -> Iterator[Documen
     """Yield the array's tasks in one state, fetching a page at a time."""
     for page in task_pages(session, job_of(bundle), state):
         yield from page["items"]
+
+
+def shorten_retention(session: Session, run: OneOff, bundle: Target) -> None:
+    """Call once the results have been received. A failure only keeps them for longer, so it is not an error."""
+    if run.followed_retention_seconds < run.retention_seconds:
+        with suppress(CliError):
+            document = fetch(session, bundle)
+            is_unedited = spec(document).get("deleteAfterSeconds") == run.retention_seconds
+            if is_unedited and uid_of(document) == bundle.uid:
+                patch(session, bundle, {"deleteAfterSeconds": run.followed_retention_seconds})
 
 
 def delete(session: Session, bundle: Target) -> None:

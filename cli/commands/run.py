@@ -16,7 +16,7 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import exists, fetch, find_job, find_jobs
 from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.job_settings import copy_settings
-from rmctl.cli.client.one_offs import await_end, delete, follow_jobs, job_of, owns, submit
+from rmctl.cli.client.one_offs import await_end, delete, follow_jobs, job_of, owns, shorten_retention, submit
 from rmctl.cli.client.outages import RETRY_SECONDS, Deadline, Outage
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
@@ -25,7 +25,7 @@ from rmctl.cli.client.waiting import is_held_up, stalled_condition
 from rmctl.cli.client.watching import Gone
 from rmctl.cli.commands.exec import require_terminal, run_in_job
 from rmctl.cli.commands.run_array import follow_array, parse_array, stop_if_it_has_results
-from rmctl.cli.commands.run_fetch import check_paths, fetch_after, with_time_to_fetch
+from rmctl.cli.commands.run_fetch import check_paths, fetch_after
 from rmctl.cli.errors import FAILED, ApiStatusError, CliError, Stalled, Unreachable, UsageError, WaitTimedOut
 from rmctl.cli.manifests.one_off import DEFAULT_VCPU, JOB_NAME, OneOff, parse_gpus
 from rmctl.cli.output.durations import parse_duration, parse_time_limit
@@ -139,7 +139,8 @@ def run(
     keep: Annotated[
         str,
         typer.Option(
-            metavar="DURATION", help="how long to retain the output after it exits [default: 1h, or 7d for batch work]"
+            metavar="DURATION",
+            help="how long to retain output and files [default: 7d, or 1h for a plain run followed to its end]",
         ),
     ] = "",
     timeout: Annotated[str, typer.Option(metavar="DURATION", help="how long to wait for a node")] = "",
@@ -196,7 +197,7 @@ def run(
     if like:
         like_pool, inherited = copy_settings(session, find_job(session, like))
         one_off = one_off._replace(inherited=inherited, pool=pool or ("" if node else like_pool))
-    bundle = submit(session, with_time_to_fetch(one_off), lambda sent: print_info(str(sent)), is_attached=not detach)
+    bundle = submit(session, one_off, lambda sent: print_info(str(sent)), is_attached=not detach)
     if detach:
         out(str(bundle))
     if (detach or one_off.array is not None) and not keep:  # its output is not printed here
@@ -223,7 +224,11 @@ def run(
             _cancel(session, one_off, bundle)
             raise
 
-    return fetch_after(follow, session, one_off, bundle) if one_off.fetch else follow()
+    if one_off.fetch:
+        return fetch_after(follow, session, one_off, bundle)
+    code = follow()
+    shorten_retention(session, one_off, bundle)
+    return code
 
 
 def _check_combinations(one_off: OneOff, *, detach: bool) -> None:

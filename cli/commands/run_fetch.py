@@ -5,12 +5,11 @@ from __future__ import annotations
 import posixpath
 from collections.abc import Callable, Sequence
 
-from rmctl.cli.client.one_offs import job_of
-from rmctl.cli.client.patching import patch
+from rmctl.cli.client.one_offs import job_of, shorten_retention
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.errors import FAILED, ApiStatusError, CliError, Unreachable, UsageError
-from rmctl.cli.manifests.one_off import BATCH_KEEP_SECONDS, JOB_NAME, OneOff
+from rmctl.cli.manifests.one_off import JOB_NAME, OneOff
 from rmctl.cli.output.terminal import print_info
 
 
@@ -25,12 +24,6 @@ def check_paths(paths: Sequence[str]) -> None:
         if (other := copies.setdefault(name := posixpath.basename(path.rstrip("/")), path)) != path:
             problem = f'--fetch "{other}" and --fetch "{path}" would both be saved as "{name}"'
             raise UsageError(problem, hint="fetch their directories, or rename one in the command")
-
-
-def with_time_to_fetch(one_off: OneOff) -> OneOff:
-    """Defer a short --keep until the download has succeeded, so that it cannot delete the results first."""
-    is_short = one_off.fetch and one_off.retention_seconds < BATCH_KEEP_SECONDS
-    return one_off._replace(keep_seconds=BATCH_KEEP_SECONDS) if is_short else one_off
 
 
 def fetch_after(follow: Callable[[], int], session: Session, one_off: OneOff, bundle: Target) -> int:
@@ -63,8 +56,8 @@ def _download_all(session: Session, one_off: OneOff, bundle: Target) -> bool:
             is_complete = False
             print_info(f"rmctl: error: cannot fetch {path}: {error.message}")
             print_info(f"{bundle} is retained; to try again: {_copy_command(session, one_off, bundle, path)}")
-    if is_complete and with_time_to_fetch(one_off) != one_off:
-        patch(session, bundle, {"deleteAfterSeconds": one_off.retention_seconds})
+    if is_complete:
+        shorten_retention(session, one_off, bundle)
     return is_complete
 
 

@@ -15,8 +15,8 @@ Document = dict[str, Any]
 JOB_NAME = ONE_OFF_JOB
 GPUS = re.compile(r"(?:([A-Za-z0-9][-A-Za-z0-9_.]*):)?([0-9]{1,9})")
 DEFAULT_VCPU = 0.5
-KEEP_SECONDS = 3600.0
-BATCH_KEEP_SECONDS = 7 * 86400.0
+KEEP_SECONDS = 7 * 86400.0
+FOLLOWED_KEEP_SECONDS = 3600.0
 LOG_RETENTION_MIB = 2048
 """Matches a node's default total log space, so that no output is lost if stdout is consumed slowly."""
 GANG_PORTS = range(29500, 30000)
@@ -91,9 +91,17 @@ class OneOff(NamedTuple):
 
     @property
     def retention_seconds(self) -> float:
-        """How long after its end the command is deleted, with its output and files."""
-        default = BATCH_KEEP_SECONDS if self.is_batch else KEEP_SECONDS
-        return default if self.keep_seconds is None else self.keep_seconds
+        """How long after its end the command is deleted. A short --keep must not overtake a download."""
+        if self.keep_seconds is None:
+            return KEEP_SECONDS
+        return max(self.keep_seconds, KEEP_SECONDS) if self.fetch else self.keep_seconds
+
+    @property
+    def followed_retention_seconds(self) -> float:
+        """The retention once the client has received all of the command's output, and the files to fetch."""
+        if self.keep_seconds is not None:
+            return self.keep_seconds
+        return KEEP_SECONDS if self.is_batch else FOLLOWED_KEEP_SECONDS
 
 
 class Resolved(NamedTuple):

@@ -14,7 +14,7 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.kinds import BUNDLE
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import CliError
-from rmctl.cli.manifests.one_off import BATCH_KEEP_SECONDS, Array, Document, OneOff, Resolved, bundle_of
+from rmctl.cli.manifests.one_off import Array, Document, OneOff, Resolved, bundle_of
 from rmctl.cli.output.terminal import out, print_info
 from rmctl.cli.slurm import allocation, dependencies, directives
 from rmctl.cli.slurm.exports import pack_environment
@@ -229,7 +229,6 @@ def _one_off(options: Options, limit: int) -> OneOff:
         options.warn(options["nice"].describe(f"limited to the priority {priority}"))
     return OneOff(
         command=("rmctl", "slurm-run"),
-        keep_seconds=BATCH_KEEP_SECONDS,
         time_limit_seconds=limit or None,
         priority=priority if "nice" in options else None,
         warning=warning,

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from rmctl.cli.client.session import Session
 from rmctl.cli.errors import CliError
-from rmctl.cli.manifests.one_off import BATCH_KEEP_SECONDS
+from rmctl.cli.manifests.one_off import KEEP_SECONDS
 from rmctl.cli.output.terminal import out_lines, safe
 from rmctl.cli.slurm import sacct, squeue, values
 from rmctl.cli.slurm.allocation import CLUSTER_NAME, MAX_TASKS, format_hosts
@@ -51,7 +51,7 @@ def show(session: Session, entity: str, words: Sequence[str], *, is_one_line: bo
             names = sorted(_hosts(argument), key=host_order)
             out_lines([safe(format_hosts(names))])
         case "config":
-            age = f"{BATCH_KEEP_SECONDS:.0f} sec"
+            age = f"{KEEP_SECONDS:.0f} sec"
             settings = {"ClusterName": CLUSTER_NAME, "MaxArraySize": MAX_TASKS, "MinJobAge": age}
             out_lines(f"{name:23} = {value}" for name, value in settings.items())
         case "jobs":

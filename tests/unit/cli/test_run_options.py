@@ -38,7 +38,7 @@ def test_gpus_and_cores_become_requirements(api: FakeApi, rmctl: Rmctl) -> None:
     assert job["requirements"] == {**REQUIREMENTS, "requiredCores": 4, "devices": [{"class": "gpu", "count": 2}]}
 
 
-@pytest.mark.parametrize(("options", "retention"), [("--gpus=1", "7d"), ("--cpu=1", "1h"), ("--keep=2h", None)])
+@pytest.mark.parametrize(("options", "retention"), [("--gpus=1", "7d"), ("--cpu=1", "7d"), ("--keep=2h", None)])
 def test_a_detached_command_says_when_it_will_be_deleted(
     api: FakeApi, rmctl: Rmctl, options: str, retention: str | None
 ) -> None:
@@ -104,7 +104,7 @@ def test_batch_options_become_fields_and_retain_the_output_for_a_week(api: FakeA
         "afterUids": {"data": "u1"},
     }
     retention = [bundle_of(api, rmctl, *args, "fit")["deleteAfterSeconds"] for args in ((), ("--time=1s", "--keep=1m"))]
-    assert retention == [3600, 60]
+    assert retention == [7 * 86400, 60]
 
 
 def test_only_an_arrays_own_references_are_substituted(api: FakeApi, rmctl: Rmctl) -> None:

@@ -178,6 +178,28 @@ def test_results_are_fetched_after_a_failure_and_before_a_short_keep_applies(fle
     assert json.loads(fleet.rmctl("get", "bundle/fit", "-o", "json").out)["spec"]["deleteAfterSeconds"] == 3600
 
 
+@pytest.mark.parametrize(
+    ("option", "seconds"),
+    [("--cpu=0.1", 3600), ("--detach", 7 * 86400), ("--time=5m", 7 * 86400), ("--keep=2d", 172800)],
+)
+def test_only_a_plain_run_that_was_followed_to_its_end_is_kept_for_an_hour(
+    fleet: Fleet, option: str, seconds: int
+) -> None:
+    name = f"kept-{option[2:5]}"
+    fleet.rmctl("run", f"--name={name}", option, "--", "sh", "-c", "exit 3")
+    assert json.loads(fleet.rmctl("get", f"bundle/{name}", "-o", "json").out)["spec"]["deleteAfterSeconds"] == seconds
+
+
+def test_a_run_whose_client_is_killed_is_kept_for_a_week(fleet: Fleet) -> None:
+    command = [*COMMAND, "run", "--name=orphan", "--", "sh", "-c", "echo started; sleep 600"]
+    with subprocess.Popen(command, env=fleet.environment, stdout=subprocess.PIPE) as client:
+        assert client.stdout is not None
+        assert client.stdout.readline() == b"started\n"
+        client.kill()
+    assert json.loads(fleet.rmctl("get", "bundle/orphan", "-o", "json").out)["spec"]["deleteAfterSeconds"] == 7 * 86400
+    assert fleet.rmctl("delete", "bundle/orphan").code == 0
+
+
 def test_a_failed_fetch_retains_the_bundle_and_prints_the_copy_command(fleet: Fleet, cwd: Path) -> None:
     result = fleet.rmctl("run", "-i", "--name=typo", "--keep=1s", "--fetch=modle", "--", "touch", "model")
     assert (result.code, result.err.splitlines()[-1].partition("again: ")[2]) == (1, "rmctl cp typo/run:modle .")
