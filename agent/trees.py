@@ -8,8 +8,8 @@ import posixpath
 import shutil
 import stat
 import tarfile
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
 from typing import IO, cast
 
 from rmctl.resources.archives import MAX_HEADER_BYTES, READ_BYTES, EntryType, InvalidArchive, add_entry, check_entry
@@ -45,7 +45,13 @@ def walk(parent: int, name: str, warn: Warn) -> Iterator[Member]:
         yield header, content
 
 
-def _walk(parent: int, name: str, path: str, warn: Warn) -> Iterator[Member]:
+def entry(parent: int, name: str, path: str) -> Iterator[Member]:
+    """Yield one entry as `path`, without a directory's contents. Raises FileError."""
+    with closing(_walk(parent, name, path, lambda _warning: None)) as members:
+        yield next(members)
+
+
+def _walk(parent: int, name: str, path: str, warn: Warn) -> Generator[Member, None, None]:
     with naming(path):
         status = os.lstat(name, dir_fd=parent)
         header = _header(path, TYPES.get(stat.S_IFMT(status.st_mode), b""), status.st_mode, status.st_mtime)

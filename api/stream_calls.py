@@ -95,6 +95,22 @@ class AgentCall:
             await self.write(streams.Frame(streams.StreamChannel.PING).encode())
 
 
+async def read_output(call: AgentCall, max_bytes: int) -> bytes:
+    """Collect the output, which is cut off soon after `max_bytes`. Raises Disconnected and StreamError."""
+    output = bytearray()
+    while len(output) <= max_bytes:
+        message = await call.read()
+        data = message[streams.HEADER.size :]
+        match streams.channel_of(message, streams.FROM_AGENT):
+            case streams.StreamChannel.OUTPUT:
+                output += data
+            case streams.StreamChannel.STATUS:
+                if isinstance(status := streams.parse_status(data), streams.StreamError):
+                    raise status
+                break
+    return bytes(output)
+
+
 def attach(channel: aio.Channel, ticket: str, credential: str, *, forwarded_by: str = "") -> AgentCall:
     metadata = (("ticket", ticket), ("credential-bin", credential.encode()), ("forwarded", forwarded_by))
     method: Any = channel.stream_stream(f"/{SERVICE}/Attach", None, None)

@@ -76,6 +76,8 @@ class Read(NamedTuple):
 
     path: str
     task: int | None = None
+    results_bytes: int | None = None
+    """Instead of the path, send the smallest files of the job and its tasks, up to this size, for `saved_results`."""
 
     @property
     def task_path(self) -> str:
@@ -223,6 +225,7 @@ FIELD_CHECKS: Mapping[str, Check] = {
     "path": (lambda value: value and _is_text(value, 4096), "a string of 1 to 4096 bytes, without NUL"),
     "name": (lambda value: _is_text(value, 255) and value not in ("", "..") and "/" not in value, "a file name"),
     "task": _integer(0, 2**63 - 1),
+    "results_bytes": _integer(0, 2**63 - 1),
     "port": _integer(1, 65535),
 }
 

@@ -101,6 +101,12 @@ def list_attempts(tx: Tx, uid: str, task: int) -> list[TaskRow]:
     return list(map(TaskRow._make, tx.execute(_attempts, {"u": uid, "t": task})))
 
 
+def last_slots_on(tx: Tx, node: str) -> dict[str, int]:
+    """Return the number of each array's latest slot that has run a task on a node. This scans all tasks."""
+    query = select(tasks.c.uid, func.max(tasks.c.slot)).where(tasks.c.node == node, tasks.c.state != "pending")
+    return {row[0]: row[1] for row in tx.execute(query.group_by(tasks.c.uid))}
+
+
 def put_outputs(tx: Tx, slot: Slot, outputs: Mapping[tuple[int, int], bytes]) -> None:
     """Store output tails, keyed by (task, attempt). Only running or failed attempts of this slot count."""
     if outputs:

@@ -116,6 +116,15 @@ class InstanceFiles:
         """Remove the secrets of instances that exited while the agent was not running."""
         await to_thread.run_sync(self._memory.sweep, {*alive, *self.shared.list_versions()})
 
+    def list_unpacked(self, request: StartRequest) -> dict[str, float]:
+        """Return when each entry of the job's blobs was written to its directory."""
+        if request.files_version:
+            record = self.shared.record_of(request)
+        else:
+            record = self._record(request.directory_name)
+        blobs = (read_json(record.with_suffix(UNPACKED_SUFFIX)) or {}).get("blobs", {})
+        return {path: blob["at"] for blob in blobs.values() for path in blob["paths"]}
+
     def forget(self, name: str) -> None:
         """Remove a deleted job's file list. The files themselves are removed with the job directory."""
         self._record(name).unlink(missing_ok=True)

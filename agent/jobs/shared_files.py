@@ -55,16 +55,20 @@ class SharedFiles:
         if request.files_version:
             self._slots.setdefault(request.files_version, set()).add(request.instance)
 
+    def record_of(self, request: StartRequest) -> Path:
+        return jobs_directory(self._data, None) / request.directory_name / f".{request.files_version}" / "files.json"
+
     async def acquire(self, request: StartRequest, write: Callable[[FileLocations], Awaitable[Mounts]]) -> Mounts:
         """Call `write` unless another slot is using the files, and return the container mounts."""
         version, name = request.files_version, request.directory_name
         job_directory = jobs_directory(self._data, request.account) / name
-        state = jobs_directory(self._data, None) / name / f".{version}"
+        record = self.record_of(request)
+        state = record.parent
         async with self._locks.setdefault(version, Lock()):
             mounts: Mounts | None = read_json(state / "mounts.json") if version in self._slots else None
             if mounts is None:
                 state.mkdir(mode=PRIVATE_DIRECTORY, exist_ok=True)
-                paths = (state / "mounts", state / "files.json")
+                paths = (state / "mounts", record)
                 mounts = await write(FileLocations(job_directory, version, *paths, request.account))
                 replace_json(state / "mounts.json", dict(mounts), sync="none")
             self.adopt(request)

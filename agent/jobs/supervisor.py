@@ -182,6 +182,9 @@ class Supervisor:
         """Set the task group in which instances are monitored."""
         self._tasks = tasks
 
+    def list_unpacked(self, request: StartRequest) -> dict[str, float]:
+        return self._files.list_unpacked(request)
+
     def instances(self) -> tuple[JobInstance, ...]:
         """Return all running instances, and the exited ones that are still retained."""
         return self._table.list_all()

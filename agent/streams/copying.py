@@ -18,6 +18,7 @@ from rmctl.agent.jobs.instance import JobInstance
 from rmctl.agent.jobs.slot import SlotInstance
 from rmctl.agent.shim.accounts import acting_as
 from rmctl.agent.shim.files import read_json
+from rmctl.agent.streams import results
 from rmctl.agent.streams.stream import Stream
 from rmctl.agent.tasks import wait_in_thread
 from rmctl.resources.archives import InvalidArchive
@@ -27,6 +28,9 @@ from rmctl.resources.streams import INDEX, Read, StreamError, Write
 
 
 async def read(stream: Stream, request: Read) -> None:
+    if request.results_bytes is not None:
+        with _reporting("read", ROOT):
+            return await wait_in_thread(_send_results, stream, _find_instance(stream), request.results_bytes)
     path = posixpath.normpath(request.task_path)
     name = trees.name_of(path)
 
@@ -45,7 +49,15 @@ async def read(stream: Stream, request: Read) -> None:
                 from_thread.run(stream.send, chunk)
 
     with _reporting("read", path):
-        await _dispatch(stream, path, request.task, from_container, from_directory)
+        return await _dispatch(stream, path, request.task, from_container, from_directory)
+
+
+def _send_results(stream: Stream, instance: JobInstance, max_bytes: int) -> None:
+    tasks = instance.task_directories if isinstance(instance, SlotInstance) else None
+    sent = stream.supervisor.list_unpacked(instance.request)
+    with acting_as(instance.request.account):
+        for chunk in trees.encode(results.pack(instance.target.directory, tasks, sent, max_bytes), ROOT):
+            from_thread.run(stream.send, chunk)
 
 
 async def write(stream: Stream, request: Write) -> None:
@@ -91,10 +103,7 @@ async def _dispatch(
     in_directory: Callable[[Path, Path, str], None],
 ) -> None:
     """Run one of the functions in a thread. The second gets the starting directory, the job's, and a relative path."""
-    instances = [other for other in stream.supervisor.instances() if other.request.job_uid == stream.folder.job_uid]
-    if not instances:
-        raise StreamError(404, "NotFound", "the job's directory is no longer on its node")
-    instance = max(instances, key=lambda other: (other.facts.id == stream.instance_id, other.facts.at))
+    instance = _find_instance(stream)
     is_running = instance.facts.alive and instance.facts.id == stream.instance_id and task is None
     if path.startswith("/") and is_running and (container := read_json(instance.directory.container)):
         engine = Engine(Path(container["socket"]))
@@ -109,6 +118,13 @@ async def _dispatch(
         hint += ", or an absolute one while the container is running" if instance.request.image else ""
         raise StreamError(403, "Forbidden", f'"{path}" is outside the job\'s directory', hint=hint)
     return await wait_in_thread(_copy_as_owner, instance, task, path, in_directory)
+
+
+def _find_instance(stream: Stream) -> JobInstance:
+    instances = [other for other in stream.supervisor.instances() if other.request.job_uid == stream.folder.job_uid]
+    if not instances:
+        raise StreamError(404, "NotFound", "the job's directory is no longer on its node")
+    return max(instances, key=lambda other: (other.facts.id == stream.instance_id, other.facts.at))
 
 
 def _copy_as_owner(instance: JobInstance, task: int | None, path: str, copy: Callable[[Path, Path, str], None]) -> None:

@@ -28,7 +28,6 @@ from rmctl.cli.output.terminal import warn
 from rmctl.cli.views.wire import Document, metadata, name, spec, status, uid_of
 from rmctl.resources.names import ROLES, JobKey
 from rmctl.resources.records.blobs import ROOT
-from rmctl.resources.records.idle_termination import describe_lost_results
 from rmctl.resources.status.endings import has_ended_for_good
 
 if TYPE_CHECKING:
@@ -67,15 +66,7 @@ def submit(session: Session, run: OneOff, report: Callable[[Sent], None], *, is_
     bundle = bundle.pinned_to(stored)
     if after or not is_attached:
         _warn_if_unschedulable(session, bundle, document | {"spec": spec(stored)})  # with the pool's defaults
-    if not (run.fetch or run.node) and (not is_attached or run.array is not None or run.keep_seconds is not None):
-        _warn_of_lost_results(session, pool, run.retention_seconds)
     return bundle
-
-
-def _warn_of_lost_results(session: Session, pool: str, keep_seconds: float) -> None:
-    with suppress(CliError):
-        if warning := describe_lost_results(spec(fetch(session, target_named(POOL, pool))), keep_seconds):
-            warn(f"{warning}. To download them when `rmctl run` ends, use --fetch without --detach")
 
 
 def _warn_if_unschedulable(session: Session, bundle: Target, document: Document) -> None:

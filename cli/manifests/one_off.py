@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from rmctl.cli.errors import UsageError
+from rmctl.resources.labels import KEEP_RESULTS_ANNOTATION
 from rmctl.resources.names import ONE_OFF_JOB
 from rmctl.resources.records.blobs import ROOT
 from rmctl.resources.records.images import JOB_DIRECTORY
@@ -133,7 +134,10 @@ def bundle_of(run: OneOff, resolved: Resolved) -> Document:
         **({"priority": run.priority} if run.priority else {}),
         "jobs": [_entry(run, resolved)],
     }
-    return {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": resolved.name}, "spec": spec}
+    metadata: Document = {"name": resolved.name}
+    if run.keep_seconds is not None:
+        metadata["annotations"] = {KEEP_RESULTS_ANNOTATION: "true"}
+    return {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": metadata, "spec": spec}
 
 
 def _entry(run: OneOff, resolved: Resolved) -> Document:

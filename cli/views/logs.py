@@ -52,6 +52,6 @@ def report_omissions(
         task = f"task {query['task']} of " if "task" in query else ""
         print_info(f"{task}job/{key.display_name} has no output{period}")
     if "rmctl-log-untimed" in headers:
-        warn("--since was ignored: the server stores only the tail of this output, without timestamps")
+        warn("--since was ignored: the server stores this output without timestamps")
     if "rmctl-log-earlier" in headers:
         print_info(f"{subject}showing only {shown_attempt(headers)}; use --all to include earlier attempts")

@@ -24,6 +24,7 @@ PREDICATES = {
     "Silent": ("is not responding", "are not responding"),
     "Lost": ("is lost", "are lost"),
     "GpuFailed": ("has a failed GPU", "have failed GPUs"),
+    "KeptResults": ("is retained for results", "are retained for results"),
     "UnusedVolumes": ("is retained for unused volumes", "are retained for unused volumes"),
     "BackupFailed": ("has a failed backup", "have failed backups"),
     "DrillFailed": ("has failed its restore drill", "have failed their restore drills"),

@@ -44,9 +44,10 @@ from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.machine import LaunchBackoff, TierCost
 from rmctl.resources.records.move_slot import MoveSlot
 from rmctl.resources.records.problem import ProblemCondition
+from rmctl.resources.records.saved_results import SavedResults
 from rmctl.resources.records.task_rows import Slot, TaskCounts, TaskRow, TaskState
 from rmctl.resources.tier_catalog import TierCatalog
-from rmctl.store import effects, nodes, pauses, resources, server_problems, tasks
+from rmctl.store import effects, nodes, pauses, resources, saved_results, server_problems, tasks
 from rmctl.store.auth import certificates
 from rmctl.store.capacity import (
     audit_refusals,
@@ -121,6 +122,12 @@ class FleetReader(Reader):
 
     def by_uid(self, uid: str) -> AnyResource | None:
         return resources.by_uid(self._tx, uid)
+
+    def last_slots_on(self, node: str) -> Mapping[str, int]:
+        return tasks.last_slots_on(self._tx, node)
+
+    def list_saved_results(self, uid: str) -> Sequence[SavedResults]:
+        return saved_results.list_of(self._tx, uid)
 
     def task_counts(self, uid: str) -> TaskCounts:
         return tasks.get_counts(self._tx, uid)

@@ -25,7 +25,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.labels import FAILOVER_LABEL
 from rmctl.resources.names import Ref
-from rmctl.resources.records import copy_requests
+from rmctl.resources.records import copy_requests, saved_results
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory, NodeFacts
 from rmctl.resources.records.copies import CheckResult, CopyRef, CopyReport, Inspection, LatestBackups, Snapshot
 from rmctl.resources.records.copy_requests import (
@@ -135,7 +135,12 @@ class Assumptions:
         while self._agenda and self._agenda[0][0] <= tx.now:
             heappop(self._agenda)[2](tx)
             acted = True
-        for provider in (effects.AGENTS, elastic_ips.PROVIDER, *sorted(self._fleet.scheduling.clouds)):
+        for provider in (
+            effects.AGENTS,
+            elastic_ips.PROVIDER,
+            saved_results.PROVIDER,
+            *sorted(self._fleet.scheduling.clouds),
+        ):
             for claim in effects.claim(tx, provider, limit=CLAIM_BATCH_SIZE, token=tx.new_uuid):
                 effects.record_result(tx, claim, self._respond(tx, claim.record))
                 resources.enqueue_by_uid(tx, claim.record.uid)

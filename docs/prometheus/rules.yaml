@@ -265,3 +265,10 @@ groups:
         annotations:
           summary: "Node resources that report UnusedVolumes: {{ $value }}"
           command: rmctl get node -A
+      - alert: RmctlNodeKeptResults
+        expr: sum by (instance) (rm_resources{kind="node", condition="Ready", reason="KeptResults"}) > 0
+        for: 300s
+        labels: {severity: ticket}
+        annotations:
+          summary: "Node resources that report KeptResults: {{ $value }}"
+          command: rmctl get node -A

@@ -20,7 +20,6 @@ from rmctl.resources.kinds.pool_queue import PoolQueueStatus, QueuePolicy, broke
 from rmctl.resources.kinds.tier_rollout import LastGoodSettings
 from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Int, Number, Text, merged_by, updated
 from rmctl.resources.quoting import quoted
-from rmctl.resources.records.idle_termination import DEFAULT_IDLE_SECONDS
 from rmctl.resources.records.permissions import check_permission
 from rmctl.resources.resource import ManagedResource, Spec, Status
 
@@ -191,7 +190,7 @@ class Tier(Frozen):
     startup_grace_ms: Annotated[Int, Field(gt=0)] | None = None
     """How long a launched instance has to connect before it is terminated. Defaults to `provisionTimeoutMs` plus
     300000."""
-    idle_seconds: Count = DEFAULT_IDLE_SECONDS
+    idle_seconds: Count = 600
     """How long a launched instance may be idle before it is terminated. 0 disables idle termination."""
     max_age_hours: Annotated[Number, Field(ge=24)] | None = None
     """The age at which an instance counts as outdated, for the reason `outdated` in `disruption.improve`."""

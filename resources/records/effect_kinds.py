@@ -61,6 +61,7 @@ _declare("ListBackups", "copy")
 RUN_MACHINE: Final = _declare("RunMachine")
 CHECK_MACHINE: Final = _declare("CheckMachine")
 TERMINATE_MACHINE: Final = _declare("TerminateMachine")
+SAVE_RESULTS: Final = _declare("SaveResults")
 TERMINATE: Final = _declare("Terminate")  # recorded only by 0.1.0, without a region or an attempt number
 
 # Floating and elastic addresses.

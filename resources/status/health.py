@@ -34,6 +34,9 @@ GPU_FAILED: Final = "GpuFailed"
 """The condition of a node that works but has a failed or missing GPU, and the verdict on it."""
 UNUSED_VOLUMES: Final = "UnusedVolumes"
 """The verdict on an idle cloud instance that is retained only for data that no job uses."""
+KEPT_RESULTS: Final = "KeptResults"
+"""The verdict on an idle cloud instance that is retained only for results that the server could not copy."""
+RETAINED_IDLE: Final = (UNUSED_VOLUMES, KEPT_RESULTS)
 AUDIT_REFUSED: Final = "AuditRefused"
 """The condition of a pool whose provider is refusing to list its instances, and the verdict on it."""
 ROUTE_FAILING: Final = "RouteFailing"
@@ -151,8 +154,8 @@ def assess(
     if kind == "node" and GPU_FAILED in by_type and ready.reason == "Connected":
         return ResourceHealth(kind, "False", GPU_FAILED, f"is connected, but {by_type[GPU_FAILED].message}")
     retained = by_type.get("Retained")
-    if kind == "node" and retained is not None and retained.reason == UNUSED_VOLUMES and ready.reason == "Connected":
-        return ResourceHealth(kind, "False", UNUSED_VOLUMES, retained.message)
+    if kind == "node" and retained is not None and retained.reason in RETAINED_IDLE and ready.reason == "Connected":
+        return ResourceHealth(kind, "False", retained.reason, retained.message)
     if kind == "pool" and AUDIT_REFUSED in by_type and ready.reason == "HasCapacity":
         refusal = on_one_line(by_type[AUDIT_REFUSED].message)
         return ResourceHealth(kind, "False", AUDIT_REFUSED, f"{message}, but {refusal}", stalled)

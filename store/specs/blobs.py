@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from typing import NamedTuple
 
-from sqlalchemy import ColumnElement, bindparam, delete, exists, func, insert, select, true, update
+from sqlalchemy import ColumnElement, bindparam, delete, exists, func, insert, select, update
 
 from rmctl.resources.records.blobs import BLOB_DIGEST
 from rmctl.store import clock_jumps
@@ -27,6 +27,9 @@ RETENTION_SECONDS = 3600.0
 """How long an unreferenced blob is retained after a client last uploaded it or asked for it."""
 RESERVED_SECONDS = 600.0
 """How long after that it is safe from eviction, unless the client has stored the spec that it was meant for."""
+RESULTS = "results/"
+IS_RESULT = table.c.project.startswith(RESULTS)
+"""Selects the blobs of `saved_results`, which have their own limit, and are deleted with their jobs."""
 OPEN = effects.c.state.in_(["pending", "indeterminate"])
 MARKER = '"blob":'
 REFERENCE = re.compile(f'{MARKER} ?"({BLOB_DIGEST.pattern})"')
@@ -70,7 +73,7 @@ def total_bytes(tx: Tx, project: str | None = None) -> int:
 
 
 def _in_project(project: str | None) -> ColumnElement[bool]:
-    return true() if project is None else table.c.project == project
+    return ~IS_RESULT if project is None else table.c.project == project
 
 
 def evict(tx: Tx, size: int, project: str | None = None) -> bool:
@@ -167,7 +170,8 @@ def _list_expired(tx: Tx) -> list[str]:
     A reference from any project counts, because generations do not record their project.
     """
     cutoff = clock_jumps.expiry_cutoff(tx, RETENTION_SECONDS)
-    old = tx.execute(select(table).where(table.c.at < cutoff).order_by(table.c.id)).all()
+    is_retained_result = IS_RESULT & (table.c.complete == 1) & exists().where(resources.c.uid == table.c.digest)
+    old = tx.execute(select(table).where(table.c.at < cutoff, ~is_retained_result).order_by(table.c.id)).all()
     if not old:
         return []
     used = _used(tx)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import get_args
 
+from rmctl.api.agents.result_copies import ResultDriver
 from rmctl.controllers.providers.agent_driver import AgentDriver
 from rmctl.controllers.providers.certificates import CertificateDriver
 from rmctl.controllers.providers.elastic_ips import ElasticIpDriver
@@ -16,7 +17,7 @@ from tests.architecture.tree import modules, relative_path
 
 
 def test_the_drivers_support_exactly_the_declared_kinds():
-    drivers = (AgentDriver, CertificateDriver, ElasticIpDriver, MachineDriver, MessageDriver)
+    drivers = (AgentDriver, CertificateDriver, ElasticIpDriver, MachineDriver, MessageDriver, ResultDriver)
     assert sorted(kind for driver in drivers for kind in driver.safe) == sorted(TRAITS)
 
 

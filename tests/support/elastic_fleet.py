@@ -14,6 +14,7 @@ from typing import Any
 
 from rmctl.api.agents.messages import Hello
 from rmctl.api.agents.reports import Welcomed
+from rmctl.api.agents.result_copies import ResultDriver
 from rmctl.api.http.explain.why import build_report
 from rmctl.api.http.presenters.base import Sources
 from rmctl.api.http.presenters.report import Report
@@ -55,6 +56,7 @@ from tests.support.cloud_sites import Ec2, OciSite
 from tests.support.cloud_stage import FLEET, REGIONS, Clouds, SeededClock, join_token
 from tests.support.copies import COPY_DRIVERS, FakeCopies, Storage
 from tests.support.effect_workers import try_effect
+from tests.support.results import NodeResults
 
 BOOT_SECONDS = 10
 ZONES = tuple(f"eu-central-1{letter}" for letter in "abc")
@@ -179,6 +181,7 @@ class ElasticFleet:
     default_regions: Mapping[str, str] = {}
 
     def __init__(self, directory: Path, clouds: Clouds | None, provider: str = "aws") -> None:
+        self.node_results = NodeResults()
         """Without `clouds`, the provider is a provider file."""
         self.provider = provider
         self.clock = SeededClock()
@@ -232,6 +235,7 @@ class ElasticFleet:
                 )
             ),
             machines,
+            ResultDriver(self.store, self.node_results, self.clock.monotonic, 2**30),
             *self._other_drivers(),
         ]
         self._providers = [driver.provider for driver in drivers]

@@ -1,4 +1,4 @@
-"""Streams a job's output from its nodes in chunks, without storing it on the server."""
+"""Streams a job's output from its nodes in chunks, or from the server's copy if a node is gone."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
+from rmctl.api.http.operations import saved_results
 from rmctl.api.http.operations.log_cursors import Cursor, Part
 from rmctl.api.http.services import Services
 from rmctl.controllers.providers.agent_commands import ReadOutput
@@ -30,6 +31,8 @@ class LogSource:
     began: float
     changed: float
     bytes: int
+    is_saved: bool = False
+    """Whether the server's copy is read, which does not have the times of lines."""
 
 
 class OutputUnavailable(Exception):
@@ -64,21 +67,26 @@ class NodeOutput:
             elif isinstance(response, BaseException):
                 raise response
             else:
-                sources += [LogSource(node, *fields) for fields in response["instances"]]
+                sources += [
+                    replace(LogSource(node, *fields), is_saved="isSaved" in response)
+                    for fields in response["instances"]
+                ]
         return sorted(sources, key=lambda source: source.began), missing
 
     async def read(self, node: str, command: ReadOutput) -> Document:
         """Send one ReadOutput command and return the result. Raises OutputUnavailable."""
-        run = self._services.execute
-        if run is None:
+        return await asyncio.get_running_loop().run_in_executor(self._executor, self._read, node, command)
+
+    def _read(self, node: str, command: ReadOutput) -> Document:
+        if (run := self._services.execute) is not None:
+            response = run(node, replace(command, effect=f"output:{self._services.token()}"), READ_TIMEOUT_SECONDS)
+            if isinstance(response, Applied) and "atEnd" in response.detail:
+                return dict(response.detail)
+        with self._services.store.read() as tx:
+            saved = saved_results.read_output(tx, node, command)
+        if saved is None:
             raise OutputUnavailable(node)
-        command = replace(command, effect=f"output:{self._services.token()}")
-        response = await asyncio.get_running_loop().run_in_executor(
-            self._executor, run, node, command, READ_TIMEOUT_SECONDS
-        )
-        if not isinstance(response, Applied) or "atEnd" not in response.detail:
-            raise OutputUnavailable(node)
-        return dict(response.detail)
+        return saved
 
 
 class OutputReader:

@@ -21,6 +21,7 @@ from rmctl.api.http.notices import lost_output_warnings, old_agent_warnings, unr
 from rmctl.api.http.operations import log_cursors
 from rmctl.api.http.operations.agent_log_reader import LogSource, NodeOutput, OutputReader, OutputUnavailable, gap
 from rmctl.api.http.operations.log_cursors import Cursor, Part
+from rmctl.api.http.operations.saved_results import find_copy
 from rmctl.api.http.operations.task_logs import TaskLog, TaskOutput, find_task_log
 from rmctl.api.http.operations.tasks import job_in_path
 from rmctl.api.http.problems import Problem, bad_request
@@ -126,7 +127,7 @@ class LogRoutes:
         if (index := queries.number(request.query_params, "task")) is not None:
             log = await self._threads.read(lambda tx: find_task_log(tx, ref, index, options.attempt))
             task_nodes = sorted({row.node for row, _ in log.attempts if row.node})
-            warnings += await self._threads.read(lambda tx: lost_output_warnings(tx, task_nodes))
+            warnings += await self._threads.read(lambda tx: lost_output_warnings(tx, _unsaved(tx, log.uid, task_nodes)))
             return respond(self._task_log(ref, log, options), {})
         job_info = await self._threads.read(lambda tx: _find(tx, ref, options.attempt))
         command = ReadOutput(
@@ -365,6 +366,10 @@ def read_query(query: Mapping[str, str], now: float) -> LogOptions:
     )
 
 
+def _unsaved(tx: Tx, uid: str, node_names: list[str]) -> list[str]:
+    return [node for node in node_names if (copy := find_copy(tx, uid, node)) is None or not copy.contents.logs]
+
+
 def _check_same_job(ref: Ref, uid: str, cursor: Cursor | None) -> None:
     if cursor is not None and cursor.uid != uid:
         raise Problem(404, "NotFound", f"{ref} was deleted and created again")
@@ -418,10 +423,12 @@ def _version_headers(job_info: JobLogInfo, shown: str | None, options: LogOption
 
 def _source_headers(selected: list[LogSource], options: LogOptions) -> dict[str, str]:
     """Return the response headers. If only the tail is sent, they mark it as truncated and give the full size."""
+    is_untimed = (options.timestamps or options.since) and any(source.is_saved for source in selected)
+    headers = {"Rmctl-Log-Untimed": "true"} if is_untimed else {}
     if len(selected) != 1:
-        return {}
+        return headers
     source = selected[0]
-    headers = {"Rmctl-Log-Instance": source.instance, "Rmctl-Log-Attempt": str(source.attempt)}
+    headers |= {"Rmctl-Log-Instance": source.instance, "Rmctl-Log-Attempt": str(source.attempt)}
     if options.last_bytes is not None and source.bytes > options.last_bytes:
         headers |= {"Rmctl-Log-Truncated": "true", "Rmctl-Log-Bytes": str(source.bytes)}
     return headers

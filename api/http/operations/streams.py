@@ -28,13 +28,14 @@ from rmctl.api.http.operations.exec import (
     is_connecting,
     running_instance,
 )
+from rmctl.api.http.operations.saved_results import SavedFiles, find_copy
 from rmctl.api.http.operations.task_logs import find_task_slot
 from rmctl.api.http.problems import Denied, Problem, bad_request, conflict, display_name
 from rmctl.api.http.resources.endpoints import RouteGroup, requested_ref
 from rmctl.api.http.services import MEMBER, Caller, Services
 from rmctl.api.http.stream_relay import StreamRelay
 from rmctl.api.http.threads import Threads
-from rmctl.api.stream_calls import AgentCall, Disconnected, RateLimit
+from rmctl.api.stream_calls import AgentCall, Disconnected, RateLimit, read_output
 from rmctl.controllers.providers.agent_driver import DISCONNECTED
 from rmctl.resources import commands, streams
 from rmctl.resources.kinds.job import Job
@@ -48,6 +49,7 @@ from rmctl.store import nodes, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import StoreError
 from rmctl.store.resource_rows import AnyResource
+from rmctl.store.saved_results import SavedCopy
 
 MAX_STREAMS = {"caller": 32, "node": 64, "server": 128}
 SHARED_EVENT_SECONDS = 60.0
@@ -68,6 +70,8 @@ class _Target(NamedTuple):
     authorize: Callable[[Caller], None]
     node: str
     instance: str = ""
+    copy: SavedCopy | None = None
+    """Set if the server responds in place of the node."""
 
 
 class _Upgraded(Response):
@@ -179,6 +183,8 @@ class StreamRoutes(RouteGroup):
         folder = (job.ref.project, job.ref.name, job.uid) if target.instance else ("", "", "")
         if switchboard is None:
             raise Problem(503, "ServiceUnavailable", "this server cannot reach nodes")
+        if target.copy is not None and isinstance(job, Job) and isinstance(target.request, Read):
+            return AgentCall(SavedFiles(self._services.store, target.copy, job, target.request)), streams.PING_SECONDS
         deadline = anyio.current_time() + RECONNECT_SECONDS
         while True:
             opening = switchboard.open(node, target.instance, folder, target.request)
@@ -210,30 +216,17 @@ async def download(services: Services, threads: Threads, job: Job, path: str, ma
     if services.switchboard is None:
         raise Problem(503, "ServiceUnavailable", "this server cannot reach nodes")
     request = Read(path)
+    if (copy := await threads.read(partial(_find_copy, job=job, request=request))) is not None:
+        return await read_output(AgentCall(SavedFiles(services.store, copy, job, request)), max_bytes)
     instance = await threads.read(partial(_locate, job=job, request=request))
     async with services.switchboard.open(instance.node, instance.id, (job.project, job.name, job.uid), request) as call:
         if not isinstance(call, AgentCall):
             raise _not_opened(instance.node, call)
         try:
             with anyio.fail_after(streams.SILENCE_SECONDS):  # the agent waits no longer without a ping
-                return await _read_output(call, max_bytes)
+                return await read_output(call, max_bytes)
         except (Disconnected, TimeoutError):
             raise Problem(502, "BadGateway", f"the transfer from {instance.node} was interrupted") from None
-
-
-async def _read_output(call: AgentCall, max_bytes: int) -> bytes:
-    output = bytearray()
-    while len(output) <= max_bytes:
-        message = await call.read()
-        data = message[streams.HEADER.size :]
-        match streams.channel_of(message, streams.FROM_AGENT):
-            case streams.StreamChannel.OUTPUT:
-                output += data
-            case streams.StreamChannel.STATUS:
-                if isinstance(status := streams.parse_status(data), StreamError):
-                    raise status
-                break
-    return bytes(output)
 
 
 def _find_job(tx: Tx, ref: Ref, caller: Caller, body: object) -> _Target:
@@ -248,6 +241,8 @@ def _find_job(tx: Tx, ref: Ref, caller: Caller, body: object) -> _Target:
     owner = None if bundle is None else bundle.user
     authorize = partial(_authorize, ref=ref, owner=owner)
     authorize(caller)
+    if isinstance(request, Read) and (copy := _find_copy(tx, job, request)) is not None:
+        return _Target(caller, request, _describe(request), job, authorize, copy.contents.node, copy=copy)
     instance = _locate(tx, job, request)
     return _Target(caller, request, _describe(request), job, authorize, instance.node, instance.id)
 
@@ -272,6 +267,16 @@ def _authorize(caller: Caller, ref: Ref, owner: str | None) -> None:
         raise Denied(
             f'{caller.role} "{caller.name}" may not enter {display_name(ref)}: {whose}, so this requires the admin role'
         )
+
+
+def _find_copy(tx: Tx, job: Job, request: Read) -> SavedCopy | None:
+    """Return the server's copy of the files, if the job or task last ran on an instance that is gone."""
+    if job.spec.tasks is not None or request.task is not None:
+        return find_copy(tx, job.uid, find_task_slot(tx, job, request.task).node)
+    last = job.status.last_exit
+    if last is None or not last.node or any(each.alive for each in nodes.list_instances(tx, uid=job.uid)):
+        return None
+    return find_copy(tx, job.uid, last.node)
 
 
 def _locate(tx: Tx, job: Job, request: StreamRequest) -> Instance:

@@ -20,7 +20,7 @@ from rmctl.controllers.planning.loss_forecast import Forecaster
 from rmctl.resources.kinds.pool import Pool, Tier
 from rmctl.resources.kinds.pool_queue import GPU
 from rmctl.resources.status.claims import total_claimed
-from rmctl.resources.status.health import GPU_FAILED, UNUSED_VOLUMES
+from rmctl.resources.status.health import GPU_FAILED, RETAINED_IDLE
 from rmctl.store import resources
 from rmctl.store.capacity import device_counts, fleet_capacity, ledger
 from rmctl.store.capacity.device_counts import DeviceGroup
@@ -180,7 +180,7 @@ def _with_blocks(tx: Tx, row: ListRow) -> ListRow:
 def _headline(nodes: Sequence[StatusEntry]) -> str:
     if not nodes:
         return "There are no nodes yet."
-    connected = sum(node.ready == "True" or node.reason in (GPU_FAILED, UNUSED_VOLUMES) for node in nodes)
+    connected = sum(node.ready == "True" or node.reason in (GPU_FAILED, *RETAINED_IDLE) for node in nodes)
     if connected == len(nodes):
         return f"All {len(nodes):,} nodes are connected." if connected > 1 else "The only node is connected."
     if len(nodes) == 1:

@@ -30,7 +30,7 @@ from rmctl.resources.permitted_commands import permitted_step
 from rmctl.resources.reasons import PROTECTED, QUEUED
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.registry import BUILT_IN, all_kinds, stored_kind
-from rmctl.resources.status.health import GPU_FAILED, UNUSED_VOLUMES, ResourceHealth
+from rmctl.resources.status.health import GPU_FAILED, RETAINED_IDLE, ResourceHealth
 from rmctl.store import events
 from rmctl.store.capacity import fleet_capacity
 from rmctl.store.capacity.fleet_capacity import UsageByName
@@ -203,7 +203,7 @@ def _metrics(lines: StatusSnapshot, pools: UsageByName, prices: Mapping[str, flo
     running_filter = "?state=Running" if running.keys() <= {"Running"} else ""
     connected = sum(lines.count_ready("node").values())
     connected += sum(
-        line.kind == "node" and line.reason in (GPU_FAILED, UNUSED_VOLUMES) for line in lines.unsettled.values()
+        line.kind == "node" and line.reason in (GPU_FAILED, *RETAINED_IDLE) for line in lines.unsettled.values()
     )
     scarcest = find_scarcest(pools.values())
     moving = sum(not line.is_finished for line in lines.of("migration"))

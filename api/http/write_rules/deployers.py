@@ -28,7 +28,7 @@ from rmctl.resources.commands import quoted
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job_fields.protection import Protection, protection_of
-from rmctl.resources.labels import BUNDLE_LABEL, SYSTEM
+from rmctl.resources.labels import BUNDLE_LABEL, KEEP_RESULTS_ANNOTATION, SYSTEM
 from rmctl.resources.names import ONE_OFF_JOB, ROLES, Ref, to_display_name
 from rmctl.resources.persistence import Persistence, persistence_of
 from rmctl.resources.records.messages import abridged
@@ -39,8 +39,15 @@ from rmctl.store import referrers, resources
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
 
-NOTES = (USER_ANNOTATION, TITLE_ANNOTATION, "rmctl/built-from", "rmctl/ignored-limits", "rmctl/expect")
-"""The system annotations that no controller acts on. Any other may pause, protect or release a resource."""
+NOTES = (
+    USER_ANNOTATION,
+    TITLE_ANNOTATION,
+    "rmctl/built-from",
+    "rmctl/ignored-limits",
+    "rmctl/expect",
+    KEEP_RESULTS_ANNOTATION,
+)
+"""The system annotations that a deployer may set. Any other may pause, protect or release a resource."""
 
 
 class AffectedBundle(NamedTuple):

@@ -23,7 +23,6 @@ from rmctl.api.http.write_rules import (
 )
 from rmctl.api.http.write_rules.interruptible_replicas import warn_of_interruptible_replicas
 from rmctl.api.http.write_rules.interruptible_volumes import check_durable_tier
-from rmctl.api.http.write_rules.lost_results import warn_of_lost_results
 from rmctl.api.http.write_rules.outdated_instances import warn_of_instances
 from rmctl.api.http.write_rules.retry_exceptions import warn_of_retry_exceptions
 from rmctl.api.http.write_rules.unjudged_rollouts import warn_of_unjudged_rollout
@@ -155,7 +154,6 @@ HOOKS = {
             *warn_of_interruptible_replicas(*write),
             *warn_of_retry_exceptions(*write),
             *traffic.warn_of_moved_routes(*write),
-            *warn_of_lost_results(*write),
         ),
         option_warnings=warn_of_unjudged_rollout,
         revivable=True,

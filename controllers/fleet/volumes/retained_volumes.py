@@ -56,4 +56,5 @@ def pool_conditions(nodes: Iterable[Node]) -> Iterator[Condition]:
 
 
 def is_retained(conditions: Iterable[Condition]) -> bool:
-    return find(conditions, RETAINED) is not None
+    retained = find(conditions, RETAINED)
+    return retained is not None and retained.reason in ("Volumes", UNUSED_VOLUMES)

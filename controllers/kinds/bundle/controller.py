@@ -255,6 +255,8 @@ def _status(
     ready = with_entries_at_zero(ready, bundle, view.jobs)
     if plan.surplus.jobs:
         ready = updated(ready, message=f"{ready.message}; {plan.surplus.describe()}")
+    if view.left_behind:
+        ready = updated(ready, message=f"{ready.message}; {bundle_status.describe_left_behind(view.left_behind)}")
     if ready.status != "True":
         ready = ready.because_of(_find_cause(bundle, view, jobs, broken, plan, problem))
     candidates: tuple[Condition | None, ...] = (

@@ -25,6 +25,7 @@ from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobSpec, Verdict
 from rmctl.resources.model import updated
 from rmctl.resources.names import JobKey
 from rmctl.resources.reasons import PROTECTED, QUEUED, BundleReason, Reason, meaning_of
+from rmctl.resources.records.saved_results import SavedResults
 from rmctl.resources.status.endings import ending_of, has_completed, has_ended_for_good
 from rmctl.resources.status.fallback_directories import describe_fallback
 from rmctl.resources.status.health import assess
@@ -247,6 +248,12 @@ def _describe_fallback(bundle: Bundle, jobs: Sequence[Job]) -> str:
             text = describe_fallback(job.spec.submit_dir, directories, keep_seconds=bundle.spec.delete_after_seconds)
             return f"; {job_display_name(job)} {text}"
     return ""
+
+
+def describe_left_behind(copies: Sequence[SavedResults]) -> str:
+    first, *others = copies
+    more = f"; more was left on {counted(len(others), 'instance')}" if others else ""
+    return f"not copied from {first.node}: {first.left_behind}{more}"
 
 
 def _failed_runs(jobs: Sequence[Job]) -> str:

@@ -33,6 +33,7 @@ from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.labels import uses_label
 from rmctl.resources.names import job_key
 from rmctl.resources.records.clock_jump import ClockJump
+from rmctl.resources.records.saved_results import SavedResults
 from rmctl.resources.values import changed
 
 EXITED: Final = "Exited"
@@ -73,6 +74,8 @@ class BundleView:
     change: RolloutOrigin = field(default_factory=RolloutOrigin)
     is_awaited: bool = False
     """Whether a job in another bundle is waiting for this one. Read only with `deleteAfterSeconds`."""
+    left_behind: Sequence[SavedResults] = ()
+    """The incomplete copies of the jobs' results. Read only with `deleteAfterSeconds`."""
     data_nodes: Mapping[str, Node] = field(default_factory=dict)
     """The nodes that the replicas are bound to, unless they have been deleted."""
     awaited_nodes: Mapping[str, Node] = field(default_factory=dict)
@@ -130,6 +133,7 @@ def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
         used_templates=used,
         change=change,
         is_awaited=is_awaited,
+        left_behind=_read_left_behind(bundle, jobs, reader),
         data_nodes=data_nodes,
         awaited_nodes=_read_awaited_nodes(bundle, jobs, reader),
         obstacles=obstacles,
@@ -187,6 +191,13 @@ def _read_volumes(bundle: Bundle, jobs: Sequence[Job], reader: FleetReader) -> I
                 node = reader.by_name(Node, volume.node)
                 if volume.is_persistent or not (node is None or node.status.given_up):
                     yield volume
+
+
+def _read_left_behind(bundle: Bundle, jobs: Sequence[Job], reader: FleetReader) -> tuple[SavedResults, ...]:
+    if bundle.spec.delete_after_seconds is None:
+        return ()
+    ended = (job for job in jobs if job.status.phase in ("completed", "dropped", "dormant"))
+    return tuple(copy for job in ended for copy in reader.list_saved_results(job.uid) if copy.left_behind)
 
 
 def _is_awaited(bundle: Bundle, reader: FleetReader) -> bool:

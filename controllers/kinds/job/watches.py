@@ -24,7 +24,7 @@ from rmctl.resources.kinds.route import HTTP, Route
 from rmctl.resources.labels import BUNDLE_LABEL, PROXY_LABEL
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_key
-from rmctl.store import listing, nodes, resources, tasks
+from rmctl.store import listing, nodes, resources, saved_results, tasks
 from rmctl.store.capacity import move_slots
 from rmctl.store.db.transaction import Tx
 from rmctl.store.errors import Corrupt
@@ -62,6 +62,8 @@ def _drop_rows(tx: Tx, job: Job) -> None:
     if job.status.proxy_targets:
         record_stray(tx, job)
     nodes.drop_instances(tx, job.uid)
+    if job.spec.runs_to_completion:  # garbage collection finds the copies of a job that has since become a service
+        saved_results.drop(tx, job.uid)
     move_slots.free(tx, job.uid)
     if job.spec.tasks is not None:
         tasks.drop_array(tx, job.uid)

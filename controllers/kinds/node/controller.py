@@ -22,6 +22,7 @@ from rmctl.controllers.kinds.node import (
     leftovers,
     machine,
     phases,
+    results,
     schedulable,
     shutdown,
     termination,
@@ -67,6 +68,7 @@ CONDITIONS = (
 )
 """Condition types, in the order in which the status lists them."""
 EMPTY, UNKNOWN, NO_SHUTDOWN = NodeStatus(), Liveness("prospective"), Shutdown()
+NO_COPIES = results.Copies()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,6 +83,7 @@ class NodeDecisionBuilder(Builder[NodeStatus]):
     shutdown: Shutdown = NO_SHUTDOWN
     launch: Launch | None = None
     """Set until the agent of a launched instance connects."""
+    copies: results.Copies = NO_COPIES
     conditions: tuple[Condition, ...] = ()
 
     def reporting(self, *conditions: Condition | None) -> NodeDecisionBuilder:
@@ -222,6 +225,24 @@ def count_capacity(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     return builder.reporting(report).requeue_at(next_check, capacity.next_booking_change(allocations, now))
 
 
+def save_results(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
+    """Copy the results of retained runs to the server. Deleting the node gives up those that do not fit."""
+    node, view, now = builder.node, builder.view, builder.now
+    if not view.runs or builder.liveness.phase not in ("running", "silent"):
+        return builder
+    copies = results.assess(node.name, view.runs, view.effects, view.server_started_at, now)
+    if node.deleting:
+        copies = copies._replace(kept=0)
+    builder = changed(builder, copies=copies).adding(effects=copies.effects, cancel=copies.cancel)
+    return builder.requeue_at(copies.wait_until, now + results.KEPT_POLL_SECONDS if copies.kept else None)
+
+
+def _retain_for_results(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
+    if find(builder.conditions, retained_volumes.RETAINED) is not None:
+        return builder
+    return builder.reporting(results.node_condition(builder.node, builder.copies))
+
+
 def request_termination(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     """Set `status.terminate` for the first applicable reason, once the jobs have left or a drain evicts them."""
     node, view, now, allocations = builder.node, builder.view, builder.now, builder.view.job_allocations
@@ -247,6 +268,8 @@ def request_termination(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
         and retained_volumes.must_stay(node, view.data)
     ):
         builder, terminate = builder.reporting(retained_volumes.node_condition(node, view.data)), None
+    if terminate is not None and not is_gone and builder.copies.delays_termination:
+        builder, terminate = _retain_for_results(builder), node.status.terminate
     if terminate is not None and _awaits_report(builder):
         terminate = node.status.terminate
     if allocations and (terminate is not None or builder.liveness.phase == "terminated"):
@@ -329,7 +352,7 @@ def block_scheduling(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
 
 
 def request_drain(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
-    """Drain a node that is being deleted, or whose instance has been idle for too long and holds no volumes."""
+    """Drain a node that is being deleted, or whose instance has been idle for too long and holds no needed data."""
     node, view, now, allocations = builder.node, builder.view, builder.now, builder.view.job_allocations
     in_use = (
         bool(allocations) or builder.status.terminate is not None or termination.is_held_by(view.drain, view.blocks)
@@ -344,10 +367,13 @@ def request_drain(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     expired = until is not None and now >= until
     is_drained = view.drain is not None and view.drain.status.phase == "done" and since is not None
     is_retained = view.data and (expired or (is_drained and retained_volumes.must_stay(node, view.data)))
-    if is_retained and not retained_volumes.is_retained(builder.conditions):
+    if is_retained and find(builder.conditions, retained_volumes.RETAINED) is None:
         builder = builder.reporting(retained_volumes.node_condition(node, view.data))
+    if expired and builder.copies.delays_termination:
+        builder = _retain_for_results(builder)
+    is_unneeded = expired and not view.data and not builder.copies.delays_termination
     skips_wait = node.deleting and _has_nothing_to_wait_for(builder)
-    drains = termination.drains(node, view.drain, allocations, idle=expired and not view.data, skips_wait=skips_wait)
+    drains = termination.drains(node, view.drain, allocations, idle=is_unneeded, skips_wait=skips_wait)
     return builder.with_status(idle_since=since).adding(changes=drains).requeue_at(None if expired else until)
 
 
@@ -415,6 +441,7 @@ STEPS: tuple[Step, ...] = (
     copy_inventory,
     check_health,
     count_capacity,
+    save_results,
     request_termination,
     terminate_instance,
     block_scheduling,

@@ -10,7 +10,7 @@ from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
 from rmctl.controllers.fleet.node_loss import Silence
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volumes import retained_volumes
-from rmctl.controllers.kinds.node import health, leftovers, machine, phases
+from rmctl.controllers.kinds.node import health, leftovers, machine, phases, results
 from rmctl.controllers.workloads.expansion.bundle_jobs import JOB_LABEL
 from rmctl.resources.conditions import find
 from rmctl.resources.devices import Device
@@ -72,6 +72,8 @@ class ObservedNode:
     """The names in `services` for which a job exists."""
     data: Sequence[NodeData] = ()
     """The data that keeps the instance from being terminated: any when it is idle, and persistent data always."""
+    runs: Sequence[results.Run] = ()
+    """The retained runs that have left a cloud instance. Read only while it is idle or is being drained."""
     restored_at: float = 0.0
     """For a cloud instance, when the server's database was last restored, which is also its epoch."""
     awaits_resume: bool = False
@@ -119,6 +121,8 @@ def observe(node: Node, reader: FleetReader) -> ObservedNode:
     needs_supply = is_launching or are_planned(device.id for device in devices)
     drain = reader.by_name(Drain, node.name)
     is_leaving = node.status.terminate is not None or (drain is not None and drain.should_stop_jobs(reader.now))
+    is_busy = any(not allocation.service for allocation in allocations) and not (drain and drain.is_active)
+    has_results = machine.is_managed(node) and facts is not None and node.status.terminate is None and not is_busy
     return ObservedNode(
         facts=facts,
         allocations=allocations,
@@ -144,6 +148,7 @@ def observe(node: Node, reader: FleetReader) -> ObservedNode:
         service_jobs=[job.name for job in reader.by_label(Job, JOB_LABEL, node.name, PROJECT)] if services else [],
         restored_at=reader.epoch() if machine.is_managed(node) else 0.0,
         awaits_resume=machine.is_managed(node) and reader.awaits_resume(),
+        runs=results.observe(node, allocations, reader) if has_results else (),
         cohort=cohort,
         leftovers=leftovers.observe(node, allocations, reader) if node.status.no_schedule else (),
         stranded=stranded,

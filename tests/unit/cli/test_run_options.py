@@ -48,17 +48,6 @@ def test_a_detached_command_says_when_it_will_be_deleted(
     assert lines == [*[notice] * bool(retention), "Next: rmctl logs fit -f"]
 
 
-@pytest.mark.parametrize(("option", "warns"), [("--keep=7d", True), ("--cpu=1", True), ("--keep=5m", False)])
-def test_a_detached_command_warns_if_its_instance_may_be_terminated_first(
-    api: FakeApi, rmctl: Rmctl, option: str, warns: bool
-) -> None:
-    api.on("POST namespaces/default/bundles", Response({}))
-    api.on("GET pools/a", Response({"spec": {"tiers": [{"name": "spot", "scaleOut": "elastic"}]}}))
-    err = rmctl("run", "--detach", "--pool=a", option, "--", "fit").err
-    assert ("warning: tier spot terminates an instance after it has been idle for 10m" in err) == warns
-    assert ("use --fetch without --detach" in err) == warns
-
-
 def test_the_pool_is_inferred_from_the_node(api: FakeApi, rmctl: Rmctl) -> None:
     node = a_node("db1", 1, 1)
     api.on("GET nodes/db1", Response({**node, "spec": {**node["spec"], "pool": "databases"}}))

@@ -36,8 +36,8 @@ def an_unfiltered_agent(node, command, _seconds):
 
 
 @pytest.mark.parametrize(("since", "last_lines", "paths"), [(0, None, "1234"), (0, 3, "234"), (START + 3, None, "34")])
-def test_only_the_routes_own_lines_are_merged_by_time_and_sent_once(since, last_lines, paths):
-    reader = RouteReader(NodeOutput(SimpleNamespace(execute=an_unfiltered_agent, token=str)), "shop")
+def test_only_the_routes_own_lines_are_merged_by_time_and_sent_once(since, last_lines, paths, store):
+    reader = RouteReader(NodeOutput(SimpleNamespace(execute=an_unfiltered_agent, token=str, store=store)), "shop")
 
     async def read():
         proxies = dict.fromkeys("abc", ReadOutput("", "default", "proxy", "uid"))
