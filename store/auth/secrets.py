@@ -98,7 +98,7 @@ class SecretFiles:
 
     def derive(self, text: str) -> str:
         """Deterministically derive a 256-bit secret from `text`."""
-        return hmac.new(self._key(), text.encode(), hashlib.sha256).hexdigest()
+        return hmac.new(self.ensure_key(), text.encode(), hashlib.sha256).hexdigest()
 
     def _path(self, project: str, name: str) -> Path:
         return self._directory / project / f"{name}.json"
@@ -116,7 +116,7 @@ class SecretFiles:
         self._directory.chmod(PRIVATE_DIRECTORY)
         _replace(self._path(project, name), json.dumps(values).encode())
 
-    def _key(self) -> bytes:
+    def ensure_key(self) -> bytes:
         """Return the HMAC key, generating it on first use."""
         path = self._directory / "key"
         with self._key_lock:
