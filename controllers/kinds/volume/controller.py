@@ -28,6 +28,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.volume import VOLUME_FINALIZER, Volume, VolumeStatus
 from rmctl.resources.labels import BUNDLE_LABEL
 from rmctl.resources.names import Ref
+from rmctl.resources.persistence import persistence_of
 from rmctl.resources.records.image_volumes import find_job
 from rmctl.resources.values import changed
 from rmctl.store import resources
@@ -55,10 +56,17 @@ def _use_of(job: Job) -> tuple[object, ...]:
     return job.generation, job.deleting, status.phase, status.node, is_serving(job), data, obstacles
 
 
-def _volumes_of_bundle(tx: Tx, bundle: Bundle) -> list[Ref]:
-    names = {f"{bundle.name}.{role}.{name}" for role, data in bundle.status.data.items() for name in data.volumes}
-    names |= {volume.name for volume in resources.labelled(tx, "volume", BUNDLE_LABEL, bundle.name, bundle.project)}
-    return [Ref("volume", name, bundle.project) for name in sorted(names)]
+def _volumes_of_bundle(_tx: Tx, bundle: Bundle) -> list[Ref]:
+    names = (f"{bundle.name}.{role}.{name}" for role, data in bundle.status.data.items() for name in data.volumes)
+    return [Ref("volume", name, bundle.project) for name in names]
+
+
+def _volumes_of_changed_bundle(tx: Tx, before: Bundle, after: Bundle) -> list[Ref]:
+    """A new lifetime also concerns the volumes that no job names any more. Only then are they worth a query."""
+    refs = _volumes_of_bundle(tx, after)
+    if persistence_of(before) is not persistence_of(after):
+        refs += (volume.ref for volume in resources.labelled(tx, "volume", BUNDLE_LABEL, after.name, after.project))
+    return refs
 
 
 def _volumes_on(tx: Tx, node: Node) -> list[Ref]:
@@ -75,7 +83,7 @@ class VolumeController:
     kind = "volume"
     watches = (
         Watches(Job, _volumes_of_job, when=lambda before, after: _use_of(before) != _use_of(after)),
-        Watches(Bundle, _volumes_of_bundle, on=("spec", "metadata", "removal")),
+        Watches(Bundle, _volumes_of_bundle, on=("spec", "metadata", "removal"), narrowed=_volumes_of_changed_bundle),
         Watches(Node, _volumes_on, on=("status", "removal"), when=_has_changed_state),
     )
     hooks: Hooks[Volume] = Hooks(finalizers=lambda _tx, volume: (VOLUME_FINALIZER,) if volume.status.copies else ())
