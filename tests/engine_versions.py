@@ -20,7 +20,7 @@ TESTS = (
     "tests/e2e/agent/containers/test_image_stores.py",
     "tests/e2e/cli/test_apply_build.py",
     "tests/e2e/volumes/test_default_lifetimes.py",
-    "tests/e2e/volumes/test_undeclared_data.py::test_a_host_directory_ties_a_service_to_its_node",
+    "tests/e2e/volumes/test_undeclared_data_on_agents.py::test_a_host_directory_ties_a_service_to_its_node",
 )
 # The patchelf in unstable breaks Go programs. The later release's libraries overwrite the earlier one's.
 PACKAGES = {"bookworm": ["patchelf"], "sid": ["docker.io", "docker-cli", "docker-buildx", "podman"]}
