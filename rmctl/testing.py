@@ -525,7 +525,7 @@ class _SecretsInMemory(secrets.SecretFiles):
     def _write(self, project: str, name: str, values: dict[str, str]) -> None:
         self._values[project, name] = values
 
-    def _key(self) -> bytes:
+    def ensure_key(self) -> bytes:
         return b"trial"
 
 

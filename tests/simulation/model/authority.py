@@ -41,7 +41,7 @@ class MemorySecrets(SecretFiles):
         values = self._read(project, name)
         self._write(project, name, {key: text for key, text in values.items() if keys and key not in keys})
 
-    def _key(self) -> bytes:
+    def ensure_key(self) -> bytes:
         return b"key"
 
 
