@@ -281,7 +281,7 @@ def change(tx: Tx, ref: Ref, patch: Patch, options: WriteOptions, lookups: Refer
 
 def roll_back(tx: Tx, live: AnyResource, desired: Document, options: WriteOptions, lookups: References) -> WriteResult:
     """Roll a resource back to an earlier state. The caller must update field ownership. Raises Problem."""
-    written, warnings = _store(tx, live.ref, live, desired, options, lookups, may_have_ended=True)
+    written, warnings = _store(tx, live.ref, live, desired, options, lookups, is_undo=True)
     return _result(tx, live, written, [*warnings, *_warn_of_pause(tx, written)], options, lookups)
 
 
@@ -292,7 +292,7 @@ def restore(
     labels = {key: value for key, value in desired["labels"].items() if not key.startswith(SYSTEM)}
     given = {key: value for key, value in desired["labels"].items() if key == ID_LABEL}
     written, warnings = _store(
-        tx, ref, None, {**desired, "labels": labels}, options, lookups, generation, given=given, may_have_ended=True
+        tx, ref, None, {**desired, "labels": labels}, options, lookups, generation, given=given, is_undo=True
     )
     return WriteResult(written, "created", (*warnings, *_warn_of_pause(tx, written)))
 
@@ -403,12 +403,12 @@ def _store(
     *,
     moved: bool | None = None,
     given: Mapping[str, str] = MappingProxyType({}),
-    may_have_ended: bool = False,
+    is_undo: bool = False,
 ) -> tuple[AnyResource, list[str]]:
     """Validate and store a resource, and return it with any warnings. Raises a single problem with all errors.
 
     `generation` and the system labels in `given` apply only to a new resource. `moved` indicates whether the spec
-    changed; if None, it is computed. `may_have_ended` accepts an `endDateTime` in the past, as in a restored spec.
+    changed; if None, it is computed. An undo may have an `endDateTime` in the past, and any earlier mounts.
     """
     if options.caller is not None:
         personal.check_write(options.caller, ref, live, desired)
@@ -429,7 +429,7 @@ def _store(
             if ref.kind in BUILT_IN
             else check(lookups)
         )
-    if not may_have_ended:
+    if not is_undo:
         errors += deadlines.past_end_errors(checked.parsed, live, tx.now)
     if errors or checked.errors:
         raise invalid([*errors, *checked.errors], ref)
@@ -472,9 +472,15 @@ def _store(
     document = spec if moved else None
     stored = resources.replace(tx, live, document=document, labels=labels, annotations=annotations, spec=checked.parsed)
     deployers.check_after_write(tx, before)
+    return stored, warnings + _check_updated(tx, live, stored, lookups, is_undo=is_undo)
+
+
+def _check_updated(tx: Tx, live: AnyResource, stored: AnyResource, lookups: Lookups, *, is_undo: bool) -> list[str]:
+    """Run the checks that need the stored result of an update, and return their warnings. Raises Problem."""
     reserved_jobs.check_preemptible(tx, live, stored)
-    warnings += ownership.warn_of_annotations(tx, live, stored)
-    return stored, warnings + reserved_jobs.check_protection(tx, live, stored)
+    if stored.generation != live.generation and not is_undo:
+        hooks_of(live.ref.kind).validate_change(tx, stored, lookups)
+    return [*ownership.warn_of_annotations(tx, live, stored), *reserved_jobs.check_protection(tx, live, stored)]
 
 
 def revive(tx: Tx, live: AnyResource, spec: Document) -> AnyResource:

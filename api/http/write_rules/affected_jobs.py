@@ -21,7 +21,7 @@ from rmctl.api.http.write_rules.volumes import (
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.admission.referenced_specs import read_templates
-from rmctl.controllers.fleet.volumes.image_volumes import describe_update
+from rmctl.controllers.fleet.volumes.image_volumes import describe_update, list_filled
 from rmctl.controllers.messages import scaled_to_zero
 from rmctl.controllers.planning.bundle_change import BundleChange
 from rmctl.controllers.planning.change_warnings import JobWarning, change_warnings, stop_warnings
@@ -136,7 +136,12 @@ def interrupted_by_bundle(tx: Tx, bundle: Bundle, lookups: Lookups, find_crowded
     warnings += _protection_warnings(change.removed)
     specs = {new_job.key: new_job.spec for new_job in new_jobs}
     restarts = {*interrupted.restarts, *dependents}
-    texts = ((job, describe_update(job, specs.get(key), bundle, restarts=key in restarts)) for key, job in jobs.items())
+
+    def describe_data(key: JobKey, job: Job) -> str:
+        filled = list_filled(job, specs.get(key), reader)
+        return describe_update(job, specs.get(key), bundle, restarts=key in restarts, filled=filled)
+
+    texts = ((job, describe_data(key, job)) for key, job in jobs.items())
     warnings += tuple(JobWarning.of(job, text) for job, text in texts if text)[:MAX_NAMED]
     pending = list_pending_jobs(tx, ((jobs[key], specs[key]) for key in others if key in specs and key not in restarts))
     return Interrupted(restarted, affected(interrupted.ends), affected(deleted), volumes, reruns, warnings, pending)

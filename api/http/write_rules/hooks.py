@@ -14,6 +14,7 @@ from rmctl.api.http.services import Caller, CrowdedFinder
 from rmctl.api.http.write_rules import (
     affected_jobs,
     deletion_checks,
+    hidden_data,
     job_writes,
     migrations,
     pulled_images,
@@ -66,6 +67,8 @@ class Hooks(NamedTuple):
     on_create: Callable[[Tx, Ref, Document], migrations.SystemFields] = lambda *_: migrations.NO_FIELDS
     validate_creation: Callable[[Tx, Any, Lookups], None] = lambda *_: None
     """Checks a new resource once it has its labels. Raises Problem."""
+    validate_change: Callable[[Tx, Any, Lookups], None] = lambda *_: None
+    """Checks a resource once its changed spec is stored, except in an undo. Raises Problem."""
     validate_update: Callable[[Any, Document, Document], None] = lambda *_: None
     """Checks a replace or patch, given the resource and its fields before and after."""
     update_manager: str = ""
@@ -142,6 +145,7 @@ HOOKS = {
         check_counts=check_route_count,
         validate=validate_bundle,
         validate_creation=check_durable_tier,
+        validate_change=hidden_data.check_bundle,
         warnings=lambda *write: (*affected_jobs.warn_of_stopped_jobs(*write), *warn_of_failing_probes(*write)),
         interrupted=affected_jobs.interrupted_by_bundle,
         is_restart=lambda live, written: written.spec.restarted_at != live.spec.restarted_at,
@@ -205,6 +209,7 @@ HOOKS = {
     "spare-pool": Hooks(validate=validate_spare_pool, changes=_spare_changes),
     "template": Hooks(
         validate=validate_template,
+        validate_change=hidden_data.check_template,
         always_rehearsed=True,  # it can affect any number of bundles
         interrupted=affected_jobs.interrupted_by_template,
     ),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from rmctl.controllers.fleet.volumes.undeclared_data import rule_for
 from rmctl.controllers.runtime.reader import Reader
@@ -14,6 +14,7 @@ from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.labels import BUNDLE_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.image_volumes import mount_name, stored_name
+from rmctl.resources.records.images import split_mode
 
 
 def ref_of(job: Job, path: str) -> Ref:
@@ -64,17 +65,48 @@ def describe_move(job: Job, reader: Reader) -> str:
     return describe_left_behind(job, job.status.image_volumes)
 
 
-def describe_update(job: Job, desired: JobSpec | None, bundle: Bundle, *, restarts: bool) -> str:
-    """Like `describe_move`, for a new spec of the bundle. None removes the job."""
+def describe_update(
+    job: Job, desired: JobSpec | None, bundle: Bundle, *, restarts: bool, filled: Collection[str] = ()
+) -> str:
+    """Like `describe_move`, for a new spec of the bundle. None removes the job. See `list_filled` for `filled`."""
     paths = job.status.image_volumes
     if desired is None or (restarts and not job.keeps_image_volumes):
         return describe_left_behind(job, paths)
     if not (paths and job.keeps_image_volumes):
         return ""
-    points = set(map(posixpath.normpath, () if desired.container is None else desired.container.volumes))
-    unmounted = (path for path in paths if path in points or not rule_for(desired, bundle).keeps_image_volumes)
+    hidden = _mounts_of(desired).keys() - set(filled)
+    unmounted = (path for path in paths if path in hidden or not rule_for(desired, bundle).keeps_image_volumes)
     places = " and ".join(f"{path} (kept as {ref_of(job, path)})" for path in unmounted)
     return places and f"will start without the data in its image's VOLUME {places}"
+
+
+def find_hiding_mounts(job: Job, desired: JobSpec, reader: Reader) -> dict[str, str]:
+    """Return the source of each new mount at a `VOLUME` path, by path, except for volumes that have been filled."""
+    paths = set(job.status.image_volumes) - {*_mounts_of(job.spec), *list_filled(job, desired, reader)}
+    return {path: source for path, source in _mounts_of(desired).items() if path in paths}
+
+
+def list_filled(job: Job, desired: JobSpec | None, reader: Reader) -> list[str]:
+    """Return the `VOLUME` paths at which the new spec mounts a named volume that has been given data."""
+    if desired is None or not job.status.image_volumes:
+        return []
+    named = {path: desired.volumes[source] for path, source in _mounts_of(desired).items() if source in desired.volumes}
+    return [path for path in job.status.image_volumes if path in named and _is_filled(named[path], job, reader)]
+
+
+def _mounts_of(spec: JobSpec) -> dict[str, str]:
+    volumes = {} if spec.container is None else spec.container.volumes
+    return {posixpath.normpath(path): split_mode(source)[0] for path, source in volumes.items()}
+
+
+def _is_filled(name: str, job: Job, reader: Reader) -> bool:
+    """A volume that the job has been mounting at another path holds something else, unless it was imported."""
+    volume = reader.by_name(Volume, name, job.project)
+    if volume is None or (copy := volume.status.current) is None or not copy.created or copy.deleted:
+        return False
+    if name not in job.spec.volumes.values():
+        return True
+    return any(past.action == "import" and past.copy_id == copy.id for past in volume.status.finished)
 
 
 def describe_left_behind(job: Job, paths: Iterable[str]) -> str:

@@ -90,7 +90,7 @@ def begin(
     """Request an operation. If `node` is None, the reconciler chooses one. Raises VolumeRefused or NotFound."""
     if find_job(ref.name) is not None and (action not in ("adopt", "move") or engine_volume is not None):
         problem = "stands in for an image's VOLUME; import its data into a new named volume, and mount that instead"
-        raise VolumeRefused(ref, problem, _suggest_import(tx, ref))
+        raise VolumeRefused(ref, problem, suggest_import(tx, ref))
     if action == "import" or engine_volume is not None:
         ensure(tx, ref, VolumeStatus(persistent=True))
     volume, status = _get_idle(tx, ref)
@@ -124,7 +124,7 @@ def begin(
     return operation
 
 
-def _suggest_import(tx: Tx, ref: Ref) -> str:
+def suggest_import(tx: Tx, ref: Ref, into: Ref | None = None) -> str:
     """A job has to stay stopped until it mounts the new volume, which would otherwise lack its last writes."""
     volume = resources.by_name(tx, Volume, ref.name, ref.project)
     target = ("--to", volume.node) if volume is not None and volume.node else ()
@@ -135,8 +135,8 @@ def _suggest_import(tx: Tx, ref: Ref) -> str:
                 command("stop", Name(job.ref), "--now"),
                 command("wait", job.ref, "--for=jsonpath={.status.phase}=dormant"),
             )
-    pipe = f"{command('volume export', Name(ref))} | {command('volume import NAME', *target, project=ref.project)}"
-    return " && ".join((*steps, pipe))
+    fill = command("volume import", "NAME" if into is None else Name(into), *target, project=ref.project)
+    return " && ".join((*steps, f"{command('volume export', Name(ref))} | {fill}"))
 
 
 def restore_bundle(

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import shlex
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -43,10 +45,14 @@ def engines(site: DatabaseSite, tmp_path_factory: pytest.TempPathFactory) -> Ite
         site.end()
 
 
-def deploy(site: DatabaseSite, image: str, volumes: dict[str, str], on_stop: str = ":", **fields: Any) -> None:
+def an_entry(image: str, volumes: dict[str, str], on_stop: str = ":") -> dict[str, Any]:
     command = ["/bin/sh", "-c", SERVE.format(on_stop=on_stop)]
     container = {"volumes": volumes, "network": "host"}
-    spec = {"jobs": [{"jobName": "db", "image": image, "command": command, "container": container, **fields}]}
+    return {"jobName": "db", "image": image, "command": command, "container": container}
+
+
+def deploy(site: DatabaseSite, image: str, volumes: dict[str, str], on_stop: str = ":", **fields: Any) -> None:
+    spec = {"jobs": [an_entry(image, volumes, on_stop) | fields]}
     site.apply({"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "shop"}, "spec": spec}, "--wait")
 
 
@@ -127,6 +133,25 @@ def test_a_file_in_an_images_volume_survives_a_restart_an_update_a_crash_and_a_d
     assert read(site, "/cache/file") == ("kept", "b")
     site.ok("drain", "b", "--move-volumes")
     assert read(site, "/cache/file") == ("kept", "a")
+
+
+def test_a_new_volume_is_mounted_over_an_images_volume_only_once_it_has_the_files(site: DatabaseSite) -> None:
+    site.add_node("a")
+    deploy(site, IMAGE_WITH_VOLUME, {})
+    shell(site, "echo kept >/cache/file")
+    until(lambda: site.status(JOB).get("undeclaredData"))
+    patch = {"spec": {"jobs": [an_entry(IMAGE_WITH_VOLUME, {"/cache": "pg"})]}}
+    refused = site.rmctl("patch", "bundle/shop", "-p", json.dumps(patch))
+    assert 'mounting "pg" would hide them' in refused.err
+    recipe, start, _consent = re.findall("`rmctl (.*?)`", refused.err)
+    *steps, export, fill = map(shlex.split, re.split(r" (?:&&|\|) rmctl ", recipe))
+    for step in steps:
+        site.ok(*step)
+    assert site.piped(*fill, data=site.piped(*export).stdout).returncode == 0
+    assert "VOLUME" not in site.ok("patch", "bundle/shop", "-p", json.dumps(patch))
+    site.ok(*shlex.split(start))
+    assert read(site, "/cache/file") == ("kept", "a")
+    assert site.status("volume/shop/primary/db/pg")["state"] == "InUse"
 
 
 def apply_compose(site: DatabaseSite, directory: Path, image: str = IMAGE) -> str:

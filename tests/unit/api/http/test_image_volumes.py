@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import shlex
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -51,11 +53,15 @@ def start_with_data(fleet: ElasticFleet, *others: Any) -> None:
     fleet.join("b")
 
 
-def apply(rmctl: Rmctl, *jobs: Any, **spec: Any) -> str:
+def write_manifest(*jobs: Any, **spec: Any) -> str:
     spec = {"pool": "local", "network": "private", "jobs": jobs, **spec}
     document = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "shop"}, "spec": spec}
     Path("shop.json").write_text(json.dumps(document))
-    result = rmctl("apply", "-f", "shop.json", "--force-conflicts")
+    return "shop.json"
+
+
+def apply(rmctl: Rmctl, *jobs: Any, **spec: Any) -> str:
+    result = rmctl("apply", "-f", write_manifest(*jobs, **spec), "--force-conflicts")
     assert result.code == 0, result
     return result.err
 
@@ -159,7 +165,6 @@ def test_a_copy_whose_job_this_server_does_not_know_waits_for_adopt(fleet: Elast
     [
         (True, service("db", env={"A": "b"}), ""),
         (True, service("renamed"), "leaves behind the data in its image's VOLUME /mnt/0"),
-        (True, service("db", "own"), "will start without the data in its image's VOLUME /mnt/0"),
         (False, service("db", env={"A": "b"}), "loses the data in its image's VOLUME /mnt/0, which is not kept"),
     ],
 )
@@ -172,6 +177,70 @@ def test_an_apply_names_the_path_that_it_leaves_behind(
     assert ("/mnt/0 is not kept" in rmctl("describe", DB).out) == (not is_kept)
     warnings = apply(rmctl, job, persistentVolumes=is_kept)
     assert (warning in warnings, "VOLUME" in warnings) == (True, bool(warning)), warnings
+
+
+def mounting(mounts: dict[str, str]) -> Any:
+    return service("db") | {"container": {"volumes": mounts}}
+
+
+def start_with_report(fleet: ElasticFleet, rmctl: Rmctl, job: Any = None, *, has_files: bool | None = True) -> None:
+    fleet.image_volumes["app:1"] = (PATH,)
+    apply(rmctl, job or service("db"))
+    fleet.advance(2)
+    mounted(fleet).writes = DATA
+    if has_files is not None:
+        fleet.facts.image_files("a", {f"default/{stored(PATH)}": has_files})
+    fleet.advance(2)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "has_files"),
+    [
+        ({}, {PATH: "pg"}, True),
+        ({}, {f"{PATH}/": "pg"}, None),
+        ({}, {PATH: "/srv/db"}, True),
+        ({"/mistyped": "pg"}, {PATH: "pg"}, True),
+    ],
+)
+def test_a_mount_that_hides_files_is_refused_until_the_operator_allows_it(
+    fleet: ElasticFleet, rmctl: Rmctl, before: Any, after: Any, has_files: bool | None
+) -> None:
+    start_with_report(fleet, rmctl, mounting(before), has_files=has_files)
+    manifest, patch = write_manifest(mounting(after)), json.dumps({"spec": {"jobs": [mounting(after)]}})
+    for verb in (("plan", "-f", manifest), ("patch", "bundle/shop", "-p", patch), ("apply", "-f", manifest)):
+        refused = rmctl(*verb)
+        assert refused.code != 0, refused
+        assert f"files in its image's VOLUME {PATH}, and mounting" in refused.err
+    assert fleet.get("bundle/shop").generation == 1
+    allowed = rmctl(*shlex.split(re.search("`rmctl (annotate .*?)`", refused.err)[1]))
+    assert (allowed.code, allowed.err) == (0, "")
+    assert f"will start without the data in its image's VOLUME {PATH}" in apply(rmctl, mounting(after))
+
+
+def test_a_template_cannot_hide_files_either(fleet: ElasticFleet, rmctl: Rmctl) -> None:
+    fleet.apply("template/base", {"image": "app:1"})
+    start_with_report(fleet, rmctl, {"jobName": "db", "template": "base"})
+    refused = rmctl("patch", "template/base", "-p", json.dumps({"spec": {"container": {"volumes": {PATH: "pg"}}}}))
+    assert f"shop/primary/db has files in its image's VOLUME {PATH}, and mounting" in refused.err
+    assert fleet.get("template/base").generation == 1
+
+
+@pytest.mark.parametrize(("has_files", "spec"), [(False, {}), (True, {"persistentVolumes": False})])
+def test_a_mount_may_hide_an_empty_path_or_a_cache(
+    fleet: ElasticFleet, rmctl: Rmctl, has_files: bool, spec: Any
+) -> None:
+    start_with_report(fleet, rmctl, has_files=has_files)
+    apply(rmctl, mounting({PATH: "pg"}), **spec)
+    assert fleet.get("bundle/shop").generation == 2
+
+
+def test_an_undo_may_hide_files(fleet: ElasticFleet, rmctl: Rmctl) -> None:
+    apply(rmctl, mounting({PATH: "/srv/db"}))
+    fleet.advance(60, step=10)
+    start_with_report(fleet, rmctl)
+    undone = rmctl("undo", "bundle/shop")
+    assert undone.code == 0, undone
+    assert "will start without the data" in undone.err
 
 
 def test_an_older_server_does_not_see_these_copies() -> None:
