@@ -25,7 +25,7 @@ def validate_volume(ref: Ref, spec: VolumeSpec, lookups: Lookups) -> ErrorsAndWa
     if backup is None:
         return []
     if find_job(ref.name) is not None:
-        return [FieldError("spec.backup", "an image's VOLUME cannot be backed up; mount a named volume at its path")]
+        return [FieldError("spec.backup", "undeclared data cannot be backed up; move it to a named volume")]
     if problem := _location_problem(backup.to):
         warnings.append(f"spec.backup.to: {quoted(backup.to)} {problem}")
     elif backup.to.startswith("/"):

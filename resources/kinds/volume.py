@@ -315,6 +315,8 @@ class VolumeStatus(Status):
     """The origins of the last copies that were deleted by name."""
     image_path: str | None = None
     """For a volume that stands in for an image's `VOLUME`, that path, once its job has reported it."""
+    is_mounted_file: bool = False
+    """Whether `imagePath` is instead a mounted file, and the volume holds the job's changes to it."""
     users: tuple[str, ...] = ()
     """The jobs that name the volume, as BUNDLE/ROLE/JOB."""
     hold: str = ""

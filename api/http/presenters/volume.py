@@ -28,7 +28,8 @@ class VolumePresenter(Presenter[Volume]):
         status = self.resource.status
         retired = sum(copy.state == "retired" for copy in status.copies)
         users = status.users and f"used by {abridged(status.users, 2)}"
-        image = self.resource.image_job and f"image's VOLUME {status.image_path or ''}".strip()
+        origin = "changes to the file" if status.is_mounted_file else "image's VOLUME"
+        image = self.resource.image_job and f"{origin} {status.image_path or ''}".strip()
         state = joined(_size(status.current), users or "") if self.ready.reason in ("InUse", "Unused") else ""
         return joined(
             image or "",
@@ -67,7 +68,8 @@ class VolumePresenter(Presenter[Volume]):
         yield Fact("Size", _size(status.current) or "-")
         if volume.image_job is not None:
             job = job_ref(volume.image_job, volume.project)
-            yield Fact("Image volume", f"{status.image_path or 'a VOLUME'} of {job}", job, wide=True)
+            label = "Changed file" if status.is_mounted_file else "Image volume"
+            yield Fact(label, f"{status.image_path or 'a VOLUME'} of {job}", job, wide=True)
         yield Fact("Lifetime", "persistent" if status.persistent else "scoped to its job or bundle")
         yield Fact("Last backup", f"{last.id[:8]}, {self._ago(last.at)}" if last else "none of this data")
         if status.copies and (doubt := describe_doubt(status)):

@@ -89,7 +89,7 @@ def begin(
 ) -> Operation:
     """Request an operation. If `node` is None, the reconciler chooses one. Raises VolumeRefused or NotFound."""
     if find_job(ref.name) is not None and (action not in ("adopt", "move") or engine_volume is not None):
-        problem = "stands in for an image's VOLUME; import its data into a new named volume, and mount that instead"
+        problem = "holds undeclared data; import its data into a new named volume, and mount that instead"
         raise VolumeRefused(ref, problem, suggest_import(tx, ref))
     if action == "import" or engine_volume is not None:
         ensure(tx, ref, VolumeStatus(persistent=True))

@@ -19,8 +19,10 @@ def follow_job(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     if builder.volume.image_job is None:
         return builder
     ref, job = builder.volume.ref, next((job for job in builder.view.users if not job.deleting), None)
-    paths = (path for job in builder.view.users for path in list_paths(job) if ref_of(job, path) == ref)
-    builder = builder.with_status(image_path=next(paths, builder.status.image_path), persistent=False)
+    builder = builder.with_status(persistent=False)
+    for user in builder.view.users:
+        if path := next((path for path in list_paths(user) if ref_of(user, path) == ref), None):
+            builder = builder.with_status(image_path=path, is_mounted_file=path in user.spec.files)
     if builder.status.operation is not None:
         return builder
     if (current := builder.status.current) is not None:

@@ -107,6 +107,8 @@ def _state(builder: VolumeDecisionBuilder) -> tuple[VolumeState, str]:
         if (node := builder.view.stale_node) is not None:
             loss += f"; but first wait for {node}, which has yet to report to the restored server, and may have a copy"
         return "Lost", loss + _doubt(builder)
+    if current is None and status.is_mounted_file:
+        return "New", "holds no changes; its job starts with the file's source"
     if current is None or not current.created:
         retired = sum(copy.state == "retired" for copy in status.copies)
         adopt = f"; {quoted('volume adopt', Name(builder.volume.ref))} brings back its retired data" if retired else ""

@@ -173,6 +173,9 @@ def test_a_change_to_a_mounted_file_is_kept_until_its_source_changes(site: Datab
     assert read(site, "/app/state") == ("second", "a")
     (volume,) = json.loads(site.ok("get", "volumes", "-o", "json"))["items"]
     assert [copy["state"] for copy in volume["status"]["copies"]] == ["retired"]
+    listed = site.ok("get", "volumes")
+    assert "changes to the file /app/state; holds no changes; its job starts with the file's source" in listed
+    assert "Changed file" in site.ok("describe", "volume", volume["metadata"]["name"])
 
 
 @night
