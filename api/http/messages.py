@@ -31,6 +31,8 @@ MAX_BODY_BYTES = 5 * 1024 * 1024
 MAX_INLINE_BYTES = 16 * 1024
 PARSE_TIMEOUT_SECONDS = 50.0
 """How long a large body waits for the parser."""
+ASCII_PUNCTUATION = str.maketrans({"…": "...", "→": "->", "\N{MULTIPLICATION SIGN}": "x", "\N{EN DASH}": "-"})
+"""Spells the symbols of the server's own messages for a header, which must be ASCII."""
 MAX_WARNINGS = 20
 JSON = "application/json"
 YAML = "application/yaml"
@@ -202,6 +204,6 @@ def dumps(content: Any) -> str:
 
 
 def warning_header(text: str) -> str:
-    plain = printable(text, 400).encode("ascii", "backslashreplace").decode()
+    plain = printable(text, 400).translate(ASCII_PUNCTUATION).encode("ascii", "backslashreplace").decode()
     quoted = plain.replace("\\", "\\\\").replace('"', '\\"')
     return f'299 - "{quoted}"'

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import select
 import socket
 import ssl
@@ -536,7 +537,7 @@ class ApiClient:
                 printed.endswith(prefixed) for printed in tuple(self.printed_warnings)
             ):
                 self.printed_warnings.add(text)
-                message = text.partition('"')[2].removesuffix('"').replace('\\"', '"') or text
+                message = re.sub(r"\\(.)", r"\1", text.partition('"')[2].removesuffix('"')) or text
                 warn(for_reader(message, is_member=self.server.knows_member))
         self.outcome = response.headers.get("Rmctl-Outcome", "")
         self.out_of_date = response.headers.get("Rmctl-Out-Of-Date", "")

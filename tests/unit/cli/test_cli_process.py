@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.api.http.messages import warning_header
 from rmctl.cli import equivalents
 from rmctl.cli.client.kinds import find_kind
 from rmctl.cli.client.session import Session
@@ -421,6 +422,16 @@ def test_server_warnings_are_printed(api: FakeApi, rmctl: Rmctl) -> None:
     response = Response({"items": []}, headers={"Warning": '299 - "metadata.uid is ignored"'})
     api.on("GET pools", response)
     assert rmctl("get", "pools").err == "rmctl: warning: metadata.uid is ignored\nno pools\n"
+
+
+@pytest.mark.parametrize(
+    ("text", "printed"),
+    [("x" * 401, "x" * 400 + "..."), ("1 → 2", "1 -> 2"), ('"a\\b"', '"a\\b"')],
+    ids=["cut", "arrow", "quoted"],
+)
+def test_a_warning_is_readable_after_its_header(api: FakeApi, rmctl: Rmctl, text: str, printed: str) -> None:
+    api.on("GET pools", Response({"items": []}, headers={"Warning": warning_header(text)}))
+    assert rmctl("get", "pools").err == f"rmctl: warning: {printed}\nno pools\n"
 
 
 @pytest.mark.req("B82")
