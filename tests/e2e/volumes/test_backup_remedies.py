@@ -85,7 +85,7 @@ def test_a_drill_of_an_empty_volume_warns_until_the_volume_has_files(site: Datab
 
 
 @night
-def test_a_new_images_volume_is_named_by_apply_doctor_backup_and_drain(site: DatabaseSite) -> None:
+def test_a_new_images_volume_is_named_by_apply_doctor_and_backup_and_follows_a_drain(site: DatabaseSite) -> None:
     assert "VOLUME" not in deploy(site, {DATA: "pg_data"}, "database:17", f": >{DATA}/old")
     assert f"now has the VOLUME {HOME} " in deploy(site, {DATA: "pg_data"}, "database:18", f": >{HOME}/new")
     named = f"has files in its image's VOLUME {HOME},"
@@ -93,9 +93,11 @@ def test_a_new_images_volume_is_named_by_apply_doctor_backup_and_drain(site: Dat
     protect(site)
     assert named in site.ok(*BACK_UP)
     deploy(site, {DATA: "pg_data"})
+    shell(site, "echo 42 >/cache/rows")
     site.add_node("b")
     for flags in (["--dry-run"], []):
-        assert "leaves behind the data in its image's VOLUME /cache" in site.ok("drain", "a", "--move-volumes", *flags)
+        assert "leaves behind" not in site.ok("drain", "a", "--move-volumes", *flags)
+    assert (shell(site, "busybox cat /cache/rows"), site.status("job/shop/db")["node"]) == ("42\n", "b")
 
 
 @night
