@@ -28,7 +28,8 @@ CONSENT_ANNOTATION = "rmctl/leave-behind"
 
 def check_bundle(tx: Tx, bundle: Bundle, lookups: Lookups) -> None:
     """Raise Problem."""
-    if errors := list(_list_errors(tx, bundle, lookups)):
+    may_mount = any(entry.container or entry.template for entry in bundle.spec.jobs)  # saves most bundles a query
+    if may_mount and (errors := list(_list_errors(tx, bundle, lookups))):
         raise invalid(errors, bundle.ref)
 
 
