@@ -156,6 +156,7 @@ def test_a_restore_writes_only_the_files_that_the_database_needs(site, tmp_path,
     backups.stage(site.store.engine, site.data, snapshot)
     assert [path.name for path in (snapshot / "secrets").iterdir()] == ["key"]
     shutil.copytree(site.data / "secrets", snapshot / "secrets", dirs_exist_ok=True)  # as in an earlier snapshot
-    restore(snapshot / "state.db", postgres.shared().create(), new, by="ada", now=9.0, snapshot="snapshot 1")
+    url = postgres.shared().create()
+    restore(snapshot / "state.db", url, new, by="ada", now=9.0, snapshot="snapshot 1", companions=snapshot)
     written = sorted(str(path.relative_to(new)) for path in (new / "secrets").rglob("*") if path.is_file())
     assert written == [*([] if is_sealed else FILES), "secrets/key"]
