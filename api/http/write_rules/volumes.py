@@ -170,7 +170,8 @@ def describe_existing_data(tx: Tx, bundle: Bundle, lookups: Lookups) -> Iterator
     """Say which data an applied bundle leaves behind, and which it finds, if its jobs are not using it already."""
     may_mount = bundle.spec.volumes or any(entry.container or entry.template for entry in bundle.spec.jobs)
     named = _list_named(tx, bundle, lookups) if may_mount else {}
-    for ref in _list_persistent(tx, bundle) if bundle.generation > 1 else ():
+    may_have_data = bundle.generation > 1 and (may_mount or bundle.status.data)
+    for ref in _list_persistent(tx, bundle) if may_have_data else ():
         if ref not in named:
             yield f"no job of {bundle.ref} mounts {ref} any more; its data is kept, but no other volume takes it over"
     for ref, volume in named.items():
