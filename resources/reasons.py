@@ -166,7 +166,7 @@ TemplateReason = (
 )
 VolumeReason = (
     Annotated[Literal["New", "InUse", "Unused", "Filling"], HEALTHY]
-    | Annotated[Literal["Filling", "RestoreFailed"], BLOCKED]
+    | Annotated[Literal["Filling", "RestoreFailed", "NotMounted"], BLOCKED]
     | Annotated[Literal["BackupFailed", "DrillFailed", "DrillOverdue"], Meaning("blocked", concerns_backups=True)]
     | Annotated[Literal["Lost"], Meaning("blocked", lacks_data=True)]
     | Annotated[Literal["Unclaimed"], Meaning("needsOperator", lacks_data=True)]

@@ -29,6 +29,8 @@ ACTIVITIES = {
     "adopt": "is adopting a copy",
     "move": "is moving",
 }
+UNMOUNTED_RECHECK_SECONDS = 60.0
+"""A bundle enqueues only the volumes that it has."""
 
 
 def hold_users(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
@@ -64,6 +66,10 @@ def report(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
         ready = condition("Ready", False, problem[0], f"{message}; {problem[1]}")
     if is_ready and (failure := backup_report.describe_failure(builder)):
         ready = condition("Ready", False, "BackupFailed", f"{message}; {failure}")
+    if state == "New" and builder.volume.spec.backup is not None and not builder.view.users:
+        builder = builder.requeue_at(builder.now + UNMOUNTED_RECHECK_SECONDS)
+        if mismatch := _describe_unmounted_policy(builder):
+            ready = condition("Ready", False, "NotMounted", mismatch)
     if state == "New" and (failure := _describe_failed_restore(builder)):
         ready = condition("Ready", False, "RestoreFailed", failure)
     if builder.volume.deleting and status.copies:
@@ -77,6 +83,18 @@ def report(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
 def _describe_late_copy(builder: VolumeDecisionBuilder, copy: Copy) -> str:
     adopt = quoted("volume adopt", Name(builder.volume.ref), "--copy", copy.id)
     return f"; a retired copy on {copy.node} was in use before the server was restored, and {adopt} switches to it"
+
+
+def _describe_unmounted_policy(builder: VolumeDecisionBuilder) -> str | None:
+    """A policy under a mistaken name would look healthy, and back up nothing."""
+    volume, bundle = builder.volume, builder.view.bundle
+    if bundle is None or volume.name.count(".") != 2:
+        return None
+    name = volume.name.rpartition(".")[2]
+    if any(each.name == name and each.use is None for each in bundle.spec.volumes):
+        return None
+    problem = f'backs up nothing, because {bundle.ref} has no bundle volume "{name}" of its own'
+    return f"{problem}; give the policy the name that {quoted('get volumes')} shows"
 
 
 def _describe_failed_restore(builder: VolumeDecisionBuilder) -> str | None:
