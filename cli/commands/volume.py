@@ -149,6 +149,9 @@ def _get_snapshot(
         if good := find_latest(snapshots, own):
             hint += f", or --from {good.id[:8]} for the last good one, of {rfc3339(int(good.at))}"
         raise ApiStatusError(CONFLICT, "Conflict", problem, hint=hint)
+    last = status(document).get("lastBackup")
+    if wanted == "latest" and last and last.get("isRollback") and not status(document).get("catchUp"):
+        wanted = last["id"]  # as in `VolumeStatus.resolve_snapshot`
     if wanted == "latest":
         matching = list(filter(None, [find_latest(snapshots, own)]))
     else:
@@ -157,7 +160,6 @@ def _get_snapshot(
         problem = f"{volume} has no good backup" + (f' "{wanted}"' if wanted != "latest" else "")
         raise ApiStatusError(404, "NotFound", problem, hint=session.command("volume history", volume))
     chosen, newest = matching[-1], find_latest(snapshots, ())
-    last = status(document).get("lastBackup")
     if wanted == "latest" and last and all(snapshot.id != last["id"] for snapshot in snapshots):
         warn(f"the last backup of {volume}, {last['id'][:8]}, is missing or unreadable; using {chosen.id[:8]} instead")
     if chosen.incomplete:

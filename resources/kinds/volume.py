@@ -166,6 +166,8 @@ class Backup(Frozen):
     """Set if the backup would not bring back its jobs' data. Such a backup is used only if it is named by its ID."""
     unchecked: Bool | None = None
     """Set if its agent was too old to tell whether files changed while they were being copied."""
+    is_rollback: Bool | None = None
+    """Set if it was restored in preference to a newer backup. It is then `latest` until the next backup."""
     repository: str | None = None
     """The repository that holds it. If unset, that is `status.repository`."""
     request: str | None = None
@@ -377,6 +379,13 @@ class VolumeStatus(Status):
         """The origins of the copies, and the ID of the last backup, which may have been restored from another one."""
         origins = sorted({copy.lineage or copy.id for copy in self.copies})
         return (*origins, self.last_backup.id) if self.last_backup else tuple(origins)
+
+    def resolve_snapshot(self, wanted: str) -> str:
+        """After a rollback, the newest backup has the data that the operator has rejected."""
+        last = self.last_backup
+        if wanted == "latest" and last is not None and last.is_rollback and self.catch_up is None:
+            return last.id
+        return wanted
 
     @property
     def doubts_last_backup(self) -> bool:

@@ -204,8 +204,9 @@ def locate(tx: Tx, ref: Ref, wanted: DataRequest, secrets: Secrets | None) -> tu
             raise conflict(ref, access.error)
         node = wanted.node or _reading_node(tx, volume)
         nothing = CopyRef("", ref.project, ref.name)
-        own = volume.status.own_backups if wanted.snapshot == "latest" else ()
-        return volume, node, VolumeStream(wanted.action, nothing, wanted.snapshot or "", access, wanted.incomplete, own)
+        snapshot = volume.status.resolve_snapshot(wanted.snapshot or "")
+        own = volume.status.own_backups if snapshot == "latest" else ()
+        return volume, node, VolumeStream(wanted.action, nothing, snapshot, access, wanted.incomplete, own)
     copy, operation = volume.status.current, volume.status.operation
     if wanted.action == "import":
         copy = volume.status.find_copy(operation.copy_id) if operation and operation.action == "import" else None

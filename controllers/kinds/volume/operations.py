@@ -152,9 +152,10 @@ def _fill(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisio
         case "restore" | "verify":
             covered = () if operation.drill is None else drill_job.list_covered(builder.volume, builder.view.users)
             directory = dumps.find_directory(builder)
-            own = builder.status.own_backups if operation.snapshot == "latest" else ()
+            snapshot = builder.status.resolve_snapshot(operation.snapshot)
+            own = builder.status.own_backups if snapshot == "latest" else ()
             own = () if _may_skip_a_backup(builder, operation) else own  # the origin is then checked afterwards
-            request = FillCopy(ref, operation.snapshot, repository, directory=directory, covered=covered, own=own)
+            request = FillCopy(ref, snapshot, repository, directory=directory, covered=covered, own=own)
             request = changed(request, inspect=operation.drill is not None)
         case _:
             request = FillCopy(ref, final=operation.action == "reset")
@@ -195,6 +196,14 @@ def _may_skip_a_backup(builder: VolumeDecisionBuilder, operation: Operation) -> 
 def _describe_unknown_origin(backup_id: str) -> str:
     problem = f"the restored server does not know the origin of the newest backup, {backup_id[:8]}"
     return f"{problem}; use `--from {backup_id[:8]}`, unless another fleet has made it"
+
+
+def _as_last_backup(restored: Backup | None, last: Backup | None) -> Backup | None:
+    if restored is None or restored.incomplete:
+        return None
+    if last is not None and (last.is_rollback or (restored.id != last.id and restored.at < last.at)):
+        return updated(restored, is_rollback=True)
+    return restored
 
 
 def _find_origin_problem(builder: VolumeDecisionBuilder, operation: Operation, snapshot: Snapshot) -> str | None:
@@ -331,10 +340,8 @@ def _switch(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecis
     if is_move and old is not None:
         inherited |= {"lineage": old.lineage or old.id, "size_bytes": old.size_bytes}
     elif new is not old:
-        is_good = operation.backup is not None and not operation.backup.incomplete
-        builder = builder.with_status(
-            last_backup=operation.backup if is_good else None, incomplete_backup=None, backups_since=None
-        )
+        restored = _as_last_backup(operation.backup, builder.status.last_backup)
+        builder = builder.with_status(last_backup=restored, incomplete_backup=None, backups_since=None)
     if operation.action not in ("adopt", "move"):
         builder = builder.with_status(catch_up=None)
     builder = builder.with_copy(new.entering("current", builder.now), sealed=True, created=True, **inherited)

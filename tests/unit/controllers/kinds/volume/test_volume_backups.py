@@ -18,7 +18,7 @@ from rmctl.resources.validation import parse
 from rmctl.store import resources
 from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
 from tests.support.elastic_fleet import ElasticFleet, ref_of
-from tests.support.shop_bundle import DB, SHOP
+from tests.support.shop_bundle import DB, SHOP, deploy, service
 from tests.support.shop_volume import BACKUP, DATA, PG, YEARLY, doctor, mounted, run, shop, shop_with_data
 
 pytestmark = pytest.mark.slow
@@ -205,6 +205,34 @@ def test_the_latest_backup_is_not_that_of_another_fleet(fleet: ElasticFleet, ear
     back_up_another_fleet(fleet)
     assert run(fleet, "verify").backup.id == own
     assert (run(fleet, "restore").backup.id, mounted(fleet).writes) == (own, DATA)
+
+
+def test_after_a_rollback_the_latest_backup_is_the_restored_one_until_the_next(fleet: ElasticFleet) -> None:
+    shop_with_data(fleet)
+    fleet.apply(PG, {"backup": YEARLY})
+    good = run(fleet, "backup").backup.id
+    mounted(fleet).writes = frozenset({666})
+    run(fleet, "backup")
+    run(fleet, "restore", snapshot=good)
+    for _ in range(2):
+        assert (run(fleet, "restore").backup.id, mounted(fleet).writes) == (good, DATA)
+    mounted(fleet).writes = frozenset({4})
+    later = run(fleet, "backup").backup.id
+    assert (run(fleet, "restore").backup.id, mounted(fleet).writes) == (later, {4})
+
+
+@pytest.mark.parametrize("mounts", [["orders"], [{"name": "pg_data", "use": "orders"}], []])
+def test_a_policy_for_a_volume_that_its_bundle_does_not_have_is_not_ready(fleet: ElasticFleet, mounts) -> None:
+    fleet.apply("volume/orders", {})
+    fleet.apply(PG, {"backup": YEARLY})
+    assert fleet.get(PG).status.conditions[0].status == "True", "its bundle may be applied next"
+    deploy(fleet, service("db", "orders" if mounts == ["orders"] else "pg_data"), volumes=mounts)
+    fleet.advance(60, step=20)
+    ready = fleet.get(PG).status.conditions[0]
+    assert (ready.status, ready.reason) == ("False", "NotMounted")
+    deploy(fleet, service("db", "pg_data"), volumes=["pg_data"])
+    fleet.advance(5)
+    assert fleet.get(PG).status.conditions[0].reason == "InUse"
 
 
 def test_a_volume_without_backups_of_its_own_restores_those_of_other_data(fleet: ElasticFleet) -> None:
