@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import suppress
 from typing import NamedTuple
 
 from rmctl.api.http.problems import bad_request
@@ -21,7 +20,6 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import RETIRED_VOLUME_DAYS
 from rmctl.resources.kinds.volume import Copy, Volume
 from rmctl.resources.names import ROLES, Ref, job_display_name, volume_name
-from rmctl.resources.persistence import Persistence, persistence_of
 from rmctl.resources.quoting import describe_type
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.validation import Invalid
@@ -116,7 +114,7 @@ def warn_of_image_volumes(deleted: Iterable[Job], with_volumes: Collection[str] 
 
 def _describe_deletion(job: Job, with_volumes: Collection[str]) -> str:
     paths = (path for path in job.status.image_volumes if image_volumes.ref_of(job, path).name not in with_volumes)
-    return image_volumes.describe_left_behind(job, paths)
+    return image_volumes.describe_deletion(job, paths)
 
 
 def read_with_volumes(fields: Document, path: str) -> frozenset[str]:
@@ -195,16 +193,4 @@ def reclaim_volumes(tx: Tx, restored: AnyResource, lookups: Lookups) -> tuple[st
     named = _list_named(tx, restored, lookups) if isinstance(restored, Bundle) else {}
     in_use = {name for job in list_jobs(tx, restored.uid) if not job.deleting for name in job.spec.volumes.values()}
     empty = [str(ref) for ref in named if not reclaim(tx, ref) and ref.name not in in_use]
-    if isinstance(restored, Bundle) and persistence_of(restored) in (Persistence.STATED, Persistence.DEFAULT):
-        _reclaim_image_volumes(tx, restored, lookups)
     return (f"will start with empty volumes: {abridged(empty, MAX_NAMED)}",) if empty else ()
-
-
-def _reclaim_image_volumes(tx: Tx, bundle: Bundle, lookups: Lookups) -> None:
-    """Only the jobs that the undo brings back. The others have kept their data, or have left it behind by moving."""
-    staying = {job.name for job in list_jobs(tx, bundle.uid) if not job.deleting}
-    with suppress(Invalid):
-        returning = {job.key.wire for job in expected_jobs(bundle.ref, bundle.spec, lookups)} - staying
-        for volume in image_volumes.list_in_bundle(bundle.name, bundle.project, Reader(tx, 0.0)):
-            if volume.image_job in returning:
-                reclaim(tx, volume.ref)

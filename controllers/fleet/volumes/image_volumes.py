@@ -116,3 +116,11 @@ def describe_left_behind(job: Job, paths: Iterable[str]) -> str:
         return places and f"leaves behind the data in its image's VOLUME {places}"
     places = " and ".join(paths)
     return places and f"loses the data in its image's VOLUME {places}, which is not kept"
+
+
+def describe_deletion(job: Job, paths: Iterable[str]) -> str:
+    """Like `describe_left_behind`, for a job that is deleted with its bundle."""
+    text = describe_left_behind(job, paths)
+    if text and job.keeps_image_volumes:
+        return f"{text}; applying the job again brings it back until it expires"
+    return text

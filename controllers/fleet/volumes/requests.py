@@ -378,7 +378,7 @@ def check_unused(tx: Tx, volume: Volume) -> None:
 
 
 def reclaim(tx: Tx, ref: Ref) -> bool:
-    """Give a volume's data back to the jobs that an undo restores. Returns False if they will start empty."""
+    """Give a volume's data back to jobs that return after a deletion. Returns False if they will start empty."""
     if resources.find(tx, ref) is None:
         return False
     volume, status = _get(tx, ref)

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from rmctl.controllers.fleet import new_routes
 from rmctl.controllers.fleet.proxy_targets import record_stray
 from rmctl.controllers.fleet.traffic import edge_changed
+from rmctl.controllers.fleet.volumes import returning_jobs
 from rmctl.controllers.kinds.job.core import kept_spec
 from rmctl.controllers.kinds.job.core.view import node_state
 from rmctl.controllers.kinds.job.gate import permits
@@ -105,4 +106,10 @@ WATCHES = (
     Watches(Route, _proxies_of_established, when=_route_changed),
     Watches(Edge, _proxies, when=edge_changed),
 )
-HOOKS = Hooks(replaced=kept_spec.keep, status=_yield_move_slot, removal=_drop_rows, frozen_status=_frozen_status)
+HOOKS = Hooks(
+    spec=returning_jobs.reclaim_image_volumes,
+    replaced=kept_spec.keep,
+    status=_yield_move_slot,
+    removal=_drop_rows,
+    frozen_status=_frozen_status,
+)

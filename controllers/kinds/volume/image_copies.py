@@ -42,7 +42,11 @@ def _follow_current(builder: VolumeDecisionBuilder, copy: Copy, job: Job | None)
         is_owned = any(user.uid == copy.claim for user in builder.view.users)
         is_retired = report is not None and report.state == "retired"
         return builder if is_owned and not is_retired else copies.retire(builder, copy)
-    if job is None or job.status.node != copy.node or report is None or report.state != "current":
+    if job is None or job.status.node != copy.node or report is None:
+        return builder
+    if report.state == "retired" and job.status.phase == "running" and builder.status.image_path in job.spec.files:
+        return copies.retire(builder, copy)  # the node has found that the file's source has changed
+    if report.state != "current":
         return builder
     is_mounted = any(start.state == "applied" for start in builder.view.starts)
     is_found = job.status.phase == "running" and not builder.volume.was_placed

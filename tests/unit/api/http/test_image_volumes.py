@@ -84,9 +84,7 @@ def test_the_data_of_a_job_that_is_meant_to_move_expires_a_week_after_the_move(
     assert (fleet.agents["a"].copies.by_name, len(fleet.agents["b"].starts)) == ({}, 1)
 
 
-def test_an_undo_brings_the_replica_back_to_its_data_but_an_apply_starts_empty(
-    fleet: ElasticFleet, rmctl: Rmctl
-) -> None:
+def test_an_undo_or_an_apply_brings_the_replica_back_to_its_data(fleet: ElasticFleet, rmctl: Rmctl) -> None:
     start_with_data(fleet, service("aaa", image="other:1"))
     assert f"{PATH} (retired as {volume()})" in rmctl("delete", "bundle/shop", "--no-wait").err
     fleet.advance(5)
@@ -98,7 +96,8 @@ def test_an_undo_brings_the_replica_back_to_its_data_but_an_apply_starts_empty(
     assert fleet.get(volume()).awaits_job_on is None
     fleet.delete("bundle/shop")
     deploy(fleet, service("db"), persistentVolumes=True)
-    assert mounted(fleet).writes == frozenset()
+    fleet.advance(5)
+    assert mounted(fleet).writes == DATA
 
 
 def test_a_retry_finds_its_data_on_a_node_where_it_has_never_been_ready(fleet: ElasticFleet) -> None:

@@ -6,7 +6,9 @@ from typing import Any
 
 import pytest
 
-from rmctl.resources.records.image_volumes import mount_name, report_key
+from rmctl.controllers.fleet.volumes import requests
+from rmctl.resources.names import Ref
+from rmctl.resources.records.image_volumes import mount_name, report_key, stored_name
 from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
 from tests.support.elastic_fleet import ElasticFleet, a_tier
 from tests.support.shop_bundle import DB, declare_lost, running
@@ -159,3 +161,42 @@ def test_a_launched_instance_holds_no_job_for_its_directory(fleet: ElasticFleet)
     report(fleet, fleet.get(DB).status.node)
     fleet.advance(5)
     assert (fleet.get(DB).status.undeclared_data, fleet.get(DB).data_node) == (None, None)
+
+
+def take_down(fleet: ElasticFleet) -> None:
+    fleet.delete("bundle/shop")
+    fleet.advance(5)
+    assert running(fleet) == {}
+
+
+@pytest.mark.parametrize("spec", [{}, {"network": "private"}, {"persistentVolumes": True}])
+def test_a_bundle_that_is_applied_again_gets_its_images_volume_back(fleet: ElasticFleet, spec: Any) -> None:
+    fleet.image_volumes["app:1"] = (PATH,)
+    start_with_report(fleet, {}, **spec)
+    copy_of(fleet).writes = DATA
+    take_down(fleet)
+    fleet.advance(3 * 86_400, step=86_400)
+    deploy(fleet, {}, **spec)
+    assert (running(fleet), copy_of(fleet).writes) == ({"a": ["db"]}, DATA)
+
+
+def test_a_member_that_is_added_again_gets_its_images_volume_back(fleet: ElasticFleet) -> None:
+    fleet.image_volumes["app:1"] = (PATH,)
+    deploy(fleet, {"count": 2})
+    agent = fleet.agents["a"]
+    for count in (1, 2):
+        deploy(fleet, {"count": count})
+        fleet.advance(60)
+    first, second = (start.mounts[mount_name(PATH)].copy for start in agent.starts if start.job.endswith("db-2"))
+    assert first.name == second.name
+
+
+def test_a_deleted_volume_does_not_come_back(fleet: ElasticFleet) -> None:
+    fleet.image_volumes["app:1"] = (PATH,)
+    start_with_report(fleet, {})
+    copy_of(fleet).writes = DATA
+    take_down(fleet)
+    volume = Ref("volume", stored_name("shop.primary.db", mount_name(PATH)), "default")
+    fleet.write(lambda tx: requests.delete(tx, volume))
+    deploy(fleet, {})
+    assert copy_of(fleet).writes == frozenset()
