@@ -65,6 +65,9 @@ class Reader:
         """Return a resource's specs from generation `since` to the current one."""
         return generations.since(self._tx, resource, since)
 
+    def find_deleted(self, ref: Ref) -> generations.Deleted | None:
+        return generations.find_deleted(self._tx, ref)
+
     def retained_generations(self, uid: str) -> frozenset[int]:
         return generations.list_numbers(self._tx, uid)
 

@@ -403,6 +403,14 @@ def retain_deleted(tx: Tx, resource: AnyResource) -> None:
     )
 
 
+def retain_note(tx: Tx, resource: AnyResource, annotations: Mapping[str, str]) -> None:
+    """Let `find_deleted` return these annotations for a removed resource that has no history to restore."""
+    ref = resource.ref
+    name = {"kind": ref.kind, "project": ref.project, "name": ref.name}
+    values = {"uid": resource.uid, "generation": resource.generation, "labels": "{}", "at": tx.now}
+    tx.defer(_put_deleted, {**name, **values, "annotations": canonical(dict(annotations))})
+
+
 def find_deleted(tx: Tx, ref: Ref) -> Deleted | None:
     """Return the most recently deleted resource with this name, if it was deleted within the last day."""
     row = tx.execute(_find_deleted, _name(ref)).first()

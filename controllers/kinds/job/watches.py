@@ -66,6 +66,7 @@ def _drop_rows(tx: Tx, job: Job) -> None:
     if job.spec.runs_to_completion:  # garbage collection finds the copies of a job that has since become a service
         saved_results.drop(tx, job.uid)
     move_slots.free(tx, job.uid)
+    returning_jobs.remember_data(tx, job)
     if job.spec.tasks is not None:
         tasks.drop_array(tx, job.uid)
 

@@ -200,3 +200,16 @@ def test_a_binary_file_survives_a_new_image_a_crash_and_a_move_once_it_has_chang
     assert read(site, "/app/state") == ("changed\nagain", "a")
     site.ok("restart", "shop", "--wait")
     assert read(site, "/app/state") == ("changed\nagain", "a")
+
+
+@night
+def test_down_and_up_keeps_an_images_volume_and_a_changed_file(site: DatabaseSite, tmp_path: Path) -> None:
+    site.add_node("a")
+    (tmp_path / "state").write_text("first")
+    apply_compose(site, tmp_path, IMAGE_WITH_VOLUME)
+    shell(site, "echo changed >/app/state; echo kept >/cache/file")
+    for source, expected in (("first", "changed"), ("second", "second")):
+        site.ok("delete", "bundle/shop")
+        (tmp_path / "state").write_text(source)
+        apply_compose(site, tmp_path, IMAGE_WITH_VOLUME)
+        assert read(site, "/app/state /cache/file")[0].replace("\n", "") == f"{expected}kept"

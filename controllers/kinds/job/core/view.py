@@ -14,6 +14,7 @@ from rmctl.controllers.fleet.rollout_origin import expects_undo
 from rmctl.controllers.fleet.traffic import read_bundle_tags, read_table
 from rmctl.controllers.fleet.volumes.image_volumes import list_holding, list_in_bundle
 from rmctl.controllers.fleet.volumes.lookup import list_users, needs_durable_node
+from rmctl.controllers.fleet.volumes.returning_jobs import find_former_data
 from rmctl.controllers.fleet.volumes.undeclared_data import NO_RULE, DataRule, rule_for
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec
 from rmctl.controllers.scheduling.provisioner import Provisioner
@@ -43,6 +44,7 @@ from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain
 from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.job import Job, LastExit, Move
 from rmctl.resources.kinds.job_entry import JobEntry
+from rmctl.resources.kinds.job_fields.undeclared_data import UndeclaredData
 from rmctl.resources.kinds.migration import Migration
 from rmctl.resources.kinds.node import InstanceDescription, Node, SpareStatus
 from rmctl.resources.kinds.node_service import NodeService
@@ -254,7 +256,9 @@ class JobView:
     image_volumes: Sequence[Volume] = ()
     """The volumes for the `VOLUME` paths of its image, and of the co-located jobs' images."""
     awaiting_node: str | None = None
-    """A node that the job can start on, and on which one of those volumes is waiting for its job."""
+    """A node on which one of those volumes, or the data of a deleted job, is waiting for this or a co-located job."""
+    former_data: UndeclaredData | None = None
+    """The data of a deleted job with the same name. Read only until the job has run."""
     is_held_for_operation: bool = False
     """An operation, such as a backup or a move, has stopped the users of its volume or of a co-located job's."""
     leaving_volume: Volume | None = None
@@ -313,6 +317,8 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
             own = changed(own, data_rule=rule_for(job.spec, reader.by_name(Bundle, job.spec.bundle, job.project)))
         if job.spec.persistent_volumes or own.data_rule.keeps_image_volumes:
             own = _with_image_volumes(job, own, reader)
+        if not job.status.ever_ran:
+            own = _with_former_data(job, own, siblings, reader)
         if any(node.lost for node in own.nodes.values()):
             partners = (other.ref for other in co_located(job, siblings) if fenced(_find_start(other, reader)))
             own = changed(own, fenced_partners=frozenset(partners))
@@ -426,6 +432,16 @@ def _with_image_volumes(job: Job, view: JobView, reader: FleetReader) -> JobView
         return view
     homes = {name: state for volume in volumes if (name := volume.node) and (state := _find_node(name, reader))}
     return changed(view, image_volumes=volumes, awaiting_node=awaiting, nodes=homes | dict(view.nodes))
+
+
+def _with_former_data(job: Job, view: JobView, siblings: Sequence[Job], reader: FleetReader) -> JobView:
+    """A co-located job may be placed first, and so decide the node."""
+    own = find_former_data(job, reader)
+    others = (find_former_data(other, reader) for other in co_located(job, siblings) if not other.deleting)
+    data = own or next(filter(None, others), None)
+    if data is None or (node := _find_node(data.node, reader)) is None:
+        return view
+    return changed(view, former_data=own, awaiting_node=node.name, nodes={node.name: node} | dict(view.nodes))
 
 
 def _find_start(job: Job, reader: FleetReader) -> EffectRecord | None:

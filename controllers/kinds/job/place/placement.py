@@ -428,6 +428,9 @@ def _without_lost_data(builder: DecisionBuilder) -> DecisionBuilder:
 def _describe_pin(builder: DecisionBuilder, request: Request, rejection: str) -> str:
     if request.pin is None:
         return ""
+    former = builder.view.former_data
+    if rejection and former is not None and former.node == request.pin:
+        return f"it is pinned to {request.pin}, which holds its {former.describe()} but {rejection}"
     holds_data = rejection and request.pin in (builder.status.data_node, builder.job.spec.data_node)
     holds = f"holds {_describe_data(builder.job)} but " if holds_data else ""
     return f"it is pinned to {request.pin}, which {holds}{rejection or 'does not exist'}"

@@ -16,7 +16,7 @@ from rmctl.resources.records.image_volumes import report_key
 def track(builder: DecisionBuilder) -> DecisionBuilder:
     """Record the data, and pin the job unless its volumes or its replica's already decide where it runs."""
     spec = builder.job.spec
-    before = builder.status.undeclared_data
+    before = builder.status.undeclared_data or builder.view.former_data
     if before is None and not builder.view.data_rule.ties:
         return builder
     data = _observe(builder, before)

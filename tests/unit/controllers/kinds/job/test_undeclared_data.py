@@ -200,3 +200,37 @@ def test_a_deleted_volume_does_not_come_back(fleet: ElasticFleet) -> None:
     fleet.write(lambda tx: requests.delete(tx, volume))
     deploy(fleet, {})
     assert copy_of(fleet).writes == frozenset()
+
+
+def cordon_and_reapply(fleet: ElasticFleet, job: dict[str, Any], **spec: Any) -> None:
+    partner = {"jobName": "app", "image": "web:1", "coLocateWith": ["db"]}
+    start_with_report(fleet, job, partner, **spec)
+    take_down(fleet)
+    fleet.apply("drain/a", {"node": "a"})
+    deploy(fleet, job, partner, **spec)
+    assert running(fleet) == {}
+
+
+@pytest.mark.parametrize("spec", [{}, {"network": "private"}])
+@pytest.mark.parametrize(("job", "data"), [(DIRECTORY, "host directory /srv/db"), ({}, "data in /data")])
+def test_a_job_that_is_applied_again_waits_for_its_node(fleet: ElasticFleet, job: Any, data: str, spec: Any) -> None:
+    fleet.image_volumes["app:1"] = () if job else (PATH,)
+    cordon_and_reapply(fleet, job, **spec)
+    assert f"holds its {data}" in fleet.condition(DB)[1]
+    fleet.delete("drain/a")
+    fleet.advance(40, step=5)
+    assert running(fleet) == {"a": ["app", "db"]}
+
+
+@pytest.mark.parametrize("network", [{}, {"network": "private"}])
+@pytest.mark.parametrize(
+    ("job", "spec"),
+    [({}, {"persistentVolumes": False}), ({"container": {"volumes": {PATH: "/srv/new"}}}, {}), ({"node": "b"}, {})],
+)
+def test_each_way_out_releases_a_job_that_was_applied_again(
+    fleet: ElasticFleet, job: Any, spec: Any, network: Any
+) -> None:
+    cordon_and_reapply(fleet, DIRECTORY, **network)
+    deploy(fleet, DIRECTORY | job, **spec, **network)
+    fleet.advance(40, step=5)
+    assert running(fleet) == {"b": ["db"]}
