@@ -37,10 +37,13 @@ def remember_data(tx: Tx, job: Job) -> None:
     """Record where a removed job had its data, for as long as its bundle's deletion can be undone."""
     data = job.status.undeclared_data
     container = job.spec.container
+    has_directories = container is not None and bool(container.writable_directories)
+    may_keep_files = job.spec.persistent_volumes and bool(job.spec.files)
     if data is not None:
         generations.retain_note(tx, job, {DATA_ANNOTATION: data.model_dump_json(by_alias=True)})
-    elif job.status.ever_ran and container is not None and container.writable_directories:
-        generations.retain_note(tx, job, {})  # replaces the note of an earlier job
+    elif job.status.ever_ran and (has_directories or may_keep_files):
+        # This replaces the note of an earlier job, and accounts for a changed file whose copy is reported late.
+        generations.retain_note(tx, job, {})
 
 
 def find_former_data(job: Job, reader: Reader) -> UndeclaredData | None:

@@ -70,6 +70,8 @@ def _follow_report(
         return builder if current is not None or builder.status.unclaimed else _use(builder, copy, job.uid)
     if known is not None:
         return builder
+    if is_free and builder.view.was_job_deleted and not copies.predates_restore(builder, report):
+        return copies.retire(builder, copy.entering("current", builder.now))  # a file that was saved at the last exit
     is_unplaced = is_free and job is not None and job.status.node is None
     if is_unplaced and current is None and not builder.status.unclaimed:
         return _use(builder, copy, "")

@@ -25,6 +25,7 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.volume import Copy, Operation, Volume
+from rmctl.resources.names import Ref
 from rmctl.resources.records.agent_report import Instance
 from rmctl.resources.records.clock_jump import ClockJump
 from rmctl.resources.records.copies import RESTIC, CopyReport
@@ -73,6 +74,8 @@ class VolumeView:
     for an image's `VOLUME`, to have been opened."""
     effects: Mapping[str, EffectRecord]
     retired_seconds: float
+    was_job_deleted: bool
+    """For an image's `VOLUME` without users, whether this server has recently removed its job."""
     clock_jump: ClockJump | None
     shares: Mapping[str, Operation | None]
     """The operation as each of the other volumes in its group has it, by name. None if that volume was deleted."""
@@ -135,6 +138,7 @@ def observe(volume: Volume, reader: FleetReader) -> VolumeView:
         reports={(node, report.copy.name): report for node, report in reports if sites[node].has_reported},
         starts=tuple(_creating_starts(volume, users, reader)),
         effects={record.key: record for record in reader.effects(volume.uid)},
+        was_job_deleted=not users and _was_job_deleted(volume, reader),
         retired_seconds=retired_days(None if home is None else home.name, reader) * 86_400,
         clock_jump=reader.clock_jump,
         shares=shares,
@@ -213,3 +217,8 @@ def _may_be_writing(job: Job, site: Site, reader: FleetReader) -> bool:
     reported = (starts.get(row.id) for row in rows.values() if row.alive)
     unreported = (start for name, start in starts.items() if name not in rows and is_unconfirmed(start, heard_at))
     return not site.abandoned and not all(map(fenced, (*reported, *unreported)))
+
+
+def _was_job_deleted(volume: Volume, reader: FleetReader) -> bool:
+    job = volume.image_job
+    return job is not None and reader.find_deleted(Ref("job", job, volume.project)) is not None

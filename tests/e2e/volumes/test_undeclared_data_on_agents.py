@@ -155,7 +155,7 @@ def test_a_new_volume_is_mounted_over_an_images_volume_only_once_it_has_the_file
 
 
 def apply_compose(site: DatabaseSite, directory: Path, image: str = IMAGE) -> str:
-    service = {"image": image, "command": ["sh", "-c", SERVE.format(on_stop=":")]}
+    service = {"image": image, "user": "0", "command": ["sh", "-c", SERVE.format(on_stop=":")]}
     services = {"db": service | {"volumes": ["./state:/app/state"]}}
     (directory / "compose.yaml").write_text(json.dumps({"name": "shop", "services": services}))
     return site.ok("apply", "-f", str(directory / "compose.yaml"), "--wait")
@@ -207,9 +207,12 @@ def test_down_and_up_keeps_an_images_volume_and_a_changed_file(site: DatabaseSit
     site.add_node("a")
     (tmp_path / "state").write_text("first")
     apply_compose(site, tmp_path, IMAGE_WITH_VOLUME)
-    shell(site, "echo changed >/app/state; echo kept >/cache/file")
+    shell(site, "echo changed >/app/state && echo kept >/cache/file")
     for source, expected in (("first", "changed"), ("second", "second")):
         site.ok("delete", "bundle/shop")
         (tmp_path / "state").write_text(source)
         apply_compose(site, tmp_path, IMAGE_WITH_VOLUME)
         assert read(site, "/app/state /cache/file")[0].replace("\n", "") == f"{expected}kept"
+    shell(site, "echo again >/app/state")
+    site.ok("restart", "shop", "--wait")
+    assert read(site, "/app/state") == ("again", "a")

@@ -17,7 +17,7 @@ from rmctl.resources.kinds.volume import Dump
 from rmctl.resources.records.copies import CopyRef, CopyReport, Snapshot
 from rmctl.resources.records.copy_requests import BackUp
 from rmctl.resources.records.effect import Applied
-from rmctl.resources.records.image_volumes import mount_name, stored_name
+from rmctl.resources.records.image_volumes import mount_name, report_key, stored_name
 from rmctl.resources.validation import Invalid, parse
 from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
 from tests.fixtures.volume_cli import volume_cli  # noqa: F401
@@ -98,6 +98,24 @@ def test_an_undo_or_an_apply_brings_the_replica_back_to_its_data(fleet: ElasticF
     deploy(fleet, service("db"), persistentVolumes=True)
     fleet.advance(5)
     assert mounted(fleet).writes == DATA
+
+
+def test_after_an_undo_a_service_waits_for_its_host_directory(fleet: ElasticFleet, rmctl: Rmctl) -> None:
+    deploy(fleet, service("db") | {"container": {"volumes": {PATH: "/srv/db"}}})
+    fleet.facts.image_files("a", {report_key("default", "shop.primary.db", PATH): True})
+    fleet.join("b")
+    fleet.advance(2)
+    fleet.delete("bundle/shop")
+    fleet.advance(5)
+    fleet.disconnect("a")
+    fleet.advance(600, step=60)
+    assert rmctl("undo", "bundle/shop").code == 0
+    fleet.advance(40, step=10)
+    assert fleet.agents["b"].starts == []
+    assert "its host directory /srv/db" in fleet.condition(DB)[1]
+    declare_lost(fleet, "a")
+    fleet.advance(40, step=10)
+    assert fleet.get(DB).status.node == "b"
 
 
 def test_a_retry_finds_its_data_on_a_node_where_it_has_never_been_ready(fleet: ElasticFleet) -> None:

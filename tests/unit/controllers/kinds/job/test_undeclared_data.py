@@ -8,8 +8,11 @@ import pytest
 
 from rmctl.controllers.fleet.volumes import requests
 from rmctl.resources.names import Ref
+from rmctl.resources.records.copies import CopyRef
 from rmctl.resources.records.image_volumes import mount_name, report_key, stored_name
+from rmctl.store.capacity import ledger
 from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
+from tests.support.copies import FakeCopy
 from tests.support.elastic_fleet import ElasticFleet, a_tier
 from tests.support.shop_bundle import DB, declare_lost, running
 
@@ -206,7 +209,7 @@ def cordon_and_reapply(fleet: ElasticFleet, job: dict[str, Any], **spec: Any) ->
     partner = {"jobName": "app", "image": "web:1", "coLocateWith": ["db"]}
     start_with_report(fleet, job, partner, **spec)
     take_down(fleet)
-    fleet.apply("drain/a", {"node": "a"})
+    fleet.write(lambda tx: ledger.block(tx, "a", "cordoned"))
     deploy(fleet, job, partner, **spec)
     assert running(fleet) == {}
 
@@ -217,7 +220,7 @@ def test_a_job_that_is_applied_again_waits_for_its_node(fleet: ElasticFleet, job
     fleet.image_volumes["app:1"] = () if job else (PATH,)
     cordon_and_reapply(fleet, job, **spec)
     assert f"holds its {data}" in fleet.condition(DB)[1]
-    fleet.delete("drain/a")
+    fleet.write(lambda tx: ledger.unblock(tx, "a", "cordoned"))
     fleet.advance(40, step=5)
     assert running(fleet) == {"a": ["app", "db"]}
 
@@ -234,3 +237,15 @@ def test_each_way_out_releases_a_job_that_was_applied_again(
     deploy(fleet, DIRECTORY | job, **spec, **network)
     fleet.advance(40, step=5)
     assert running(fleet) == {"b": ["db"]}
+
+
+def test_a_copy_that_is_reported_after_its_job_was_removed_is_retired(fleet: ElasticFleet) -> None:
+    start_with_report(fleet, DIRECTORY)
+    take_down(fleet)
+    name = stored_name("shop.primary.db", mount_name("/state"))
+    fleet.agents["a"].copies.by_name["late"] = FakeCopy(CopyRef("late", "default", name), "current", True, DATA)
+    fleet.agents["a"].report_copies()
+    fleet.advance(2)
+    (copy,) = fleet.get(f"volume/{name.replace('.', '/')}").status.copies
+    assert copy.state == "retired"
+    assert copy.expires_at is not None
