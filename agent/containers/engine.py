@@ -578,6 +578,11 @@ class Engine:
                 return tuple(entries)
         return ()
 
+    def has_workdir_or_entrypoint(self, reference: str) -> bool:
+        """Return True if an image sets `ENTRYPOINT`, or a `WORKDIR` other than `/`. Raises EngineError."""
+        config = self._request_json("GET", f"/images/{reference}/json").get("Config") or {}
+        return bool(config.get("Entrypoint")) or (config.get("WorkingDir") or "/") != "/"
+
     def signal_container(self, name: str, number: int) -> None:
         """Send a signal to a container's main process. Raises EngineError, for example if it is not running."""
         self._request_json("POST", f"/containers/{name}/kill", {"signal": str(number)})

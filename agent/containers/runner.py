@@ -38,6 +38,7 @@ from rmctl.agent.containers.engine import (
 from rmctl.agent.containers.gpu_defaults import NO_TOOLKIT, TOOLKIT_REMEDY, with_gpu_defaults
 from rmctl.agent.containers.output import OutputRelay
 from rmctl.agent.containers.volumes import chown_empty_volumes
+from rmctl.agent.containers.working_directory import create_in_job_directory
 from rmctl.agent.shim.files import read_json, replace_json, touch
 from rmctl.agent.shim.processes import boottime, find_job_processes, marker
 from rmctl.resources.records.exits import ENGINE_RESTARTED, ExitCause
@@ -110,6 +111,7 @@ class Runner:
         self._volumes: Mapping[str, Mapping[str, str]] = request["volumes"]
         self._settings: Mapping[str, Any] = request["container"]
         self._has_gpus: bool = request.get("has_gpus", False)
+        self._prefers_job_directory: bool = request.get("prefers_job_directory", False)
         self._stopping = threading.Event()
         self._was_unreachable = False
         self._relay = OutputRelay(partial(_write, 1))
@@ -180,7 +182,10 @@ class Runner:
             for volume, labels in self._volumes.items():
                 engine.create_volume(volume, labels)
             settings = with_gpu_defaults(self._settings, engine) if self._has_gpus else self._settings
-            engine.create_container(self._name, settings)
+            if self._prefers_job_directory:
+                create_in_job_directory(engine, self._name, settings)
+            else:
+                engine.create_container(self._name, settings)
         if state is None or state.get("Status") in NOT_STARTED:
             self._prepare_volumes(engine)
             stream = attached.attach(self._name)

@@ -19,6 +19,7 @@ from rmctl.agent.jobs.fork_client import ISOLATED_PYTHON, ROOT
 from rmctl.agent.shim.processes import SELF_CONTAINED
 from rmctl.agent.start_request import StartRequest
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.names import ONE_OFF_JOB
 from rmctl.resources.ports import port_numbers
 from rmctl.resources.records.container_options import HOST_GATEWAY, SIGNALS, mount_point
 from rmctl.resources.records.copies import SHARED, legacy_name
@@ -73,6 +74,7 @@ def runner_input(
             "reason": str(own.reason),
             "exited": str(own.path / SELF_CONTAINED),
             "has_gpus": bool(gpus_of(request.devices)),
+            "prefers_job_directory": _prefers_job_directory(request),
             "secrets": [env[name] for name in request.referenced_secrets],
             "volumes": {name: {OWNER: owner} for name in engine_volumes(request)},
             "container": {
@@ -82,6 +84,13 @@ def runner_input(
             },
         }
     )
+
+
+def _prefers_job_directory(request: StartRequest) -> bool:
+    """Return True for a command of `rmctl run` that nobody follows, and that leaves its working directory open."""
+    is_one_off = request.job.rpartition(".")[2].partition("-")[0] == ONE_OFF_JOB  # a gang's members have a suffix
+    has_own_command = bool(request.command) and not request.container.entrypoint
+    return is_one_off and has_own_command and request.writable_directory and request.working_dir == "."
 
 
 def engine_volumes(request: StartRequest) -> list[str]:

@@ -47,6 +47,7 @@ def submit(session: Session, run: OneOff, report: Callable[[Sent], None], *, is_
     after, uids = _resolve_dependencies(session, run.after)
     archive = _pack(run.send) if run.send else None
     digest = "" if archive is None else archive.digest
+    run = run._replace(is_detached=not is_attached)
     document = bundle_of(run, Resolved(bundle.name, pool, secrets.choice(GANG_PORTS), digest, after, uids))
 
     def post(**query: str) -> Document:

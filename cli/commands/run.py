@@ -38,6 +38,7 @@ from rmctl.resources.names import PERSONAL_PREFIX
 from rmctl.resources.quantities import format_bytes
 from rmctl.resources.records.container_options import check_signal
 from rmctl.resources.records.exits import signal_name
+from rmctl.resources.records.images import JOB_DIRECTORY
 from rmctl.resources.status.endings import ending_of, has_completed
 from rmctl.resources.streams import Exec
 
@@ -200,9 +201,14 @@ def run(
     bundle = submit(session, one_off, lambda sent: print_info(str(sent)), is_attached=not detach)
     if detach:
         out(str(bundle))
+    is_container = bool(one_off.image or one_off.inherited.get("image"))
     if (detach or one_off.array is not None) and not keep:  # its output is not printed here
         retention = format_duration(one_off.retention_seconds)
-        print_info(f"{bundle} will be deleted with its output and files {retention} after it ends; --keep changes this")
+        files = "" if is_container else " and files"
+        print_info(f"{bundle} will be deleted with its output{files} {retention} after it ends; --keep changes this")
+    if is_container and (detach or one_off.array is not None):
+        directory = JOB_DIRECTORY if one_off.array is None else "$RM_TASK_DIR"
+        print_info(f"Write results to {directory}: files elsewhere in the container are lost when it ends")
     if detach:
         print_info(f"Next: {_next_step(session, one_off, bundle)}")
         return 0

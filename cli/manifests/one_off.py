@@ -76,6 +76,8 @@ class OneOff(NamedTuple):
     preemptible: bool = False
     submit_dir: str = ""
     reservation: str = ""
+    is_detached: bool = False
+    """True if no client follows the command."""
 
     @property
     def is_batch(self) -> bool:
@@ -155,6 +157,7 @@ def _entry(run: OneOff, resolved: Resolved) -> Document:
     }
     files = {**inherited.get("files", {}), **({ROOT: {"blob": resolved.blob}} if resolved.blob else {})}
     own_directory = JOB_DIRECTORY if image else None
+    keeps_files = image and run.is_detached and run.array is None  # a task has a directory of its own
     optional = {
         "command": [_verbatim(argument, references) for argument in run.command] or None,
         "image": image,
@@ -163,7 +166,7 @@ def _entry(run: OneOff, resolved: Resolved) -> Document:
         "secretEnv": {**_without(inherited.get("secretEnv", {}), run.env), **run.secret_env} or None,
         "secretEnvFrom": inherited.get("secretEnvFrom"),
         "interactive": run.interactive or None,
-        "writableDirectory": bool(run.fetch) or None,
+        "writableDirectory": bool(run.fetch or keeps_files) or None,
         "node": run.node or None,
         "files": files or None,
         "workingDir": own_directory if resolved.blob or run.fetch else inherited.get("workingDir"),

@@ -28,6 +28,7 @@ def test_the_command_is_optional_with_an_image(api: FakeApi, rmctl: Rmctl) -> No
     api.lists("pools", a_pool())
     spec = bundle_of(api, rmctl, "--image", "shop/migrate:3")
     fixed = {"jobName": "run", "runToCompletion": True, "log": {"keepMiB": 2048}, "requirements": REQUIREMENTS}
+    fixed["writableDirectory"] = True
     assert (spec["pool"], spec["jobs"]) == ("local", [{**fixed, "image": "shop/migrate:3", "env": {}}])
     spec = bundle_of(api, rmctl, "--image", "shop/migrate:3", "--", "migrate", "--dry-run")
     assert spec["jobs"][0]["command"] == ["migrate", "--dry-run"]
