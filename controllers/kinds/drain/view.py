@@ -23,7 +23,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.reservation import Reservation
-from rmctl.resources.labels import USES_OTHERS
+from rmctl.resources.labels import HAS_DEPENDENCIES, USES_OTHERS
 from rmctl.resources.names import ROLES, Ref, job_key, job_ref
 from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.records.effect_kinds import TERMINATE_MACHINE
@@ -104,7 +104,7 @@ def observe_jobs(here: Collection[Ref], left: Collection[Ref], reader: FleetRead
     bundles = {(project, name): reader.by_name(Bundle, name, project) for project, name in names}
     members = {(project, name): reader.bundle_jobs(name, project) for project, name in names}
     budgets: dict[tuple[str, str], Budget] = {}
-    has_cross_references = bool(reader.by_label(Job, USES_OTHERS, "true"))
+    has_cross_references = any(reader.by_label(Job, label, "true") for label in (USES_OTHERS, HAS_DEPENDENCIES))
 
     def observe_job(ref: Ref) -> ObservedJob:
         job = jobs.get(ref)

@@ -158,3 +158,5 @@ NEW_VERSION: frozenset[Cause] = frozenset({"update", "ownerRestart", "reload"})
 """The causes that apply a released version, and that a halt therefore holds."""
 ROLLED_OUT: frozenset[Cause] = frozenset({"update", "ownerRestart", "reload", "addresses"})
 """The causes to which `update.strategy` applies."""
+INCIDENTAL: frozenset[Cause] = frozenset({"move", "volumeMove", "backup", "scheduledBackup"})
+"""The causes that stop a job only to start it again unchanged."""

@@ -21,6 +21,7 @@ from rmctl.controllers.workloads.disruption.causes import (
     ALL_RULES,
     CAUSES,
     CIRCUMSTANCES,
+    INCIDENTAL,
     NEW_VERSION,
     ROLLED_OUT,
     Cause,
@@ -35,6 +36,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain, DrainSpec
 from rmctl.resources.kinds.job import DeferralReason, DisruptionCause, Job, Permit, Phase
+from rmctl.resources.kinds.job_fields.dependencies import EntryKey
 from rmctl.resources.kinds.job_fields.preemption import PREEMPTIBLE_PRIORITY
 from rmctl.resources.kinds.job_fields.protection import Protection, protection_of
 from rmctl.resources.kinds.migration import Strategy
@@ -107,6 +109,8 @@ class Budget:
     """The bundle's protection, which each job copies to its status while it lasts."""
     protected_users: Mapping[str, Job] = field(default_factory=dict)
     """By a job's display name, the longest protected of the jobs that its new address would restart."""
+    awaited_entries: frozenset[str] = frozenset()
+    """The entries that another entry awaits as `completed`."""
 
     @classmethod
     def of(cls, owner: object) -> Budget:
@@ -114,12 +118,20 @@ class Budget:
             case Bundle():
                 update = owner.spec.update
                 all_at_once = update.strategy == "allAtOnce"
-                return cls(update.max_unavailable, all_at_once, update.ready_timeout_seconds, protection_of(owner))
+                protection = protection_of(owner)
+                awaited = awaited_entries(owner.name, (entry.after for entry in owner.spec.jobs if entry.after))
+                return cls(update.max_unavailable, all_at_once, update.ready_timeout_seconds, protection, {}, awaited)
             case NodeService():
                 timeout = owner.spec.update.ready_timeout_seconds or PERMIT_TIMEOUT_SECONDS
                 return cls(owner.spec.update.max_unavailable, timeout_seconds=timeout)
             case _:
                 return cls()
+
+
+def awaited_entries(bundle: str, afters: Iterable[Mapping[str, str]]) -> frozenset[str]:
+    """Return the bundle's entries that any of `afters` awaits as `completed`. A bare name is one of the bundle's."""
+    keys = (EntryKey.parse(name, bundle) for after in afters for name, goal in after.items() if goal == "completed")
+    return frozenset(key.entry for key in keys if key.bundle == bundle)
 
 
 class Subject(NamedTuple):
@@ -364,6 +376,8 @@ def _evaluate(subject: Subject, others: Sequence[Job], request: Request, budget:
         return Wait("Paused", subject)
     if "RunningToCompletion" not in waived and _is_finite(job) and subject.may_have_started:
         return Wait("RunningToCompletion", subject)
+    if "RunningToCompletion" not in waived and _is_awaited(job, request, budget) and subject.may_have_started:
+        return Wait("RunningToCompletion", subject)
     if PROTECTED not in waived and subject.is_protected_from(request):
         return Wait(PROTECTED, subject)
     if "NodeSilent" not in waived and subject.is_unheard:
@@ -514,6 +528,15 @@ def is_running_to_completion(job: Job) -> bool:
 def _is_finite(job: Job) -> bool:
     was_service = job.spec.is_cron and job.status.schedule is None and not job.spec.run_to_completion
     return job.spec.runs_to_completion and not was_service
+
+
+def _is_awaited(job: Job, request: Request, budget: Budget) -> bool:
+    """A job whose completion is awaited is finite work, even if it does not say so.
+
+    It may hang, so an update, a restart and a forced request still replace it.
+    """
+    is_incidental = request.cause in INCIDENTAL and not request.forced
+    return is_incidental and job.spec.entry in budget.awaited_entries and job.spec.restart_on != "always"
 
 
 def _may_have_started(job: Job) -> bool:
