@@ -19,6 +19,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import RETIRED_VOLUME_DAYS
 from rmctl.resources.kinds.volume import Copy, Volume
+from rmctl.resources.labels import is_volume_of
 from rmctl.resources.names import ROLES, Ref, job_display_name, volume_name
 from rmctl.resources.quoting import describe_type
 from rmctl.resources.records.messages import abridged
@@ -102,8 +103,11 @@ def warn_of_lost_volumes(tx: Tx, deleted: AnyResource, with_volumes: Collection[
     if lost := [each for each in lost_volumes(tx, deleted) if each.ref(deleted.project).name not in with_volumes]:
         retention = describe_retention(tx, deleted.ref, lost)
         yield f"{deleted.ref}: its volumes will be retired: {describe_volumes(lost)}; {retention}"
-    if kept := [str(ref) for ref in _list_persistent(tx, deleted) if ref.name not in with_volumes]:
-        yield f"{deleted.ref}: keeping {abridged(kept, MAX_NAMED)}, unless --delete-volumes is passed"
+    kept = [volume for volume in _list_persistent(tx, deleted) if volume.name not in with_volumes]
+    if own := [str(each.ref) for each in kept if is_volume_of(deleted.name, each.name, each.labels)]:
+        yield f"{deleted.ref}: keeping {abridged(own, MAX_NAMED)}, unless --delete-volumes is passed"
+    if shared := [str(each.ref) for each in kept if str(each.ref) not in own]:
+        yield f"{deleted.ref}: keeping {abridged(shared, MAX_NAMED)}; a shared volume is deleted only if it is named"
     yield from warn_of_image_volumes(list_jobs(tx, deleted.uid), with_volumes)
 
 
@@ -133,11 +137,11 @@ def warn_of_retired_copies(tx: Tx, volume: Ref, copies: Sequence[Copy]) -> Itera
         yield f"{volume}: its data will be retired; {adopt} brings it back {_describe_limit(tx, [last.node])}"
 
 
-def _list_persistent(tx: Tx, owner: AnyResource) -> list[Ref]:
+def _list_persistent(tx: Tx, owner: AnyResource) -> list[Volume]:
     """Return the persistent volumes with data that the owner's current jobs name."""
     names = {name for job in list_jobs(tx, owner.uid) for name in job.spec.volumes.values()}
     stored = (resources.by_name(tx, Volume, name, owner.project) for name in sorted(names))
-    return [volume.ref for volume in stored if volume is not None and volume.is_persistent and volume.node]
+    return [volume for volume in stored if volume is not None and volume.is_persistent and volume.node]
 
 
 def describe_retention(tx: Tx, owner: Ref, lost: Iterable[LostVolume]) -> str:
@@ -168,9 +172,8 @@ def describe_existing_data(tx: Tx, bundle: Bundle, lookups: Lookups) -> Iterator
     """Say which data an applied bundle leaves behind, and which it finds, if its jobs are not using it already."""
     may_mount = bundle.spec.volumes or any(entry.container or entry.template for entry in bundle.spec.jobs)
     named = _list_named(tx, bundle, lookups) if may_mount else {}
-    may_have_data = bundle.generation > 1 and (may_mount or bundle.status.data)
-    for ref in _list_persistent(tx, bundle) if may_have_data else ():
-        if ref not in named:
+    if bundle.generation > 1 and (may_mount or bundle.status.data):
+        for ref in (volume.ref for volume in _list_persistent(tx, bundle) if volume.ref not in named):
             yield f"no job of {bundle.ref} mounts {ref} any more; its data is kept, but no other volume takes it over"
     for ref, volume in named.items():
         if volume is None:
