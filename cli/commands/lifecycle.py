@@ -304,26 +304,32 @@ def pause(
 def resume(
     context: typer.Context,
     what: Resources,
-    yes: Annotated[bool, typer.Option("--yes", help="resume the server even if that downgrades jobs")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="let the server downgrade or remove jobs")] = False,
 ) -> int:
     """Resume reconciling from the current state.
 
-    `rmctl resume server` asks before it downgrades a job after a restore, and exits 2 if it has no terminal.
+    `rmctl resume server` asks before it downgrades or removes a job after a restore, and exits 2 without a terminal.
     """
     session: Session = context.obj
     if what == [SERVER]:
-        _confirm_downgrades(session, yes=yes)
+        _confirm_losses(session, yes=yes)
         return _control_server(session, paths.RESUME, {}, "resumed: effects will start again", "")
     return _set_paused(session, what, None, "resumed")
 
 
-def _confirm_downgrades(session: Session, *, yes: bool) -> None:
+def _confirm_losses(session: Session, *, yes: bool) -> None:
     findings = session.client.get(paths.AUDIT).get("findings") or ()
     downgrades = [finding for finding in findings if finding.get("downgrade")]
-    for finding in downgrades:
+    removals = [finding for finding in findings if finding["kind"] == "remove"]
+    for finding in (*downgrades, *removals):
         warn(safe(finding["message"]))
+    consequences = []
     if downgrades:
-        confirm("An older version may not work with the data that a newer one has written.", yes=yes)
+        consequences.append("An older version may not work with the data that a newer one has written.")
+    if removals:
+        consequences.append("Jobs that are not in the backup lose their directories, including any results.")
+    if consequences:
+        confirm(" ".join(consequences), yes=yes)
 
 
 def _set_paused(session: Session, what: list[str], reason: str | None, done: str) -> int:

@@ -183,8 +183,8 @@ def _removals(tx: Tx, unconnected: Collection[str]) -> Iterator[CapacityFinding]
                 message = f"{_name(ref)} is not in the backup; resuming stops it and removes its directory"
                 yield CapacityFinding("remove", node.name, message, stopped=ref)
         elif not node.status.given_up:
-            message = "jobs created since the backup, if any, are removed with their directories once the node connects"
-            yield CapacityFinding("remove", node.name, message)
+            message = "jobs created since the backup, if any, are removed with their directories"
+            yield CapacityFinding("remove", node.name, f"{message} once {node.ref} connects")
 
 
 def _name(ref: Ref) -> str:

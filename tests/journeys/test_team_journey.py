@@ -277,7 +277,7 @@ def restore_the_server(team: Team) -> None:
     assert f"Before you resume, point {AGENTS_HOST} at d." in output
     team.site.point(AGENTS_HOST, "d")
     journey.run(f"rmctl wait node/{node_of(instance)} --timeout {TIMEOUT_SECONDS}s")
-    journey.run("rmctl resume server; rmctl delete node/a")
+    journey.run("rmctl resume server --yes; rmctl delete node/a")
 
     await_deployment(team, user="ops")
     journey.run(f"{AWAIT_ROUTES} note/one; rmctl wait pr '{team.repository.name}#1'")

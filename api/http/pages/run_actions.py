@@ -86,9 +86,10 @@ async def _control(request: Request, target: ActionTarget, form: Form, body: dic
 
 async def _confirm_resume(request: Request, _target: ActionTarget) -> Confirmation:
     audit = await call(request, "GET", f"{ROOT}/audit/capacity")
+    losses = [finding for finding in audit.body["findings"] if finding.get("downgrade") or finding["kind"] == "remove"]
     return Confirmation(
         "The server will start and stop jobs again, and immediately process any pending work.",
-        warnings=tuple(finding["message"] for finding in audit.body["findings"] if finding.get("downgrade")),
+        warnings=tuple(finding["message"] for finding in losses),
     )
 
 

@@ -86,7 +86,12 @@ def test_a_restored_server_is_paused_until_resumed(site: Site, tmp_path: Path) -
     status = json.loads(site.rmctl("server", "status", "-o", "json").out)
     assert status["revision"] > watched
 
-    resumed = site.rmctl("resume", "server")
+    unasked = site.rmctl("resume", "server", stdin="")
+    assert unasked.code == 2
+    assert "job/later/primary/main is not in the backup" in unasked.err
+    assert json.loads(site.rmctl("doctor", "-o", "json").out)["facts"]["held"]
+
+    resumed = site.rmctl("resume", "server", "--yes")
     assert f"pid {stray}, but its job does not exist (uid " in resumed.out
     assert "job/later/primary/main is not in the backup; resuming stops it and removes its directory" in resumed.out
     still_running = (site.rmctl("audit", "capacity") and Path(f"/proc/{stray}").exists() for _ in range(200))

@@ -77,7 +77,7 @@ def test_the_rows_from_after_the_servers_backup_come_back(empty: DatabaseSite, t
     site.server()
     site.ok("wait", "node/b")
     site.ok("audit", "capacity")
-    site.ok("resume", "server")
+    site.ok("resume", "server", "--yes")
     until(lambda: site.rmctl("node", "lost", "a", "--reason", "fire").code == 0)
     site.ok("volume", "adopt", "--all")
     until(lambda: site.status("volume/fresh/pg_data").get("lastBackup"))

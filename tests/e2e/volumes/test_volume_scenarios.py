@@ -144,7 +144,7 @@ def test_a_server_that_does_not_know_a_volume_waits_for_adopt(empty: DatabaseSit
         site.ok("restore", str(tmp_path / "old.db"), "--replace")
         site.server()
         site.restart_agent("a", *site.flags)
-        site.ok("resume", "server")
+        site.ok("resume", "server", "--yes")
     site.await_state("Unclaimed")
     site.apply(a_compose_file())
     assert "volume adopt" in await_waiting(site)
