@@ -72,7 +72,7 @@ def test_a_restored_server_is_paused_until_resumed(site: Site, tmp_path: Path) -
     restored = site.rmctl("restore", str(file), "--replace")
     assert restored.code == 0, restored.err
     (replaced,) = site.fleet.directory.glob("replaced-*")
-    assert [path.name for path in replaced.iterdir()] == ["state.db"]
+    assert sorted(path.name for path in replaced.iterdir()) == ["secrets", "state.db"]
     assert f"the previous database is in {replaced}" in restored.out
 
     site.start()
