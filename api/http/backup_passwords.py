@@ -23,25 +23,36 @@ Digests = set[str | None]
 """The passwords that a repository may have. None stands for one from before the secret's history."""
 
 
-def read_possible(tx: Tx, secret: Ref) -> dict[Ref, Digests]:
-    """Return the possible passwords of each volume that is backed up with this secret."""
+def read_possible(tx: Tx, secret: Ref) -> dict[Ref | str, Digests]:
+    """Return the possible passwords of each repository of this secret, by its volume, or by URL if it has none left."""
     history = secrets.get_history(tx, secret.project, secret.name, PASSWORD)
-    return {
-        volume.ref: _list_possible(volume, history, tx.now)
-        for volume in resources.list_all(tx, "volume", secret.project)
-        if isinstance(volume, Volume) and volume.spec.backup is not None and volume.spec.backup.secret == secret.name
+    first_set_at = history.changes[0][0] if history.changes else 0.0  # a new server finds backups from before that
+    recorded = {
+        url: history.digests_between(max(period.since, first_set_at), period.until)
+        for url, period in secrets.list_password_periods(tx, secret.project, secret.name).items()
     }
+    possible: dict[Ref | str, Digests] = {}
+    for volume in resources.list_all(tx, "volume", secret.project):
+        if isinstance(volume, Volume) and volume.spec.backup is not None and volume.spec.backup.secret == secret.name:
+            possible[volume.ref] = _list_possible(volume, history, recorded.pop(volume.repository or "", None), tx.now)
+    # No backup will change these repositories, so a password that has been given up must not block later changes.
+    kept = {history.current, secrets.find_digest(tx, secret.project, secret.name, OLD_PASSWORD)} - {None}
+    for url, digests in recorded.items():
+        possible[url] = digests & kept
+    return possible
 
 
-def _list_possible(volume: Volume, history: secrets.History, now: float) -> Digests:
+def _list_possible(volume: Volume, history: secrets.History, recorded: Digests | None, now: float) -> Digests:
     """A backup changes the password first, so one that has failed or is still running may have changed it too."""
     status = volume.status
     attempts: Digests = set()
     for operation in filter(None, (status.operation, *status.finished)):
-        if operation.action == "backup":
+        if operation.action == "backup" and not operation.used_other_repository(volume.repository):
             attempts |= history.digests_between(operation.started_at, operation.ended_at or now)
             if operation.phase == "done":
                 return attempts
+    if recorded is not None:
+        return attempts | recorded
     if status.last_backup is None:
         return set()
     return attempts | history.digests_between(status.last_backup.at, status.last_backup.at)
@@ -50,11 +61,12 @@ def _list_possible(volume: Volume, history: secrets.History, now: float) -> Dige
 def list_awaiting_change(tx: Tx, secret: Ref) -> list[Ref]:
     """Return the volumes whose backups may open only with `oldPassword`."""
     current = secrets.find_digest(tx, secret.project, secret.name, PASSWORD)
-    return [volume for volume, digests in read_possible(tx, secret).items() if digests - {current}]
+    behind = (user for user, digests in read_possible(tx, secret).items() if digests - {current})
+    return [user for user in behind if isinstance(user, Ref)]
 
 
 def with_old_password(
-    secret: Ref, values: Mapping[str, str], possible: Mapping[Ref, Digests], files: SecretFiles
+    secret: Ref, values: Mapping[str, str], possible: Mapping[Ref | str, Digests], files: SecretFiles
 ) -> Mapping[str, str]:
     """Add `oldPassword` to the values, if they replace a password that a repository may have.
 
@@ -73,9 +85,13 @@ def with_old_password(
     if all(digests <= {*files.digest(secret.project, old)} for digests in possible.values()):
         return values
     volumes = abridged(list(map(str, behind)), MAX_NAMED_VOLUMES)
-    back_up = quoted("volume backup", behind[0])
+    if isinstance(behind[0], Ref):
+        remedy = f"run {quoted('volume backup', behind[0])} first"
+    else:
+        give_up = quoted("secret delete", secret.name, OLD_PASSWORD)
+        remedy = f"no volume uses that repository any more; if its backups are not needed, run {give_up} first"
     raise conflict(
         secret,
         f"the last change of its password is unfinished for {volumes}, and a third one could lock out backups",
-        hint=f"run {back_up} first, or set both password and oldPassword with --from-env-file",
+        hint=f"{remedy}, or set both password and oldPassword with --from-env-file",
     )

@@ -49,6 +49,7 @@ from rmctl.resources.records.task_rows import Slot, TaskCounts, TaskRow, TaskSta
 from rmctl.resources.tier_catalog import TierCatalog
 from rmctl.store import effects, nodes, pauses, resources, saved_results, server_problems, tasks
 from rmctl.store.auth import certificates
+from rmctl.store.auth.secrets import PasswordPeriod, list_password_periods
 from rmctl.store.capacity import (
     audit_refusals,
     device_bookings,
@@ -151,6 +152,9 @@ class FleetReader(Reader):
 
     def epoch(self) -> int:
         return epochs.get_number(self._tx)
+
+    def password_periods(self, project: str, secret: str) -> Mapping[str, PasswordPeriod]:
+        return list_password_periods(self._tx, project, secret)
 
     def awaits_resume(self) -> bool:
         return pauses.find_restore_time(self._tx) is not None

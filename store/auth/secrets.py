@@ -29,6 +29,7 @@ MANAGED_PREFIX = "managed-secret/"
 HISTORY_PREFIX = "secret-history/"
 """Holds the keyed digests of a key's earlier values, which tell whether a running job has the current one."""
 OWNED_PREFIX = "owned-secret/"
+REPOSITORIES_PREFIX = "secret-repositories/"
 MAX_HISTORY = 32
 SEALING_KEY = "sealing-key"
 """The `meta` entry that holds the encryption key's ID, if the database contains encrypted values."""
@@ -169,6 +170,13 @@ class History(NamedTuple):
         return {first, *(digest for at, digest in self.changes if earliest < at <= latest)}
 
 
+class PasswordPeriod(NamedTuple):
+    """From a repository's last good backup to its last attempt. It has a password that its secret held in that time."""
+
+    since: float
+    until: float
+
+
 class Ownership(NamedTuple):
     """The custom resource that owns a secret, and the digests that it has declared. See also `Declaration`."""
 
@@ -225,6 +233,7 @@ def remove(tx: Tx, project: str, name: str, key: str | None = None, *, held: Col
     removed = sum(meta.remove(tx, prefix + each) for each in keys)
     if not list_keys(tx, project, name):
         meta.remove(tx, _owned_name(project, name))
+        meta.remove(tx, _repositories_name(project, name))
     subscriptions.enqueue_readers(tx, Ref("secret", name, project))
     return removed
 
@@ -307,6 +316,21 @@ def mark_backup_secret(tx: Tx, project: str, name: str) -> None:
     ownership = find_ownership(tx, project, name)
     if ownership is not None and not ownership.may_unlock_backups:
         put_ownership(tx, project, name, ownership._replace(may_unlock_backups=True))
+
+
+def list_password_periods(tx: Tx, project: str, name: str) -> dict[str, PasswordPeriod]:
+    """Return the period of each backup repository that the secret has opened, by URL."""
+    periods = meta.find(tx, _repositories_name(project, name)) or {}
+    return {url: PasswordPeriod(*period) for url, period in periods.items()}
+
+
+def put_password_period(tx: Tx, project: str, name: str, url: str, period: PasswordPeriod) -> None:
+    periods = meta.find(tx, _repositories_name(project, name)) or {}
+    meta.put(tx, _repositories_name(project, name), {**periods, url: list(period)})
+
+
+def _repositories_name(project: str, name: str) -> str:
+    return f"{REPOSITORIES_PREFIX}{project}/{name}"
 
 
 def _owned_name(project: str, name: str) -> str:

@@ -14,6 +14,7 @@ from rmctl.controllers.kinds.volume import (
     image_copies,
     lifetime,
     operations,
+    password_periods,
     report,
 )
 from rmctl.controllers.kinds.volume.decision import VolumeDecisionBuilder
@@ -161,6 +162,7 @@ STEPS: tuple[Callable[[VolumeDecisionBuilder], VolumeDecisionBuilder], ...] = (
     drill.advance,
     operations.advance,
     backups.forget_other_repository,
+    password_periods.record,
     automatic_restore.restore_after_loss,
     backups.schedule,
     drill.schedule,

@@ -31,6 +31,7 @@ from rmctl.resources.records.clock_jump import ClockJump
 from rmctl.resources.records.copies import RESTIC, CopyReport
 from rmctl.resources.records.effect import CANCELLED, EffectRecord
 from rmctl.resources.records.effect_kinds import INSTANCE_STARTS
+from rmctl.store.auth.secrets import PasswordPeriod
 
 MAX_READING_NODES = 3
 
@@ -87,6 +88,7 @@ class VolumeView:
     drill_instances: Sequence[Instance]
     drill_target: TargetNode | None
     """Set while a drill is due or needs a node."""
+    password_periods: Mapping[str, PasswordPeriod]
     may_have_writers: bool
     """Whether the current copy is on a lost node, on which an instance of a user may still be running."""
 
@@ -118,6 +120,7 @@ def observe(volume: Volume, reader: FleetReader) -> VolumeView:
         home.is_lost or all(node != home.name for node, _ in reports) or status.state == "Lost"
     )
     may_restore = home is not None and home.is_lost and volume.spec.restore_after_seconds is not None
+    policy = volume.spec.backup
     return VolumeView(
         epoch=epoch,
         snapshot_at=0.0 if catch_up is None else reader.snapshot_time(),
@@ -147,6 +150,7 @@ def observe(volume: Volume, reader: FleetReader) -> VolumeView:
         drill_jobs=drill_jobs,
         drill_instances=[row for job in drill_jobs for row in reader.instances(uid=job.uid)],
         drill_target=drill_target,
+        password_periods={} if policy is None else reader.password_periods(volume.project, policy.secret),
         may_have_writers=home is not None and home.is_lost and any(_may_be_writing(job, home, reader) for job in users),
     )
 

@@ -414,6 +414,19 @@ def test_the_next_backup_changes_the_password(site: DatabaseSite) -> None:
 
 
 @night
+def test_the_backups_of_a_deleted_volume_open_after_a_password_change(site: DatabaseSite) -> None:
+    deploy(site, 17, DATA)
+    site.back_up_with(dump={"job": "db", "tar": True, "command": ["/bin/busybox", "tar", f"-C{DATA}", "-c", "."]})
+    site.ok("volume", "backup", "shop/pg_data")
+    spec = json.loads(site.rmctl("get", "volume/shop/pg_data", "-o", "json").out)["spec"]
+    site.ok("delete", "bundle/shop", "--delete-volumes", "--yes")
+    site.ok("secret", "set", "backups", "password", stdin="new")
+    site.apply({"apiVersion": "rmctl/v1", "kind": "volume", "metadata": {"name": "shop/pg_data"}, "spec": spec})
+    site.ok("volume", "history", "shop/pg_data")
+    site.ok("volume", "restore", "shop/pg_data", "--yes")
+
+
+@night
 def test_the_lock_of_a_lost_node_does_not_block_the_next_backup(site: DatabaseSite) -> None:
     deploy(site, 17, DATA)
     site.add_node("b", "database:17")
