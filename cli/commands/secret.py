@@ -230,6 +230,7 @@ def _decode(data: bytes) -> str:
 def _cells(entry: dict[str, Any], clock: ReferenceClock) -> tuple[str, ...]:
     old = dict.fromkeys(entry.get("oldValueIn", ()))
     others = [job for job in entry.get("usedBy") or () if job not in old]
+    others += entry.get("usedByVolumes", ())
     used_by = abridged(
         [*(f"{job} (old value)" for job in old), *others, *entry.get("usedByRoutes", ())], MAX_NAMED_USERS
     )

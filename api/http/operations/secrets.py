@@ -26,6 +26,7 @@ from rmctl.api.http.secret_holders import Holder, advise, find_holders, list_hel
 from rmctl.api.http.secret_users import find_users, mention_pattern
 from rmctl.api.http.secret_validation import name_errors, value_problem
 from rmctl.controllers.fleet.traffic import secret_changed
+from rmctl.controllers.providers.volume_commands import SECRET_KEYS
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job
@@ -40,6 +41,7 @@ from rmctl.store import resources
 from rmctl.store.auth import secret_retention, secrets
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db.transaction import Tx
+from rmctl.store.resource_rows import AnyResource
 
 MAX_NAMED_USERS = 5
 MAX_KEYS_PER_REQUEST = 1000
@@ -71,6 +73,7 @@ class SecretRoutes(RouteGroup):
             for holder in certain:
                 holders[holder.secret, holder.key].append(holder)
             routes = _list_routes(tx, project)
+            volumes = resources.list_mentioning(tx, "volume", project, mention_pattern("%"))
             items = []
             for name, keys in groupby(secrets.list_all(tx, project), lambda secret: secret.name):
                 stored = set(files.keys(project, name))
@@ -81,6 +84,7 @@ class SecretRoutes(RouteGroup):
                     _secret_document(secret, stored, users)
                     | _drift(holders[name, secret.key], advice, request)
                     | _route_users(own_routes, name, [secret.key])
+                    | _volume_users(volumes, name, secret.key)
                     for secret in keys
                 ]
             return items
@@ -259,6 +263,11 @@ def _route_users(routes: Iterable[EdgeRoute], name: str, keys: Collection[str]) 
         if is_certificate or _has_users_in(route, name):
             users.append(str(route.ref))
     return {"usedByRoutes": users} if users else {}
+
+
+def _volume_users(volumes: Iterable[AnyResource], name: str, key: str) -> Document:
+    users = [str(volume.ref) for volume in volumes if volume.spec.backup and volume.spec.backup.secret == name]
+    return {"usedByVolumes": users} if users and key in SECRET_KEYS else {}
 
 
 def _has_certificate_in(route: EdgeRoute, secret: str) -> bool:

@@ -403,6 +403,7 @@ def test_the_next_backup_changes_the_password(site: DatabaseSite) -> None:
     deploy(site, 17, DATA)
     repository = site.back_up_with(dump={"job": "db", "command": ["/bin/sh", "-c", "echo rows"]})
     site.ok("volume", "backup", "shop/pg_data")
+    assert "volume/shop/" in site.rmctl("secret", "list").out
     site.ok("secret", "set", "backups", "password", stdin="mistyped")
     site.ok("secret", "set", "backups", "password", stdin="new")
     assert site.rmctl("secret", "delete", "backups", "oldPassword").code == 3
