@@ -120,7 +120,7 @@ def test_a_fleet_moves_to_postgresql_and_back_while_its_job_runs(servers: Server
         return result.out
 
     def resume() -> str:
-        until(lambda: fleet.rmctl("audit", "capacity").code == 0)
+        until(lambda: "no differences" in fleet.rmctl("audit", "capacity").out)
         run("resume", "server")
         run("audit", "verify")
         return run("get", JOB, "-o", "jsonpath={.status.pid}")
