@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from rmctl.api.http.operations import saved_results
 from rmctl.api.http.operations.log_cursors import Cursor, Part
 from rmctl.api.http.services import Services
+from rmctl.api.http.threads import Threads
 from rmctl.controllers.providers.agent_commands import ReadOutput
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.effect import Applied
@@ -53,8 +54,9 @@ def gap(count: int, mark: str, *, line_open: bool) -> bytes:
 class NodeOutput:
     """Requests job output from agents."""
 
-    def __init__(self, services: Services) -> None:
+    def __init__(self, services: Services, threads: Threads) -> None:
         self._services = services
+        self._threads = threads
         self._executor = ThreadPoolExecutor(MAX_CONCURRENT_READS, "http-output")
 
     async def find(self, job: ReadOutput, nodes: Sequence[str]) -> tuple[list[LogSource], list[str]]:
@@ -75,15 +77,13 @@ class NodeOutput:
 
     async def read(self, node: str, command: ReadOutput) -> Document:
         """Send one ReadOutput command and return the result. Raises OutputUnavailable."""
-        return await asyncio.get_running_loop().run_in_executor(self._executor, self._read, node, command)
-
-    def _read(self, node: str, command: ReadOutput) -> Document:
         if (run := self._services.execute) is not None:
-            response = run(node, replace(command, effect=f"output:{self._services.token()}"), READ_TIMEOUT_SECONDS)
+            request = replace(command, effect=f"output:{self._services.token()}")
+            loop = asyncio.get_running_loop()
+            response = await loop.run_in_executor(self._executor, run, node, request, READ_TIMEOUT_SECONDS)
             if isinstance(response, Applied) and "atEnd" in response.detail:
                 return dict(response.detail)
-        with self._services.store.read() as tx:
-            saved = saved_results.read_output(tx, node, command)
+        saved = await self._threads.read(lambda tx: saved_results.read_output(tx, node, command))
         if saved is None:
             raise OutputUnavailable(node)
         return saved

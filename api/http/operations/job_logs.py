@@ -100,7 +100,7 @@ class LogRoutes:
         self._threads = threads
         self._hub = hub
         self._now = services.now
-        self._output = NodeOutput(services)
+        self._output = NodeOutput(services, threads)
         self._task_output = TaskOutput(self._output, threads, hub)
 
     def routes(self) -> list[Route]:

@@ -48,7 +48,7 @@ class RouteLogRoutes:
         self._threads = threads
         self._hub = hub
         self._now = services.now
-        self._output = NodeOutput(services)
+        self._output = NodeOutput(services, threads)
 
     def routes(self) -> list[Route]:
         return [

@@ -29,7 +29,8 @@ def read(chunks: list[tuple[bytes, int]], mark: str) -> bytes:
 
     async def collect() -> bytes:
         services: Any = SimpleNamespace(execute=execute, token=lambda: "t")
-        reading = OutputReader(NodeOutput(services), source(1, 5.0), ReadOutput("", "default", "j", "u"), mark)
+        output = NodeOutput(services, threads=None)  # every read succeeds, so the store is never asked
+        reading = OutputReader(output, source(1, 5.0), ReadOutput("", "default", "j", "u"), mark)
         return b"".join([data async for data in reading.to_end()])
 
     return asyncio.run(collect())

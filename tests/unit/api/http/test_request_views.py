@@ -11,6 +11,7 @@ from rmctl.api.http.operations.agent_log_reader import NodeOutput
 from rmctl.api.http.operations.route_logs import RouteReader
 from rmctl.api.http.presenters.requests import request_cells
 from rmctl.api.http.route_requests import read_load
+from rmctl.api.http.threads import Threads
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.controllers.providers.agent_commands import ReadOutput
 from rmctl.resources.model import updated
@@ -37,7 +38,7 @@ def an_unfiltered_agent(node, command, _seconds):
 
 @pytest.mark.parametrize(("since", "last_lines", "paths"), [(0, None, "1234"), (0, 3, "234"), (START + 3, None, "34")])
 def test_only_the_routes_own_lines_are_merged_by_time_and_sent_once(since, last_lines, paths, store):
-    reader = RouteReader(NodeOutput(SimpleNamespace(execute=an_unfiltered_agent, token=str, store=store)), "shop")
+    reader = RouteReader(NodeOutput(SimpleNamespace(execute=an_unfiltered_agent, token=str), Threads(store)), "shop")
 
     async def read():
         proxies = dict.fromkeys("abc", ReadOutput("", "default", "proxy", "uid"))
