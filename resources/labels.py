@@ -42,8 +42,6 @@ INDEPENDENT_LABEL = "rmctl/independent"
 CHILD_LABELS = (OWNER_KIND_LABEL, OWNER_NAME_LABEL, INDEPENDENT_LABEL)
 RELEASED_LABEL = "rmctl/released"
 """Set on a former child that any owner may adopt, until one does or a person applies it."""
-KEEP_RESULTS_ANNOTATION = "rmctl/keep-results"
-"""On a bundle with `deleteAfterSeconds`: retain the cloud instances that hold results which the server does not."""
 KEEP_ANNOTATION = "rmctl/keep"
 """If this is "true" on a child, its owner releases it instead of deleting it."""
 RUN_LABEL = "rmctl/workflow-run"

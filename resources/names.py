@@ -14,6 +14,8 @@ KIND = re.compile(r"[a-z][a-z0-9-]{0,62}", re.ASCII)
 KIND_RULE = "expected at most 63 lower-case letters, digits and hyphens, starting with a letter"
 ONE_OFF_JOB = "run"
 """The name of the only job entry in a bundle that `rmctl run` or `sbatch` has created."""
+KEEP_RESULTS_ANNOTATION = "rmctl/keep-results"
+"""On a bundle with `deleteAfterSeconds`: retain the cloud instances that hold results which the server does not."""
 PERSONAL_PREFIX = "user--"
 """Begins the name of a member's personal project."""
 NODE_NAME = "rmctl/name"

@@ -14,7 +14,6 @@ from rmctl.cli.client import paths
 from rmctl.cli.client.fetching import fetch, fetch_all
 from rmctl.cli.client.kinds import BUNDLE, JOB, NODE, POOL
 from rmctl.cli.client.outages import Deadline, retry
-from rmctl.cli.client.patching import patch
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target, target_named
 from rmctl.cli.client.tasks import task_pages
@@ -205,6 +204,8 @@ def list_tasks(session: Session, bundle: Target, state: str) -> Iterator[Documen
 
 def shorten_retention(session: Session, run: OneOff, bundle: Target) -> None:
     """Call once the results have been received. A failure only keeps them for longer, so it is not an error."""
+    from rmctl.cli.client.patching import patch  # sbatch uses this module too, and must start quickly
+
     if run.followed_retention_seconds < run.retention_seconds:
         with suppress(CliError):
             document = fetch(session, bundle)

@@ -7,8 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from rmctl.cli.errors import UsageError
-from rmctl.resources.labels import KEEP_RESULTS_ANNOTATION
-from rmctl.resources.names import ONE_OFF_JOB
+from rmctl.resources.names import KEEP_RESULTS_ANNOTATION, ONE_OFF_JOB
 from rmctl.resources.records.blobs import ROOT
 from rmctl.resources.records.images import JOB_DIRECTORY
 

@@ -28,8 +28,8 @@ from rmctl.resources.commands import quoted
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job_fields.protection import Protection, protection_of
-from rmctl.resources.labels import BUNDLE_LABEL, KEEP_RESULTS_ANNOTATION, SYSTEM
-from rmctl.resources.names import ONE_OFF_JOB, ROLES, Ref, to_display_name
+from rmctl.resources.labels import BUNDLE_LABEL, SYSTEM
+from rmctl.resources.names import KEEP_RESULTS_ANNOTATION, ONE_OFF_JOB, ROLES, Ref, to_display_name
 from rmctl.resources.persistence import Persistence, persistence_of
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.records.workload import TITLE_ANNOTATION

@@ -13,7 +13,7 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
-from rmctl.resources.labels import KEEP_RESULTS_ANNOTATION
+from rmctl.resources.names import KEEP_RESULTS_ANNOTATION
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.effect_kinds import SAVE_RESULTS

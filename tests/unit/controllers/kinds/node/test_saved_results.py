@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rmctl.api.agents.result_copies import Unavailable
-from rmctl.resources.labels import KEEP_RESULTS_ANNOTATION
+from rmctl.resources.names import KEEP_RESULTS_ANNOTATION
 from rmctl.resources.status.health import health_of
 from rmctl.store import resources, saved_results
 from rmctl.store.specs import blobs
