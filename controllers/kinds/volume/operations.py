@@ -152,10 +152,10 @@ def _fill(builder: VolumeDecisionBuilder, operation: Operation) -> VolumeDecisio
         case "restore" | "verify":
             covered = () if operation.drill is None else drill_job.list_covered(builder.volume, builder.view.users)
             directory = dumps.find_directory(builder)
-            snapshot = builder.status.resolve_snapshot(operation.snapshot)
-            own = builder.status.own_backups if snapshot == "latest" else ()
+            wanted = builder.status.resolve_snapshot(operation.snapshot)
+            own = builder.status.own_backups if wanted == "latest" else ()
             own = () if _may_skip_a_backup(builder, operation) else own  # the origin is then checked afterwards
-            request = FillCopy(ref, snapshot, repository, directory=directory, covered=covered, own=own)
+            request = FillCopy(ref, wanted, repository, directory=directory, covered=covered, own=own)
             request = changed(request, inspect=operation.drill is not None)
         case _:
             request = FillCopy(ref, final=operation.action == "reset")
