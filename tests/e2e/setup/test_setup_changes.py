@@ -201,6 +201,21 @@ def test_a_server_is_repaired_and_then_restored_from_a_file_despite_interruption
 
 
 @pytest.mark.night
+def test_a_backup_file_with_its_keys_restores_the_secrets_and_the_ca(site: Site) -> None:
+    laptop = site["laptop"]
+    set_up(site, "a --yes")
+    laptop.ok("ops", "printf 'not a real word' | rmctl secret set shop word")
+    site["a"].ok("root", "rmctl backup /root/monday.db && systemctl disable --now rmctl-server")
+    laptop.ok("ops", "for file in monday.db monday.db.keys; do ssh root@a cat /root/$file >$file; done")
+    restored = set_up(site, "b a --restore monday.db --yes")
+    assert "the backup lacks" not in restored.err
+    assert "the backup has no CA" not in restored.err
+    read = "cd /var/lib/rmctl && cat tls/ca.pem secrets/default/shop.json"
+    assert site["b"].ok("root", read) == site["a"].ok("root", read)
+    assert site["b"].run("root", "ls /var/lib/rmctl/unpacked/backup.db.keys").code != 0
+
+
+@pytest.mark.night
 @pytest.mark.needs("haproxy", "nginx", "keepalived")
 def test_an_edge_node_is_removed_despite_interruptions_and_returns_as_an_owner_node(site: Site) -> None:
     laptop = site["laptop"]
