@@ -108,6 +108,7 @@ def test_a_database_that_was_updated_after_the_backup_keeps_running(empty: Datab
     site.server()
     until(lambda: site.rmctl("audit", "capacity").out, lambda audit: "resuming downgrades it" in audit)
     site.apply(newer)
+    until(lambda: site.rmctl("audit", "capacity").out, lambda audit: "resuming downgrades it" not in audit)
     site.ok("resume", "server")
     deploy(site, "after")
     assert site.rows("shop/db") == 100
