@@ -26,7 +26,7 @@ EXCEPTIONS = {
     "resources/deletion.py: clause": "drops the prefix that it shares with the controllers",
     "controllers/workloads/expansion/service_jobs.py: in_service": "renames a field path in any text",
     "api/http/operations/exec.py: _run": "this detail is a document",
-    "api/http/operations/agent_log_reader.py: _read": "this detail is a document",
+    "api/http/operations/agent_log_reader.py: read": "this detail is a document",
     "api/agents/result_copies.py: read_output": "this detail is a document",
     "api/http/explain/why.py: _without_reason": "drops a prefix that repeats the reason, whatever that is",
     "api/http/presenters/base.py: headline": "chooses the final punctuation",

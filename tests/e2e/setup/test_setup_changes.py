@@ -205,8 +205,8 @@ def test_a_backup_file_with_its_keys_restores_the_secrets_and_the_ca(site: Site)
     laptop = site["laptop"]
     set_up(site, "a --yes")
     laptop.ok("ops", "printf 'not a real word' | rmctl secret set shop word")
-    site["a"].ok("root", "rmctl backup /root/monday.db && systemctl disable --now rmctl-server")
-    laptop.ok("ops", "for file in monday.db monday.db.keys; do ssh root@a cat /root/$file >$file; done")
+    site["a"].ok("root", "cd && rmctl backup monday.db && systemctl disable --now rmctl-server")
+    laptop.ok("ops", "for file in monday.db monday.db.keys; do ssh root@a cat $file >$file; done")
     restored = set_up(site, "b a --restore monday.db --yes")
     assert "the backup lacks" not in restored.err
     assert "the backup has no CA" not in restored.err
