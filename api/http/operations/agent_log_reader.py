@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from rmctl.api.http.operations import saved_results
@@ -15,6 +16,7 @@ from rmctl.controllers.providers.agent_commands import ReadOutput
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.effect import Applied
 from rmctl.resources.records.task_rows import TaskRow
+from rmctl.store.errors import Failed
 
 MAX_CONCURRENT_READS = 16
 READ_TIMEOUT_SECONDS = 10.0
@@ -83,10 +85,10 @@ class NodeOutput:
             response = await loop.run_in_executor(self._executor, run, node, request, READ_TIMEOUT_SECONDS)
             if isinstance(response, Applied) and "atEnd" in response.detail:
                 return dict(response.detail)
-        saved = await self._threads.read(lambda tx: saved_results.read_output(tx, node, command))
-        if saved is None:
-            raise OutputUnavailable(node)
-        return saved
+        with suppress(Failed):  # a stream that follows the output must outlast an outage of the database
+            if (saved := await self._threads.read(lambda tx: saved_results.read_output(tx, node, command))) is not None:
+                return saved
+        raise OutputUnavailable(node)
 
 
 class OutputReader:
