@@ -106,7 +106,7 @@ def test_a_restored_server_adopts_its_instances_before_launching_more(cloud):
     assert fleet.rmctl("wait", f"node/{node}", "--timeout", "40s").code == 0, fleet.rmctl(
         "describe", f"node/{node}"
     ).out
-    assert fleet.rmctl("resume", "server").code == 0
+    assert fleet.rmctl("resume", "server", "--yes").code == 0
     until(lambda: fleet.rmctl("audit", "capacity").out == "no differences\n")  # the old processes have exited
     assert fleet.rmctl("apply", "-f", "-", stdin=bundle).code == 0
     assert fleet.rmctl("wait", "bundle/web", "--timeout", "40s").code == 0, fleet.rmctl("why", "web/primary/app").out

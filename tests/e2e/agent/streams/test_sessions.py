@@ -191,13 +191,14 @@ def test_only_a_plain_run_that_was_followed_to_its_end_is_kept_for_an_hour(
 
 
 def test_a_run_whose_client_is_killed_is_kept_for_a_week(fleet: Fleet) -> None:
-    command = [*COMMAND, "run", "--name=orphan", "--", "sh", "-c", "echo started; sleep 600"]
+    command = [*COMMAND, "run", "--name=unfollowed", "--", "sh", "-c", "echo started; sleep 600"]
     with subprocess.Popen(command, env=fleet.environment, stdout=subprocess.PIPE) as client:
         assert client.stdout is not None
         assert client.stdout.readline() == b"started\n"
         client.kill()
-    assert json.loads(fleet.rmctl("get", "bundle/orphan", "-o", "json").out)["spec"]["deleteAfterSeconds"] == 7 * 86400
-    assert fleet.rmctl("delete", "bundle/orphan").code == 0
+    stored = json.loads(fleet.rmctl("get", "bundle/unfollowed", "-o", "json").out)
+    assert stored["spec"]["deleteAfterSeconds"] == 7 * 86400
+    assert fleet.rmctl("delete", "bundle/unfollowed").code == 0
 
 
 def test_a_failed_fetch_retains_the_bundle_and_prints_the_copy_command(fleet: Fleet, cwd: Path) -> None:
