@@ -84,9 +84,11 @@ def test_an_upgraded_compose_project_becomes_persistent_without_a_restart(empty:
     del site.environment["PYTHONPATH"]
     site.server()
     site.restart_agent("a", *site.flags)
-    assert not site.await_state("InUse").get("persistent")
-    assert "is now persistent" in site.apply(a_compose_file(), "--wait")
+    until(lambda: site.await_state("InUse")["persistent"])
+    site.ok("wait", "bundle/shop")
     assert (site.rows(), site.status(JOB)["pid"]) == (1000, pid)
+    site.apply(a_compose_file(), "--wait")  # today's conversion differs, so this restarts the service once
+    assert site.rows() == 1000
     site.ok("delete", "bundle/shop")
     site.await_state("Unused")
     site.apply(a_compose_file())
