@@ -65,7 +65,7 @@ class Installation:
         self._fleet = fleet
         self._script = script
         self._directory = directory = fleet.directory
-        for name in ("bin", "work", "results", "repository"):
+        for name in ("bin", "project", "results", "repository"):
             (directory / name).mkdir()
         (directory / "gpus.json").write_text(json.dumps(GPUS))
         settings = [SETTINGS]
@@ -74,7 +74,7 @@ class Installation:
         (directory / "settings.toml").write_text("\n".join(settings))
         for name in SLURM_COMMANDS:
             self._write_program(name, f'exec rmctl {name} "$@"')
-        fleet.cwd = directory / "work"
+        fleet.cwd = directory / "project"
         if (definitions := HERE / "scripts" / script.name).exists():
             shutil.copytree(definitions, fleet.cwd / ".rm")
         fleet.environment = {
