@@ -35,7 +35,7 @@ def read_possible(tx: Tx, secret: Ref) -> dict[Ref | str, Digests]:
     for volume in resources.list_all(tx, "volume", secret.project):
         if isinstance(volume, Volume) and volume.spec.backup is not None and volume.spec.backup.secret == secret.name:
             possible[volume.ref] = _list_possible(volume, history, recorded.pop(volume.repository or "", None), tx.now)
-    # No backup will change these repositories, so a password that has been given up must not block later changes.
+    # No backup will change these repositories, so a password that has been deleted must not block later changes.
     kept = {history.current, secrets.find_digest(tx, secret.project, secret.name, OLD_PASSWORD)} - {None}
     for url, digests in recorded.items():
         possible[url] = digests & kept

@@ -42,9 +42,15 @@ def node_condition(node: Node, data: Sequence[NodeData]) -> Condition:
     advice = f"Run {quoted('why', node.ref)} to see how to release it"
     if not all(item.is_unused for item in data):
         return condition(RETAINED, True, "Volumes", f"is retained because it holds the data of {totals}. {advice}")
-    price = None if node.spec.instance is None else node.spec.instance.shape.price_per_hour
-    cost = "" if price is None else f", at {price:g} per hour"
+    cost = describe_price(node)
     return condition(RETAINED, True, UNUSED_VOLUMES, f"is retained only for {totals} that no job uses{cost}. {advice}")
+
+
+def describe_price(node: Node) -> str:
+    """Return a clause with the instance's price, or nothing if that is unknown."""
+    if node.spec.instance is None or (price := node.spec.instance.shape.price_per_hour) is None:
+        return ""
+    return f", at {price:g} per hour"
 
 
 def pool_conditions(nodes: Iterable[Node]) -> Iterator[Condition]:

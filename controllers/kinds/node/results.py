@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.fleet.volumes.retained_volumes import describe_price
 from rmctl.controllers.messages import counted
 from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.commands import quoted
@@ -93,8 +94,7 @@ def node_condition(node: Node, copies: Copies) -> Condition:
     """Return the Retained condition. The message omits names, since it is visible to every project."""
     if not copies.kept:
         return condition("Retained", True, "SavingResults", "is retained while its results are copied to the server")
-    price = None if node.spec.instance is None else node.spec.instance.shape.price_per_hour
-    cost = "" if price is None else f", at {price:g} per hour"
+    cost = describe_price(node)
     message = (
         f"is retained only for the results of {counted(copies.kept, 'job')} with --keep that the server could not "
         f"copy{cost}. To release it, fetch them and delete the bundle, or run {quoted('delete', node.ref)}"
