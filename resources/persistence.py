@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
+from rmctl.resources.job_classes import declares_finite
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.volume import Volume
@@ -36,11 +37,10 @@ def persistence_of(bundle: Bundle) -> Persistence:
 def keeps_by_default(bundle: Bundle, job: JobSpec) -> bool:
     """Return True if the job's volumes are persistent although its bundle does not say so.
 
-    Finite work is left out, since its volumes would keep a cloud instance for good. That includes a job that is never
-    restarted.
+    Finite work is left out, since its volumes would keep a cloud instance for good. A step that is only awaited is not:
+    another bundle's `after` must not decide whether data is kept.
     """
-    is_finite = job.runs_to_completion or job.schedule is not None or job.requirements.on_runtime_failure == "drop"
-    return persistence_of(bundle) is Persistence.DEFAULT and not is_finite
+    return persistence_of(bundle) is Persistence.DEFAULT and not declares_finite(job)
 
 
 def will_persist(volume: Volume | None, bundle: Bundle, job: JobSpec) -> bool:

@@ -16,6 +16,7 @@ from rmctl.controllers.fleet.tier_rollouts.view import RolloutView
 from rmctl.controllers.runtime.decision import Apply, Change, Facts
 from rmctl.controllers.runtime.watches import Watches
 from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.workloads.awaited_steps import read_awaited
 from rmctl.controllers.workloads.disruption.maintenance_windows import next_opening
 from rmctl.controllers.workloads.disruption.policy import Request, find_own_wait, is_available
 from rmctl.controllers.workloads.disruption.stop_time import longest_stop
@@ -62,6 +63,8 @@ class ImprovementView:
     migrations: Sequence[Migration | None] = ()
     rollouts: RolloutView = field(default_factory=RolloutView)
     source: Node | None = None
+    awaited: Mapping[PlannedMove, frozenset[str]] = field(default_factory=dict)
+    """For each of `jobs`, the entries of its bundle that are awaited as `completed`."""
 
 
 class ImprovementOutcome(NamedTuple):
@@ -122,6 +125,7 @@ def observe(pool: Pool, reader: FleetReader) -> ImprovementView:
         migrations=[reader.by_name(Migration, ref.name, ref.project) for ref in migrations],
         rollouts=rollouts,
         source=reader.by_name(Node, action.node),
+        awaited={move: read_awaited(job, reader) for move, job in jobs.items() if isinstance(job, Job)},
     )
 
 
@@ -235,7 +239,9 @@ def _find_job_change(action: Action, view: ImprovementView) -> str | None:
     for move in action.moves:
         job = view.jobs.get(move)
         is_same = job and is_available(job) and (job.generation, job.status.node) == (move.generation, action.node)
-        if job is None or not is_same or job.deleting or job.status.move or find_own_wait(job, Request("move")):
+        if job is None or not is_same or job.deleting or job.status.move:
+            return f"a job on {action.node} has changed"
+        if find_own_wait(job, Request("move"), view.awaited.get(move, frozenset())):
             return f"a job on {action.node} has changed"
     if action.launch is not None and action.launch.is_spare:
         successor = view.nodes.get(action.launch.node)

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from rmctl.controllers.runtime.reader import Reader
-from rmctl.controllers.workloads.dependencies import list_dependents
-from rmctl.controllers.workloads.disruption.policy import Budget, awaited_entries, protection_in_force
+from rmctl.controllers.workloads.awaited_steps import read_awaited_in
+from rmctl.controllers.workloads.disruption.policy import Budget, protection_in_force
 from rmctl.controllers.workloads.peers import restarting_references
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
@@ -24,10 +24,7 @@ def read_budget(owner: object, reader: Reader) -> Budget:
     budget = Budget.of(owner)
     if not isinstance(owner, Bundle):
         return budget
-    if others := [job for job in list_dependents(reader, owner.project, owner.name) if job.spec.bundle != owner.name]:
-        afters = (job.spec.after for job in others if not job.deleting)
-        qualified = ({name: goal for name, goal in after.items() if "/" in name} for after in afters)
-        budget = changed(budget, awaited_entries=budget.awaited_entries | awaited_entries(owner.name, qualified))
+    budget = changed(budget, awaited_entries=read_awaited_in(owner, reader))
     candidates = reader.by_label(Job, USES_OTHERS, "true")  # usually empty, and cached for all bundles
     if candidates:
         candidates = reader.by_label(Job, uses_label(owner.name), "true", owner.project)

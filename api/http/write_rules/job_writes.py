@@ -61,9 +61,11 @@ def reject_deletion(_tx: Tx, job: Job, _now: bool) -> NoReturn:
     raise forbidden(job.ref, f"belongs to {owner}", hint=f"{stop}, or {command('delete', owner)}")
 
 
-def running_job_problem(job: Job, verb: Literal["restart", "move"]) -> Problem | None:
+def running_job_problem(
+    job: Job, verb: Literal["restart", "move"], awaited: frozenset[str] = frozenset()
+) -> Problem | None:
     """Return a conflict if a restart or move would interrupt a run-to-completion job."""
-    if not is_running_to_completion(job):
+    if not is_running_to_completion(job, awaited):
         return None
     stop = quoted("stop", Name(job.ref), "--now") + despite_protection(job)
     message = f"has not completed yet, and a {verb} would interrupt it; wait, or run {stop}"

@@ -11,6 +11,7 @@ from rmctl.api.http.write_rules.job_writes import running_job_problem
 from rmctl.controllers.fleet.volumes.image_volumes import describe_move
 from rmctl.controllers.fleet.volumes.lookup import list_neighbors
 from rmctl.controllers.runtime.reader import Reader
+from rmctl.controllers.workloads.awaited_steps import read_awaited
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import Name, command
 from rmctl.resources.kinds.job import Job
@@ -60,7 +61,7 @@ def system_fields(tx: Tx, ref: Ref, document: Document) -> SystemFields:
         raise invalid(errors, ref)
     if not job.spec.active:
         raise conflict(job.ref, "cannot be moved while it is stopped", hint=command("start", Name(job.ref)))
-    if not spec.force and (running := running_job_problem(job, "move")):
+    if not spec.force and (running := running_job_problem(job, "move", read_awaited(job, Reader(tx, 0.0)))):
         raise running
     if (other := find_unfinished_migration(tx, job)) is not None:
         hint = (

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from rmctl.resources.job_classes import declares_finite
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.persistence import Persistence, keeps_by_default, persistence_of
@@ -28,7 +29,7 @@ NO_RULE = DataRule()
 
 
 def rule_for(spec: JobSpec, bundle: Bundle | None) -> DataRule:
-    is_service = not (spec.runs_to_completion or spec.schedule or spec.node_service or spec.drill)
+    is_service = not (declares_finite(spec) or spec.node_service or spec.drill)
     if spec.image is None or bundle is None or not is_service or spec.migration_strategy != "stopThenStart":
         return DataRule(spec.keeps_image_volumes)
     is_meant_to_move = bundle.spec.replica_count > 1 or spec.requirements.on_runtime_failure == "preferSpare"

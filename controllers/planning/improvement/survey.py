@@ -21,6 +21,7 @@ from rmctl.controllers.messages import counted
 from rmctl.controllers.planning.explanation import request_of
 from rmctl.controllers.scheduling.backlog import is_unschedulable
 from rmctl.controllers.scheduling.placement_requests import asks_of, owner_of
+from rmctl.controllers.workloads.awaited_steps import read_awaited
 from rmctl.controllers.workloads.disruption.policy import cost_of_move, is_available, is_movable
 from rmctl.placement import Claim
 from rmctl.placement.criteria import BOTH_INTERRUPTIBLE, violations
@@ -29,6 +30,7 @@ from rmctl.resources import conditions
 from rmctl.resources.commands import quoted
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.job_classes import is_finite
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain, DrainSpec
@@ -310,7 +312,7 @@ class Survey:
         if not isinstance(job, Job):
             return NoAction(f"{ref} holds capacity on it")
         spec, status = job.spec, job.status
-        if spec.runs_to_completion:
+        if is_finite(spec, read_awaited(job, self.reader)):
             return NoAction(f"{ref} runs to completion")
         if not is_movable(job, may_restart=may_restart):
             advice = f"; set `movable: true` if {cost_of_move(job)}" if spec.movable is None else ""

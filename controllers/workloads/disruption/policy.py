@@ -10,7 +10,7 @@ it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Literal, NamedTuple
@@ -33,10 +33,10 @@ from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources import conditions, reasons
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.job_classes import awaited_entries, is_finite
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain, DrainSpec
 from rmctl.resources.kinds.job import DeferralReason, DisruptionCause, Job, Permit, Phase
-from rmctl.resources.kinds.job_fields.dependencies import EntryKey
 from rmctl.resources.kinds.job_fields.preemption import PREEMPTIBLE_PRIORITY
 from rmctl.resources.kinds.job_fields.protection import Protection, protection_of
 from rmctl.resources.kinds.migration import Strategy
@@ -126,12 +126,6 @@ class Budget:
                 return cls(owner.spec.update.max_unavailable, timeout_seconds=timeout)
             case _:
                 return cls()
-
-
-def awaited_entries(bundle: str, afters: Iterable[Mapping[str, str]]) -> frozenset[str]:
-    """Return the bundle's entries that any of `afters` awaits as `completed`. A bare name is one of the bundle's."""
-    keys = (EntryKey.parse(name, bundle) for after in afters for name, goal in after.items() if goal == "completed")
-    return frozenset(key.entry for key in keys if key.bundle == bundle)
 
 
 class Subject(NamedTuple):
@@ -311,9 +305,12 @@ def _goes_ahead_unchanged(request: Request, pending: PendingChange) -> bool:
     return pending == "halted" and request.cause in ("backup", "scheduledBackup")
 
 
-def find_own_wait(job: Job, request: Request) -> Wait | None:
-    """Return the rule that the job itself invokes against a request, whatever the state of its siblings."""
-    verdict = _evaluate(Subject.of(job), (), request, Budget())
+def find_own_wait(job: Job, request: Request, awaited: frozenset[str] = frozenset()) -> Wait | None:
+    """Return the rule that the job itself invokes against a request, whatever the state of its siblings.
+
+    A move or a backup needs `awaited`, the entries of the job's bundle that are awaited as `completed`.
+    """
+    verdict = _evaluate(Subject.of(job), (), request, Budget(awaited_entries=awaited))
     return verdict if isinstance(verdict, Wait) else None
 
 
@@ -374,9 +371,9 @@ def _evaluate(subject: Subject, others: Sequence[Job], request: Request, budget:
     waived = waived_rules(subject, request, budget)
     if subject.is_paused and not request.is_unconditional:  # it would not stop, and the others would wait for it
         return Wait("Paused", subject)
-    if "RunningToCompletion" not in waived and _is_finite(job) and subject.may_have_started:
-        return Wait("RunningToCompletion", subject)
-    if "RunningToCompletion" not in waived and _is_awaited(job, request, budget) and subject.may_have_started:
+    # A step that is only awaited may hang, so an update, a restart and a forced request still replace it.
+    awaited = budget.awaited_entries if request.cause in INCIDENTAL and not request.forced else ()
+    if "RunningToCompletion" not in waived and _must_finish(job, awaited) and subject.may_have_started:
         return Wait("RunningToCompletion", subject)
     if PROTECTED not in waived and subject.is_protected_from(request):
         return Wait(PROTECTED, subject)
@@ -520,23 +517,15 @@ def is_unheard(job: Job) -> bool:
     return ready is not None and ready.reason == "NodeSilent" and ready.status == "Unknown"
 
 
-def is_running_to_completion(job: Job) -> bool:
-    """Return True if the job runs to completion and may already have started."""
-    return _is_finite(job) and _may_have_started(job)
+def is_running_to_completion(job: Job, awaited: Collection[str] = ()) -> bool:
+    """Return True if the job is finite work, and may already have started."""
+    return _must_finish(job, awaited) and _may_have_started(job)
 
 
-def _is_finite(job: Job) -> bool:
-    was_service = job.spec.is_cron and job.status.schedule is None and not job.spec.run_to_completion
-    return job.spec.runs_to_completion and not was_service
-
-
-def _is_awaited(job: Job, request: Request, budget: Budget) -> bool:
-    """A job whose completion is awaited is finite work, even if it does not say so.
-
-    It may hang, so an update, a restart and a forced request still replace it.
-    """
-    is_incidental = request.cause in INCIDENTAL and not request.forced
-    return is_incidental and job.spec.entry in budget.awaited_entries and job.spec.restart_on != "always"
+def _must_finish(job: Job, awaited: Collection[str]) -> bool:
+    """An instance that was not started by the job's schedule is no run of it, and may never end."""
+    was_service = job.spec.schedule is not None and job.status.schedule is None and not job.spec.run_to_completion
+    return is_finite(job.spec, awaited) and not was_service
 
 
 def _may_have_started(job: Job) -> bool:

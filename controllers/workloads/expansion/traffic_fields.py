@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from rmctl.resources.job_classes import declares_finite
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.failover import Failover
 from rmctl.resources.kinds.job import JobSpec
@@ -23,7 +24,7 @@ def failover_seconds(spec: BundleSpec, jobs: Iterable[JobSpec]) -> float | None:
 
 
 def is_service(spec: JobSpec) -> bool:
-    return not spec.runs_to_completion and spec.schedule is None
+    return not declares_finite(spec)
 
 
 def port_index(route: RouteEntry, ports: Sequence[str]) -> int | None:

@@ -110,5 +110,5 @@ def _gives_up_data(bundle: Bundle) -> bool:
 
 
 def _is_service(spec: JobSpec) -> bool:
-    is_finite = spec.runs_to_completion or spec.schedule is not None or spec.requirements.on_runtime_failure == "drop"
+    is_finite = spec.runs_to_completion or spec.schedule is not None
     return not (is_finite or spec.node_service)

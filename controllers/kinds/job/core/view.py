@@ -22,6 +22,7 @@ from rmctl.controllers.scheduling.rivals import Rival
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.scheduling.turn import Turn
 from rmctl.controllers.workloads.address_users import read_budget
+from rmctl.controllers.workloads.awaited_steps import read_awaited
 from rmctl.controllers.workloads.dependencies import (
     Dependency,
     is_address_used_elsewhere,
@@ -180,6 +181,8 @@ class JobView:
     awaits_resume: bool = False
     """The server has been restored, and is still paused. Read only if the job has a survivor or a kept spec."""
     budget: Budget = DEFAULT_BUDGET
+    awaited_entries: frozenset[str] = frozenset()
+    """The entries of the job's bundle that any bundle awaits as `completed`, for `classify`."""
     owner_restarted_at: float | None = None
     kept: KeptSpec | None = None
     """Set while a change is pending, if the job can restart without it."""
@@ -537,6 +540,7 @@ def _observe_instances(job: Job, reader: FleetReader) -> JobView:
         effects=effects,
         nodes=nodes,
         fleet=reader.fleet(),
+        awaited_entries=read_awaited(job, reader),
     )
     if _may_reach_limit(job):
         view = changed(view, final_limit=explain_final_limit(job, reader))

@@ -112,7 +112,8 @@ def list_followers(builder: DecisionBuilder, node: str, *, lacks_program: bool) 
         return []
     colocated = co_located(builder.job, builder.view.sibling_jobs)
     if lacks_program:  # they follow without waiting for their peers
-        return [] if any(find_own_wait(job, Request("move")) for job in colocated) else colocated
+        waits = (find_own_wait(job, Request("move"), builder.view.awaited_entries) for job in colocated)
+        return [] if any(waits) else colocated
     verdict = permits.check(builder, Request("move")) if colocated else None
     return [] if isinstance(verdict, Wait) and not verdict.is_brief else colocated
 

@@ -104,10 +104,9 @@ def test_a_shared_volume_stays_persistent_when_only_finite_work_still_mounts_it(
     [
         (shop(deleteAfterSeconds=10), None),
         (shop(service("db", "data", runToCompletion=True)), None),
-        (shop(service("db", "data") | {"requirements": {"requiredCapacity": 1, "onRuntimeFailure": "drop"}}), None),
         (shop(), "preview"),
     ],
-    ids=["deleteAfterSeconds", "runToCompletion", "drop", "preview"],
+    ids=["deleteAfterSeconds", "runToCompletion", "preview"],
 )
 def test_temporary_work_gets_spot_and_leaves_nothing_for_good(fleet, spec, owner_kind) -> None:
     fleet.apply("pool/local", a_pool(tiers=[SPOT, ON_DEMAND]))
@@ -120,6 +119,22 @@ def test_temporary_work_gets_spot_and_leaves_nothing_for_good(fleet, spec, owner
     assert fleet.cloud.live_instances == []
     fleet.advance(8 * 86_400, step=86_400)
     assert fleet.list("volume") == ()
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        shop(service("db", "data") | {"requirements": {"requiredCapacity": 1, "onRuntimeFailure": "drop"}}),
+        shop(service("db", "data"), service("report", after={"db": "completed"})),
+    ],
+    ids=["drop", "awaited"],
+)
+def test_data_is_kept_unless_the_job_itself_says_that_it_is_finite(fleet, user, own_machine, spec) -> None:
+    user.apply(SHOP, spec)
+    fleet.advance(10)
+    assert fleet.get(DB).status.phase == "running"
+    user.delete(SHOP)
+    assert fleet.get(OWN).is_persistent
 
 
 def test_an_instance_that_is_kept_for_unused_data_is_a_problem_with_its_price(fleet, user) -> None:
@@ -140,7 +155,13 @@ def test_an_instance_that_is_kept_for_unused_data_is_a_problem_with_its_price(fl
 @pytest.mark.parametrize("code", [0, 1])
 def test_an_instance_that_is_kept_for_the_volume_of_finished_work_is_a_problem_too(fleet, user, code) -> None:
     fleet.apply("pool/local", a_pool(tiers=[ON_DEMAND]))
-    deploy(user, shop(service("db", "data") | {"requirements": {"requiredCapacity": 1, "onRuntimeFailure": "drop"}}))
+    deploy(
+        user,
+        shop(
+            service("db", "data", runToCompletion=True)
+            | {"requirements": {"requiredCapacity": 1, "onRuntimeFailure": "drop"}}
+        ),
+    )
     node = f"node/{fleet.get(DB).status.node}"
     fleet.exit(DB, code)
     fleet.advance(120, step=10)
