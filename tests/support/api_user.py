@@ -12,7 +12,8 @@ from rmctl.api.http.envelope import read
 from rmctl.api.http.operations import batch
 from rmctl.api.http.operations.promotion import promote
 from rmctl.api.http.operations.scaling import ScaleRequest, scale
-from rmctl.api.http.operations.undo import UndoRequest, result_of, undo_all
+from rmctl.api.http.operations.undo import result_of, undo_all
+from rmctl.api.http.operations.undo_step import UndoRequest
 from rmctl.api.http.operations.undo_watcher import settle
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources.writes import WriteResult, delete

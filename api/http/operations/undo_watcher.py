@@ -14,9 +14,10 @@ from functools import partial
 
 import structlog
 
-from rmctl.api.http.operations.undo import UndoRequest, result_of, undo_all
+from rmctl.api.http.operations.undo import result_of, undo_all
 from rmctl.api.http.operations.undo_cause import describe_cause, list_halted
 from rmctl.api.http.operations.undo_claims import take_back_claims
+from rmctl.api.http.operations.undo_step import UndoRequest
 from rmctl.api.http.operations.undo_verdict import GuardWait, Undo, Verdict, verdict_of
 from rmctl.api.http.problems import Problem, conflict
 from rmctl.api.http.queries import WriteOptions
@@ -158,7 +159,7 @@ def _undo(tx: Tx, guard: Guard, undo: Undo, options: WriteOptions, criteria: Seq
     trigger = "--undo-on-failure" if is_apply else "update.onFailure"
     reverted = undo_all(tx, requests, replace(options, caller=caller), caller, criteria, trigger=trigger)
     for step, written in reverted:  # no client may be waiting for the result
-        for warning in (*step.warnings, *(rule.warning for rule in step.kept_rules), *written.interrupted.job_warnings):
+        for warning in (*step.warnings, *written.interrupted.job_warnings):
             events.add(tx, step.ref, written.resource.uid, Event("Undone", str(warning), "Warning"))
     items = tuple(without(result_of(step, written), "object") for step, written in reverted)
     return GuardOutcome(state="undone", failure=undo.failure, culprit=undo.culprit, items=items)

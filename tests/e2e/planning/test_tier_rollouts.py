@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from rmctl.api.http.operations.promotion import promote
-from rmctl.api.http.operations.undo import UndoRequest, undo_all
+from rmctl.api.http.operations.undo import undo_all
+from rmctl.api.http.operations.undo_step import UndoRequest
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.services import Caller
 from rmctl.cli.client.waiting import READY, ROLLED_OUT

@@ -6,7 +6,8 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from rmctl.api.http.operations.undo import UndoRequest, undo_all
+from rmctl.api.http.operations.undo import undo_all
+from rmctl.api.http.operations.undo_step import UndoRequest
 from rmctl.api.http.operations.undo_verdict import GuardWait, verdict_of
 from rmctl.api.http.operations.undo_watcher import _record_rejection, settle
 from rmctl.api.http.problems import Problem

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any
 from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import read
 from rmctl.api.http.operations import batch
-from rmctl.api.http.operations.undo import UndoRequest, undo_all
+from rmctl.api.http.operations.undo import undo_all
+from rmctl.api.http.operations.undo_step import UndoRequest
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.write_rules.references import EXPERIMENTS

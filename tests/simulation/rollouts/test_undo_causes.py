@@ -11,7 +11,8 @@ import pytest
 from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import read
 from rmctl.api.http.operations import batch
-from rmctl.api.http.operations.undo import UndoRequest, guard_document, result_of, undo_all
+from rmctl.api.http.operations.undo import guard_document, result_of, undo_all
+from rmctl.api.http.operations.undo_step import UndoRequest
 from rmctl.api.http.presenters.job import next_steps
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from rmctl import Spec
+from rmctl.api.http.operations.history import history_document
 from rmctl.api.http.operations.removal import _remove
-from rmctl.api.http.operations.undo import history_document
 from rmctl.api.http.resources import writes
 from rmctl.resources import registry
 from rmctl.resources.instants import rfc3339

@@ -12,6 +12,7 @@ from sqlalchemy import update
 
 from rmctl.api.http.envelope import read
 from rmctl.api.http.operations import batch, undo
+from rmctl.api.http.operations.undo_step import UndoRequest
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.resources import attached_secrets
@@ -136,7 +137,7 @@ def test_a_key_that_was_set_by_hand_is_overwritten_only_by_force(server: Server)
 def test_undo_keeps_a_newer_value_and_applying_the_earlier_one_rolls_it_out(server: Server) -> None:
     server.apply({"A": "old", "B": "same"})
     server.apply({"A": "new", "B": "same"})
-    request = undo.UndoRequest(SHOP, 1, None)
+    request = UndoRequest(SHOP, 1, None)
     ((_, written),) = server.store.write(lambda tx: undo.undo_all(tx, [request], WriteOptions("rmctl"), ANA))
     assert [warning.partition(";")[0] for warning in written.warnings] == [
         "undo does not revert secret values: secret shop-compose keeps the newer value of A"
@@ -147,7 +148,7 @@ def test_undo_keeps_a_newer_value_and_applying_the_earlier_one_rolls_it_out(serv
 
 def test_undoing_a_revision_that_was_set_by_hand_warns_that_the_value_stays(server: Server) -> None:
     def undo_to(generation: int) -> list[str]:
-        request = undo.UndoRequest(SHOP, generation, None)
+        request = UndoRequest(SHOP, generation, None)
         ((_, written),) = server.store.write(lambda tx: undo.undo_all(tx, [request], WriteOptions("rmctl"), ANA))
         return [warning.partition(";")[0] for warning in written.warnings]
 

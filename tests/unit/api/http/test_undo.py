@@ -11,7 +11,8 @@ import pytest
 
 from rmctl.api.http.envelope import read
 from rmctl.api.http.operations import batch, undo
-from rmctl.api.http.operations.undo import UndoRequest
+from rmctl.api.http.operations.history import history_document
+from rmctl.api.http.operations.undo_step import UndoRequest
 from rmctl.api.http.pages.parts.versions import list_changes
 from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
@@ -181,7 +182,7 @@ def test_repeated_undo_goes_further_back_and_skips_failed_generations(fleet: Sto
         run_undo(fleet, SITE)
     assert run_undo(fleet, SITE, to=4)[0] == 4
     with fleet.read() as tx:
-        history = undo.history_document(tx, SITE)["items"]
+        history = history_document(tx, SITE)["items"]
     assert [(item["generation"], item.get("repeats"), item.get("problem"), "undoneBy" in item) for item in history] == [
         (7, 4, None, False),
         (6, 1, None, True),
@@ -196,7 +197,7 @@ def test_repeated_undo_goes_further_back_and_skips_failed_generations(fleet: Sto
 def test_an_undo_is_in_progress_until_a_later_generation_is_ready(fleet: Store, clock: FakeClock) -> None:
     def expect(in_progress: list[int], outcome: str) -> None:
         with fleet.read() as tx:
-            history, rows = undo.history_document(tx, SITE)["items"], list_changes(tx, resources.get(tx, SITE))
+            history, rows = history_document(tx, SITE)["items"], list_changes(tx, resources.get(tx, SITE))
         assert [item["generation"] for item in history if item.get("undoInProgress")] == in_progress
         assert next(row.outcome for row in rows if row.generation == 3) == f"became ready, {outcome}"
 
@@ -404,7 +405,7 @@ def test_a_generation_that_failed_after_becoming_ready_is_still_an_undo_target(f
     clock.time += 60
     set_ready(fleet, SITE, ready=False, message="node lost")
     with fleet.read() as tx:
-        (item,) = undo.history_document(tx, SITE)["items"]
+        (item,) = history_document(tx, SITE)["items"]
     assert (item["readyTime"], item["time"], item["problem"]) == (item["time"], "1970-01-01T00:16:40Z", "node lost")
     apply(fleet, SITE, a_bundle(a_job_entry("other")))
     assert run_undo(fleet, SITE)[0] == 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.api.http.operations.undo import history_document
+from rmctl.api.http.operations.history import history_document
 from rmctl.api.http.write_rules.hooks import hooks_of
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.model import updated

@@ -12,7 +12,9 @@ import pytest
 from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import read
 from rmctl.api.http.operations import batch
-from rmctl.api.http.operations.undo import UndoRequest, history_document, undo_all
+from rmctl.api.http.operations.history import history_document
+from rmctl.api.http.operations.undo import undo_all
+from rmctl.api.http.operations.undo_step import UndoRequest
 from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.services import Caller
 from rmctl.api.http.write_rules.references import EXPERIMENTS

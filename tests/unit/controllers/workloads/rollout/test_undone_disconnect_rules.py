@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.api.http.operations.undo import UndoRequest, undo_all
+from rmctl.api.http.operations.undo import undo_all
+from rmctl.api.http.operations.undo_step import UndoRequest
 from rmctl.api.http.queries import WriteOptions
 from tests.fixtures.controller_fleets import api_user  # noqa: F401
 from tests.fixtures.traffic_fleets import three_node_traffic_fleet  # noqa: F401

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.api.http.operations.undo import UndoRequest, history_document, undo_all
+from rmctl.api.http.operations.history import history_document
+from rmctl.api.http.operations.undo import undo_all
+from rmctl.api.http.operations.undo_step import UndoRequest
 from rmctl.api.http.presenters.versions import list_failed_deploys
 from rmctl.api.http.queries import WriteOptions
 from rmctl.resources.instants import rfc3339

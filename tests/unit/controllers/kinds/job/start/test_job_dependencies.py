@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from rmctl.api.http.operations.undo import UndoRequest, _choose_steps
+from rmctl.api.http.operations.undo_step import UndoRequest
+from rmctl.api.http.operations.undo_targets import choose_steps
 from rmctl.controllers.admission.dependencies import check_dependencies
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import BundleSpec
@@ -306,7 +307,7 @@ def test_undo_returns_to_a_pipeline_that_was_only_waiting(fleet: ElasticFleet) -
     for extra in ((), (step("c"),), (step("large", requirements={"requiredCapacity": 99}),), (step("d"),)):
         fleet.apply("bundle/p", a_bundle(*pipeline, *extra))
     with fleet.store.read() as tx:
-        assert [step.target.number for step in _choose_steps(tx, UndoRequest(ref_of("bundle/p")), ())] == [2]
+        assert [step.target.number for step in choose_steps(tx, UndoRequest(ref_of("bundle/p")), ())] == [2]
 
 
 OTHERS = {"q": a_bundle(step("x", after={"p/a": "ended"}), a_job_entry("nightly", schedule={"cron": "0 3 * * *"}))}
