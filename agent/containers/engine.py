@@ -184,7 +184,7 @@ class Engine:
         return isinstance(info, dict) and "name=rootless" in (info.get("SecurityOptions") or ())
 
     def list_containers(self, label: str) -> tuple[str, ...]:
-        """Return the names of running and exited containers with the label (`KEY=VALUE`). Raises EngineError."""
+        """Return the names of running and exited containers with the label (`KEY[=VALUE]`). Raises EngineError."""
         return self._list_containers({"label": [label]})
 
     def _list_containers(self, filters: Mapping[str, list[str]], ignored_states: Sequence[str] = ()) -> tuple[str, ...]:
@@ -338,6 +338,14 @@ class Engine:
             self._request_json("POST", f"{PODMAN_API}/containers/create", body=spec)
         else:
             self._request_json("POST", "/containers/create", {"name": name}, settings)
+
+    def create_in_pod(self, pod: str, spec: Mapping[str, Any]) -> None:
+        """Create a container from Podman's `spec`, and first the pod if it does not exist. Raises EngineError."""
+        try:
+            self._request_json("GET", f"{PODMAN_API}/pods/{pod}/exists")
+        except EngineNotFound:
+            self._request_json("POST", f"{PODMAN_API}/pods/create", body={"name": pod, "no_infra": True})
+        self._request_json("POST", f"{PODMAN_API}/containers/create", body={**spec, "pod": pod})
 
     def set_cpus(self, name: str, cpu_list: str) -> None:
         """Change a running container's cpuset, if it still exists. Needs Podman 4.3 or Docker. Raises EngineError."""

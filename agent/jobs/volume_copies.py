@@ -16,7 +16,8 @@ import anyio
 import structlog
 from anyio import to_thread
 
-from rmctl.agent.containers.engine import Engine
+from rmctl.agent.containers import anchors
+from rmctl.agent.containers.engine import Engine, EngineError
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.errors import CopyBusy, JobRejected
 from rmctl.agent.jobs.containers import OWNER, engine_volumes
@@ -61,6 +62,8 @@ class Copies:
         """The labels of every engine volume; None until the engine has responded."""
         self._writes = 0
         self._locks: WeakValueDictionary[str, anyio.Lock] = WeakValueDictionary()
+        self._anchoring = anyio.Lock()
+        """The first anchor also creates an image and a pod."""
         self.importing: set[str] = set()
         """The copies whose stored `problem` applies only if this agent dies."""
         self.image_files: dict[str, bool] = {}
@@ -183,6 +186,27 @@ class Copies:
         await self._images.call(partial(Engine.create_volume, name=ref.name, labels=labels))
         self._writes += 1
         self._volumes = {**(self._volumes or {}), ref.name: labels}
+        await self._anchor(ref.name)
+
+    async def restore_anchors(self) -> None:
+        """Anchor the copies that an earlier version has created, or whose anchor someone has removed."""
+        if not self.list_all():
+            return
+        anchored = await self._images.call(partial(Engine.list_containers, label=anchors.LABEL))
+        for name in (copy.copy.name for copy in self.list_all() or ()):
+            if anchors.anchor_name(name) not in anchored:
+                async with self.lock(name):
+                    await self.refresh()  # a prune may have removed the volume together with its anchor
+                    if name in (self._volumes or {}):
+                        await self._anchor(name)
+
+    async def _anchor(self, name: str) -> None:
+        """A failure delays no job: `restore_anchors` tries again."""
+        try:
+            async with self._anchoring:
+                await self._images.call(partial(anchors.ensure_anchor, volume=name))
+        except EngineError as error:
+            log.warning("cannot protect a volume from the engine's prune", volume=name, error=str(error))
 
     async def set_state(self, ref: CopyRef, state: CopyState) -> None:
         """A current copy counts as opened, because it may be the only one even if no job has mounted it."""
@@ -206,6 +230,7 @@ class Copies:
             self.check_removable(name, only_if)
             await self._check_unused(name)
             if self._volumes is not None and name in self._volumes:
+                await self._images.call(partial(Engine.remove_container, name=anchors.anchor_name(name)))
                 await self._images.call(partial(Engine.remove_volume, name=name))
             await to_thread.run_sync(self._delete, self._path(name))
             self._writes += 1
@@ -218,7 +243,8 @@ class Copies:
         """The engine also knows about orphans and other people's containers, but not about a start in progress."""
         if self.list_users(name) or self._lacks_file(name):
             raise CopyBusy("waiting for its jobs to stop")
-        if users := await self._images.call(partial(Engine.list_volume_users, name=name)):
+        containers = await self._images.call(partial(Engine.list_volume_users, name=name))
+        if users := [container for container in containers if container != anchors.anchor_name(name)]:
             raise CopyBusy(f"waiting for the container {users[0]}, which has it open, to stop")
 
     def _lacks_file(self, name: str) -> bool:

@@ -8,18 +8,17 @@ import os
 import re
 import secrets
 import shutil
-import tarfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from io import BytesIO
 from pathlib import Path
 from typing import Any
 
 import anyio
 from anyio import to_thread
 
-from rmctl.agent.containers.engine import CHUNK_BYTES, Engine, EngineError, EngineNotFound
+from rmctl.agent.containers.engine import CHUNK_BYTES, Engine, EngineError
+from rmctl.agent.containers.helper_image import IMAGE, ensure_image
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.errors import JobRejected, root_cause
 from rmctl.agent.jobs.volume_copies import Copies
@@ -31,10 +30,7 @@ from rmctl.resources.records.copies import OPERATION_FAILED, RESTIC, RSYNC, help
 from rmctl.resources.records.messages import join_clauses
 from rmctl.resources.records.restic_errors import list_lines
 
-IMAGE = "localhost/rmctl-helper:1"
 LABEL = "rmctl.helper"
-ACCOUNTS = b"root:x:0:0::/tmp:/bin/sh\n"
-"""The image's /etc/passwd, without which ssh refuses to run."""
 SYSTEM_PATHS = (
     *("/usr", "/bin", "/sbin", "/lib", "/lib64"),
     *("/etc/alternatives", "/etc/ld.so.cache", "/etc/ssl/certs", "/etc/pki/tls/certs", "/etc/pki/ca-trust"),
@@ -327,18 +323,6 @@ def _open_pipe(path: Path, mode: int) -> int:
 
 
 def _start(engine: Engine, name: str, settings: Mapping[str, Any]) -> None:
-    try:
-        engine.user_of_image(IMAGE)
-    except EngineNotFound:
-        engine.import_image(IMAGE, _root_file_system())
+    ensure_image(engine)
     engine.create_container(name, settings)
     engine.start_container(name)
-
-
-def _root_file_system() -> bytes:
-    archive, directory, accounts = BytesIO(), tarfile.TarInfo("tmp"), tarfile.TarInfo("etc/passwd")
-    directory.type, directory.mode, accounts.size = tarfile.DIRTYPE, 0o1777, len(ACCOUNTS)
-    with tarfile.open(fileobj=archive, mode="w") as tar:
-        tar.addfile(directory)
-        tar.addfile(accounts, BytesIO(ACCOUNTS))
-    return archive.getvalue()

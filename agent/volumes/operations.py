@@ -96,6 +96,8 @@ class CopyOperations:
             self._tasks.start_soon(supervised, self._measure_periodically)
             self._tasks.start_soon(supervised, self._image_files.watch)
             while True:
+                with suppress(EngineError):
+                    await self._copies.restore_anchors()
                 await anyio.sleep(LIST_INTERVAL_SECONDS if self._copies.list_all() is not None else RETRY_SECONDS)
                 with suppress(EngineError):
                     await self._refresh()

@@ -8,6 +8,7 @@ from itertools import count
 
 import anyio
 import pytest
+from anyio import to_thread
 
 from rmctl.controllers.providers.agent_commands import ForgetJob, StartJob
 from rmctl.controllers.providers.volume_commands import CopyCommand
@@ -17,6 +18,7 @@ from rmctl.resources.records.effect import ApplyResult
 from tests.support import container_engine
 from tests.support.agent_world import World
 from tests.support.container_engine import CONTAINER_PROGRAMS, Site, start
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.needs(*CONTAINER_PROGRAMS)]
 site, world = container_engine.site, container_engine.world
@@ -73,6 +75,17 @@ async def test_a_sealed_retired_or_missing_copy_is_never_mounted(world: World, s
     for state in ("sealed", "retired", "current"):
         assert await ask(world, SetCopy(copy, state)) == "Applied"
         if state == "current":
-            site.podman("volume", "rm", "closed")
+            site.podman("volume", "rm", "--force", "closed")
         assert outcome(await start(world, a_user(world, site, copy, create=True))) == COPY_UNAVAILABLE, state
     assert site.podman("volume", "ls", "--quiet") == ""
+
+
+async def test_a_copy_that_has_no_anchor_gets_one_and_outlasts_a_prune(world: World, site: Site):
+    agent = await world.agent(engine=f"unix:{site.socket}")
+    await ask(world, FillCopy(CopyRef("old", "default", "pg_data", "1"), final=True))
+    await agent.kill()
+    site.podman("rm", "--all")
+    site.podman("volume", "create", "foreign")
+    await world.agent(engine=f"unix:{site.socket}")
+    await to_thread.run_sync(until, lambda: site.podman("ps", "--all", "--quiet"))
+    assert site.podman("volume", "prune", "--force").split() == ["foreign"]

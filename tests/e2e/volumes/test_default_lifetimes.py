@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
 from collections.abc import Iterator
-from contextlib import nullcontext
+from pathlib import Path
 
 import pytest
 
@@ -15,22 +16,38 @@ from tests.support.fleet import Fleet, a_fleet
 
 pytestmark = pytest.mark.needs(*CONTAINER_PROGRAMS)
 site = container_engine.site
+DOCKER_STORE = os.environ.get("RMCTL_DOCKER_STORE") or None
 CACHE = pytest.param({"persistentVolumes": False}, "", marks=pytest.mark.night)
 
 
 @pytest.fixture
-def fleet(site: Site, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
-    engine = nullcontext(site.socket)
-    if store := os.environ.get("RMCTL_DOCKER_STORE"):
-        engine = running_docker(tmp_path_factory.mktemp("docker"), containerd_store=store == "containerd")
-    with engine as socket, a_fleet() as fleet:
+def engine(site: Site, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    if DOCKER_STORE is None:
+        yield site.socket
+        return
+    with running_docker(tmp_path_factory.mktemp("docker"), containerd_store=DOCKER_STORE == "containerd") as socket:
+        yield socket
+
+
+@pytest.fixture
+def fleet(engine: Path) -> Iterator[Fleet]:
+    with a_fleet() as fleet:
         fleet.server()
-        fleet.agent("a", "--engine", f"unix:{socket}")
+        fleet.agent("a", "--engine", f"unix:{engine}")
         yield fleet
 
 
+def prune(site: Site, engine: Path) -> None:
+    """Do what a nightly cleanup of the engine does."""
+    if DOCKER_STORE is None:
+        site.podman("system", "prune", "--volumes", "--force")
+        return
+    for command in (["volume", "prune", "--all"], ["system", "prune", "--volumes"]):
+        subprocess.run(["docker", "--host", f"unix://{engine}", *command, "--force"], check=True)
+
+
 @pytest.mark.parametrize(("fields", "expected"), [({}, "orders\n"), CACHE], ids=["default", "cache"])
-def test_data_returns_after_a_scale_down_and_after_a_deletion(fleet: Fleet, site: Site, fields, expected) -> None:
+def test_data_returns_after_a_scale_down_a_deletion_and_a_prune(fleet, site, engine, fields, expected) -> None:
     def ok(*args: str, stdin: str = "") -> str:
         result = fleet.rmctl(*args, stdin=stdin)
         assert result.code == 0, result
@@ -57,5 +74,6 @@ def test_data_returns_after_a_scale_down_and_after_a_deletion(fleet: Fleet, site
     apply(2)
     assert ok("exec", "shop/primary/db-2", "--", "busybox", "ls", "/data") == expected
     ok("delete", "bundle/shop")
+    prune(site, engine)
     apply(1)
     assert ok("exec", "shop/primary/db", "--", "busybox", "ls", "/data") == expected

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from rmctl.agent.containers.anchors import anchor_name
 from tests.support.database_site import (
     BASE_BACKUP,
     IMAGE,
@@ -54,8 +55,11 @@ def assert_nothing_is_left(site: DatabaseSite, pid: int) -> None:
     host, job = site.hosts["a"], site.status(JOB)
     (copy,) = until(lambda: site.status(VOLUME)["copies"], lambda copies: len(copies) == 1)
     until(lambda: json.loads(site.rmctl("get", "jobs", "-o", "json").out)["items"], lambda jobs: len(jobs) == 1)
-    until(lambda: host.podman("ps", "--all", "--format={{.Names}}").split(), lambda names: names == [job["instanceId"]])
-    until(host.volumes, lambda names: [name for name in names if "shop.primary.db." not in name] == [copy["name"]])
+    left = until(
+        host.volumes, lambda names: [name for name in names if "shop.primary.db." not in name] == [copy["name"]]
+    )
+    containers = {job["instanceId"], *map(anchor_name, left)}
+    until(lambda: set(host.podman("ps", "--all", "--format={{.Names}}").split()), containers.__eq__)
     assert (copy["state"], job["pid"]) == ("current", pid)
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.agent.containers import anchors
 from rmctl.controllers.providers.agent_commands import ForgetJob, StartJob
 from rmctl.resources.records.effect import Applied
 from tests.support import container_engine
@@ -56,7 +57,8 @@ async def test_files_of_other_users_are_removed_by_an_agent_without_privileges(
     await run(world, job)
     await forget(world, job)
     assert list((agent.data / "jobs").iterdir()) == [], agent.log_text
-    assert (states(agent.data), site.podman("ps", "--all", "--quiet")) == (["retired"], "")
+    assert states(agent.data) == ["retired"]
+    assert site.podman("ps", "--all", "--format={{.PodName}}", "--pod").split() == [anchors.POD]
     images = site.podman("images", "--all", "--format", "{{.Repository}}").split()
     assert sorted(images) == [f"{site.registry}/data", f"{site.registry}/shell", "localhost/rmctl-helper"]
     assert (tmp_path / "kept" / "file").exists()
