@@ -18,6 +18,7 @@ from tests.support.container_engine import running_docker
 from tests.support.container_nodes import IMAGE, ContainerNode
 from tests.support.database_site import IMAGE as IMAGE_WITH_VOLUME
 from tests.support.database_site import VOLUME_PROGRAMS, DatabaseSite, a_database_site
+from tests.support.http_serving import a_document
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.needs(*VOLUME_PROGRAMS, "root"), pytest.mark.timeout(300)]
@@ -108,6 +109,39 @@ def test_a_socket_a_file_and_a_directory_that_is_read_only_or_in_memory_tie_noth
     site.agent("b", *flags, host=site.hosts.get("b"))
     site.ok("drain", "a")
     assert read(site, "/file") == ("", "b")
+
+
+@night
+@pytest.mark.usefixtures("engines")
+def test_a_service_with_a_host_directory_outwaits_a_silent_node(site: DatabaseSite) -> None:
+    """A service without one is the witness that the node has been silent for long enough."""
+    site.agent("a", *site.flags, host=site.hosts.get("a"))
+    site.ok("patch", "pool/default", "-p", json.dumps({"spec": {"disconnect": {"silentSeconds": 6, "lostSeconds": 8}}}))
+    jobs = [an_entry(IMAGE, {"/data": f"{site.backups}/db"}), an_entry(IMAGE, {}) | {"jobName": "web"}]
+    site.apply(a_document("bundle", "shop", {"jobs": jobs}), "--wait")
+    instance = site.status(JOB)["instanceId"]
+    site.agent("b", *site.flags, host=site.hosts.get("b"))
+    site.cut_off("a")
+    until(lambda: site.status("job/shop/web"), lambda web: (web.get("node"), web["phase"]) == ("b", "running"))
+    assert site.status(JOB).get("node") != "b"
+    site.restart_agent("a", *site.flags)
+    assert (read(site, "/dev/null")[1], site.status(JOB)["instanceId"]) == ("a", instance)
+
+
+@night
+@pytest.mark.parametrize(
+    ("entry", "bundle"),
+    [({}, {"resiliencePolicy": {}}), ({"tasks": 1000, "count": 1, "command": ["sleep", "1"]}, {})],
+    ids=["backup replica", "array"],
+)
+def test_a_host_directory_does_not_tie_work_that_is_meant_to_move(site: DatabaseSite, entry, bundle) -> None:
+    site.agent("a", *site.flags)
+    jobs = [an_entry(IMAGE, {"/data": f"{site.backups}/db"}) | entry]
+    site.apply(a_document("bundle", "shop", {"jobs": jobs} | bundle))
+    until(lambda: site.hosts["a"].podman("ps", "--filter=label=rmctl.job", "--quiet"))
+    site.agent("b", *site.flags)
+    site.ok("drain", "a")
+    until(lambda: site.hosts["b"].podman("ps", "--filter=label=rmctl.job", "--quiet"))
 
 
 def test_a_file_that_is_written_to_an_images_volume_at_the_stop_is_not_left_behind(site: DatabaseSite) -> None:
