@@ -20,6 +20,7 @@ NAME = "rmctl"
 EMAIL = "rmctl@noreply.invalid"
 MIN_GIT_VERSION = "2.38"
 USAGE_ERROR = 129
+MAX_DIFF_BYTES = 1024 * 1024
 
 
 class GitFailed(Exception):
@@ -50,11 +51,12 @@ class Change(NamedTuple):
 
 
 class Built(NamedTuple):
-    """`changes` and `size_bytes` describe what a patch has really done, whatever it claims."""
+    """What a patch has really done, whatever it claims. `diff` has no context, and is cut at MAX_DIFF_BYTES."""
 
     sha: str
     changes: tuple[Change, ...] = ()
     size_bytes: int = 0
+    diff: bytes = b""
 
 
 @dataclass(frozen=True)
@@ -144,7 +146,9 @@ class _Clone:
             old_mode, new_mode, *_ = header.removeprefix(":").split()
             changes.append(Change(path, old_mode, new_mode))
         self.git("diff-tree", "--text", "--unified=0", "--output=changes", parent, sha)  # a binary patch is compressed
-        return Built(sha, tuple(changes), Path(self.directory, "changes").stat().st_size)
+        diff = Path(self.directory, "changes")
+        with diff.open("rb") as file:
+            return Built(sha, tuple(changes), diff.stat().st_size, file.read(MAX_DIFF_BYTES))
 
     def fetch(self, extent: str, *commits: str) -> None:
         self.git("fetch", "--quiet", "--no-tags", extent, "--", "origin", *commits)

@@ -149,6 +149,31 @@ def test_why_leads_to_the_output_of_a_failed_repair_and_a_corrected_rule_is_trie
         assert site.own_commits(number) == ["Repair"]
 
 
+@pytest.mark.parametrize("script", ["echo key=$API_KEY >src/agent.conf", pytest.param(":", marks=pytest.mark.night)])
+def test_a_repair_is_pushed_only_without_its_key(site, script):
+    number, key = site.open({"src/untidy": "text  \n"}), "not-a-real-key-0123456789"
+    site.run_ci()
+    job = {
+        "command": [*FORMATTER[:2], f"{FORMATTER[2]}; {script}"],
+        "secretEnv": {"API_KEY": {"secret": "agent", "key": "key"}},
+    }
+    spec = {**site.spec, "pollSeconds": 2, "repairs": [{**FORMATTING, "job": job}]}
+    manifest = {"apiVersion": "rmctl/v1", "kind": "repository", "metadata": {"name": "site"}, "spec": spec}
+    with a_fleet() as fleet:
+        settings = fleet.directory / "server.toml"
+        settings.write_text("[definitions]\nloadSeconds = 120\nworkers = 2\n")
+        fleet.server("--config", str(settings))
+        fleet.agent("a", "--engine", "none")
+        assert fleet.rmctl("secret", "set", "forge", "token", stdin=site.token).code == 0
+        assert fleet.rmctl("secret", "set", "agent", "key", stdin=key).code == 0
+        assert fleet.rmctl("apply", "-f", "-", stdin=json.dumps(manifest)).code == 0
+        expected = "waiting for lint" if script == ":" else 'contains the value of API_KEY: "src/agent.conf"'
+        describe = ("describe", f"pr/{site.name}#{number}")
+        described = until(lambda: fleet.rmctl(*describe).out, lambda out: expected in out, timeout=TIMEOUT_SECONDS)
+        assert key not in described
+        assert site.own_commits(number) == (["Repair"] if script == ":" else [])
+
+
 @pytest.mark.night
 def test_of_two_that_pass_alone_and_fail_together_only_one_is_merged(site, trial):
     site.open({"src/a": "port 80\n"})

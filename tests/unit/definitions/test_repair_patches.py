@@ -11,9 +11,11 @@ from rmctl.controllers.definitions.shipped.pulls import repairs
 from rmctl.controllers.definitions.shipped.pulls.policy import RepairRule
 from rmctl.controllers.providers.git_remote import GitFailed, GitRemote, MergeConflict, Recipe
 from rmctl.git import Login
+from rmctl.resources.model import updated
 from tests.fixtures.pull_requests import git_site  # noqa: F401
 from tests.support.git_site import git
 
+KEY = "not-a-real-key-0123456789"
 RULE = RepairRule(checks=["lint"], job={"image": "tools", "command": ["fix"]}, paths=["src/**", "*.md"])
 
 
@@ -43,8 +45,28 @@ def repair(site, remote, head, command):
     ],
 )
 def test_a_patch_is_judged_by_the_tree_that_it_produces(site, remote, command, objection):
-    found = repairs.find_objection(RULE, remote.build(repair(site, remote, site.push(1, "text"), command)))
+    found = repairs.find_objection(RULE, remote.build(repair(site, remote, site.push(1, "text"), command)), {})
     assert found is None if objection is None else objection in str(found)
+
+
+@pytest.mark.parametrize(
+    ("page", "command", "path"),
+    [
+        ("text", f"echo key={KEY} >.agent.conf", ".agent.conf"),
+        ("text", rf"printf '\0\377++ {KEY}\0' >src/cache", "src/cache"),
+        ("text", f"echo ++ {KEY} >>page.txt", "page.txt"),
+        ("text", f"printf user:{KEY} | base64 >src/login", "src/login"),
+        ("text", f": >src/{KEY}.log", f"src/{KEY}.log"),
+        ("text", "echo fixed >page.txt", None),
+        (f"a {KEY}", f"echo b {KEY} >page.txt", None),
+        (KEY, "mv page.txt src/", None),
+    ],
+    ids=["text", "binary", "like a header", "encoded", "name", "none", "already there", "moved"],
+)
+def test_a_patch_may_not_add_the_jobs_key(site, remote, page, command, path):
+    built = remote.build(repair(site, remote, site.push(1, page), f"echo fixed >a.txt; {command}"))
+    found = repairs.find_objection(updated(RULE, paths=()), built, {"API_KEY": KEY, "SHORT": "fixed"})
+    assert found == (path and repairs.Objection("its patch contains the value of API_KEY", path))
 
 
 @pytest.mark.parametrize("path", ["../escape", ".git/config"])

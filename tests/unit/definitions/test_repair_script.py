@@ -61,7 +61,7 @@ def run(directory, rule, exit_code):
 def test_a_formatter_returns_exactly_the_changes_that_the_server_accepts(directory, paths):
     rule = a_rule(formatter=True, paths=paths)
     patches = {path: Built("", (Change(path, "100644", "100644"),)) for path in FILES}
-    accepted = [path for path, built in patches.items() if repairs.find_objection(rule, built) is None]
+    accepted = [path for path, built in patches.items() if repairs.find_objection(rule, built, {}) is None]
     assert accepted
     assert run(directory, rule, exit_code=1) == accepted
 

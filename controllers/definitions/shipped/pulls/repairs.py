@@ -8,24 +8,25 @@ import shlex
 import shutil
 import tempfile
 from base64 import b64decode
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from rmctl import Context, Run
+from rmctl.controllers.definitions.ipc.masking import contains_credential
 from rmctl.controllers.definitions.shipped.pulls.connection import Connection
 from rmctl.controllers.definitions.shipped.pulls.facts import Facts
 from rmctl.controllers.definitions.shipped.pulls.models import Intent
 from rmctl.controllers.definitions.shipped.pulls.policy import RepairRule, RepositorySpec
 from rmctl.controllers.providers.forge import Check
-from rmctl.controllers.providers.git_remote import Built
+from rmctl.controllers.providers.git_remote import MAX_DIFF_BYTES, Built
 from rmctl.resources.quoting import quoted
 
 TIME_LIMIT_SECONDS = 1800
-MAX_CHANGE_BYTES = 1024 * 1024
 PROTECTED_NAMES = frozenset({".github", ".gitea", ".forgejo", ".gitmodules", "codeowners"})
-FILE_MODES = frozenset({"000000", "100644", "100755"})
+NO_FILE = "000000"
+FILE_MODES = frozenset({NO_FILE, "100644", "100755"})
 WILDCARDS = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*"}
 GIT_WILDCARDS = {"**/": ("", "*/**/"), "**": ("*", "*/**/*")}
 # The job checks the files out itself, so that they belong to its user, and are never unpacked on the server.
@@ -153,11 +154,17 @@ def _wrapped(entry: dict[str, Any]) -> dict[str, Any]:
     return {**entry, "container": {**container, "entrypoint": [*script, *(container.get("entrypoint") or ())]}}
 
 
-def find_objection(rule: RepairRule, built: Built) -> Objection | None:
+def read_secrets(ctx: Context, rule: RepairRule) -> dict[str, str]:
+    """Return the values that the job must not publish, by variable."""
+    references = {name: reference for name, reference in rule.parse_job().secret_env.items() if reference.mask}
+    return {name: ctx.secret(reference.secret, reference.key) or "" for name, reference in references.items()}
+
+
+def find_objection(rule: RepairRule, built: Built, secrets: Mapping[str, str]) -> Objection | None:
     if not built.changes:
         return Objection("its patch changes nothing")
-    if built.size_bytes > MAX_CHANGE_BYTES:
-        return Objection(f"its patch changes {built.size_bytes:,} bytes, and the limit is {MAX_CHANGE_BYTES:,}")
+    if built.size_bytes > MAX_DIFF_BYTES:
+        return Objection(f"its patch changes {built.size_bytes:,} bytes, and the limit is {MAX_DIFF_BYTES:,}")
     for path, old_mode, new_mode in built.changes:
         if not FILE_MODES.issuperset((old_mode, new_mode)):
             return Objection("its patch changes a symlink or a submodule", path)
@@ -165,7 +172,25 @@ def find_objection(rule: RepairRule, built: Built) -> Objection | None:
             return Objection("its patch changes a file that configures the forge", path)
         if rule.paths and not any(_matches_path(pattern, path) for pattern in rule.paths):
             return Objection("its patch changes a file outside paths", path)
+    return _find_leak(built, secrets)
+
+
+def _find_leak(built: Built, secrets: Mapping[str, str]) -> Objection | None:
+    """A value that the patch also removes was on the branch already, as in a reformatted line or a moved file."""
+    removed = [_list_lines(built.diff, b"-"), *(change.path for change in built.changes if change.new_mode == NO_FILE)]
+    diffs = re.split(rb"(?m)^diff --git .*\n", built.diff)[1:]
+    for variable, value in secrets.items():
+        if contains_credential(removed, [value]):
+            continue
+        for change, diff in zip(built.changes, diffs, strict=True):
+            name = change.path if change.old_mode == NO_FILE else ""
+            if contains_credential([name, _list_lines(diff, b"+")], [value]):
+                return Objection(f"its patch contains the value of {variable}", change.path)
     return None
+
+
+def _list_lines(diff: bytes, sign: bytes) -> str:
+    return b"\n".join(line[1:] for line in diff.split(b"\n") if line.startswith(sign)).decode(errors="replace")
 
 
 def _matches_path(pattern: str, path: str) -> bool:

@@ -119,7 +119,7 @@ class Steps:
             built = await asyncio.to_thread(self.connection.git.build, recipe)
         except GitFailed as error:
             return self._repair_failed(status, intent, "its patch could not be applied", str(error))
-        if objection := repairs.find_objection(rule, built):
+        if objection := repairs.find_objection(rule, built, repairs.read_secrets(self.ctx, rule)):
             return self._repair_failed(status, intent, objection.problem, str(objection), is_final=True)
         return self._with_commit(status, intent, built.sha, subject, inherits=not rule.needs_approval)
 
