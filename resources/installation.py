@@ -29,6 +29,7 @@ SERVER_DATA = "/var/lib/rmctl"
 RELEASE_SERVICE = "rmctl.agent.v1.Release"
 LOCK = "share/rmctl/requirements.lock"
 UNITS = "share/rmctl/systemd"
+CONTAINER_BRIDGE = re.compile(r"docker|br-[0-9a-f]{12}|podman|cni|virbr|lx[cd]br|veth")
 PRIVATE_NETWORKS = tuple(
     map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"))
 )

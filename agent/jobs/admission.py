@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import errno
 import socket
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import product
 
 from rmctl.agent.errors import PORT_TAKEN, JobRejected
+from rmctl.agent.jobs.port_addresses import list_bind_addresses
 from rmctl.agent.start_request import StartRequest
 from rmctl.resources.ports import find_overlap, single_ports
 from rmctl.resources.quantities import format_milli
@@ -56,9 +58,7 @@ def find_taken_port(request: StartRequest, node_address: str, inherited: Collect
     The engine binds a container's ports, and may have privileges that the agent lacks. The agent itself is
     listening on the `inherited` ports, until the job takes them over.
     """
-    addresses = {declared: request.container.address_of(declared, node_address) for declared in request.ports}
-    ports = {port: address for declared, address in addresses.items() for port in single_ports(declared)}
-    for port, address in ports.items():
+    for port, address in _list_bindings(request, node_address):
         if port in inherited:
             continue
         try:
@@ -68,6 +68,12 @@ def find_taken_port(request: StartRequest, node_address: str, inherited: Collect
                 hint = "; lower the sysctl net.ipv4.ip_unprivileged_port_start" if error.errno == errno.EACCES else ""
                 return f"{port} at {address}: {error.strerror or error}{hint}"
     return None
+
+
+def _list_bindings(request: StartRequest, node_address: str) -> Iterator[tuple[str, str]]:
+    for declared in request.ports:
+        address = request.container.address_of(declared, node_address)
+        yield from product(single_ports(declared), list_bind_addresses(address) if request.image else [address])
 
 
 def _bind(port: str, address: str) -> None:

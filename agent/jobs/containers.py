@@ -16,6 +16,7 @@ from rmctl.agent.files.directories import InstanceDirectory
 from rmctl.agent.hardware.local_device import NO_ACCESS, DeviceAccess
 from rmctl.agent.jobs.environment import gpus_of
 from rmctl.agent.jobs.fork_client import ISOLATED_PYTHON, ROOT
+from rmctl.agent.jobs.port_addresses import list_bind_addresses
 from rmctl.agent.shim.processes import SELF_CONTAINED
 from rmctl.agent.start_request import StartRequest
 from rmctl.resources.canonical_json import Document
@@ -258,20 +259,12 @@ def _port_bindings(request: StartRequest, address: str) -> dict[str, list[Docume
     container = request.container
     bindings: dict[str, list[Document]] = {}
     for port in request.ports:
-        hosts = [_host_ip(container.address_of(port, address))]
-        if container.floating_ip and hosts[0] and port not in container.loopback_ports:
-            hosts.append(_host_ip(container.floating_ip))
+        hosts = list_bind_addresses(container.address_of(port, address))
+        if container.floating_ip and container.floating_ip not in hosts and port not in container.loopback_ports:
+            hosts.append(container.floating_ip)
         numbers, protocol = port_numbers(port), port.partition("/")[2]
         for inner, number in enumerate(numbers, container.inner_ports.get(port, numbers[0])):
             bindings.setdefault(f"{inner}/{protocol}", []).extend(
                 {"HostIp": host, "HostPort": str(number)} for host in hosts
             )
     return bindings
-
-
-def _host_ip(address: str) -> str:
-    """Engines bind only to IP addresses, so a host name maps to all interfaces."""
-    try:
-        return str(ipaddress.ip_address(address))
-    except ValueError:
-        return ""

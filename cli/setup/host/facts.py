@@ -22,6 +22,7 @@ from rmctl.cli.setup.host.system import UNIT_DIRECTORY, StepFailed, env_file, re
 from rmctl.resources.distributions import list_ids
 from rmctl.resources.installation import (
     CONFIGURATION,
+    CONTAINER_BRIDGE,
     DISTRIBUTION,
     PROGRAM,
     RELEASES,
@@ -37,7 +38,6 @@ REHEARSAL_PARENT = "/var/tmp"  # noqa: S108 (systemd creates a private directory
 RESTORED_FROM = f"{CONFIGURATION}/restored-from"
 BACKUP_DROP_IN = f"{UNIT_DIRECTORY}/rmctl-server.service.d/setup-backups.conf"
 OWNERS_DROP_IN = f"{UNIT_DIRECTORY}/rmctl-agent.service.d/with-owners.conf"
-CONTAINER_BRIDGE = re.compile(r"docker|br-[0-9a-f]{12}|podman|cni|virbr|lx[cd]br|veth")
 PROGRAMS = ("docker", "dockerd", "haproxy", "nginx", "podman", "restic", "rsync")
 VERSION_ARGUMENTS = {"haproxy": "-v", "nginx": "-V", "restic": "version"}
 STREAM_MODULE_FILES = ("etc/nginx/modules-enabled/*-stream.conf", "usr/share/nginx/modules/mod-stream.conf")

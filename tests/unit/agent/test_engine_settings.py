@@ -43,7 +43,7 @@ def test_the_working_directory_is_in_the_job_directory_or_in_the_image(configure
 def test_two_host_ports_can_map_to_one_container_port():
     order = an_order(image="nginx", ports=("80/tcp", "8101/tcp"), container=Container(inner_ports={"8101/tcp": 80}))
     assert settings_of(order, {}, [], "localhost")["HostConfig"]["PortBindings"] == {
-        "80/tcp": [{"HostIp": "", "HostPort": "80"}, {"HostIp": "", "HostPort": "8101"}]
+        "80/tcp": [{"HostIp": "127.0.0.1", "HostPort": "80"}, {"HostIp": "127.0.0.1", "HostPort": "8101"}]
     }
 
 
