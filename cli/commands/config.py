@@ -144,23 +144,22 @@ def kubeconfig(
     name: Annotated[str, typer.Option("--name", metavar="NAME", help="name of the user")] = "kubectl",
     role: Role = "admin",
     ttl: Lifetime = "",
-    limited: Annotated[bool, typer.Option("--limited", help="limit the token to the projects given with -p")] = False,
+    limited: Annotated[bool, typer.Option("--limited", hidden=True)] = False,
 ) -> int:
-    """Print a kubeconfig with a new token. This revokes the user's previous token and any kubeconfig that uses it."""
+    """Print a kubeconfig with a new token. This revokes the user's previous token and any kubeconfig that uses it.
+
+    With -p PROJECT, which can be repeated, the token is limited to those projects.
+    """
     session: Session = context.obj
     session.output()
     projects = _named_projects(session)
     if limited and not projects:
         raise UsageError("--limited: requires at least one -p PROJECT")
     listener = _tcp_address(session)
-    response = _issue_credential(session, name, role, ttl, projects if limited else [])
+    response = _issue_credential(session, name, role, ttl, projects)
     text = _kubeconfig(listener, name, str(response["token"]), fetch_authority(session), session.project)
     out_lines(text.splitlines())
     print_info("This kubeconfig contains a token: store it in a file that only you can read.")
-    if projects and not limited:
-        print_info(
-            "The token is valid for all projects: -p only sets the default namespace. Add --limited to limit it."
-        )
     if response.get("replaced"):
         print_info(f"The previous token for {safe(name)} has been revoked; kubeconfigs that use it no longer work.")
         print_info("To use a separate kubeconfig per machine, give each one a different --name.")

@@ -214,6 +214,17 @@ def test_each_project_flag_limits_a_token(api: FakeApi, rmctl: Rmctl) -> None:
     assert sent.body["projects"] == ["shop", "blog", "docs"]
 
 
+@pytest.mark.parametrize(
+    ("flags", "projects"), [((), None), (("-p", "shop"), ["shop"]), (("-p", "shop", "--limited"), ["shop"])]
+)
+def test_the_project_flag_limits_a_kubeconfig(api: FakeApi, rmctl: Rmctl, flags, projects) -> None:
+    api.on(f"POST {USERS}", issued())
+    api.on("GET server", Response({"listeners": ["http://127.0.0.1:7077"]}))
+    assert rmctl("config", "kubeconfig", *flags).code == 0
+    (sent,) = api.sent("POST", USERS)
+    assert sent.body.get("projects") == projects
+
+
 def test_a_limited_kubeconfig_needs_a_project(rmctl: Rmctl) -> None:
     result = rmctl("config", "kubeconfig", "--limited")
     assert (result.code, result.err) == (2, "rmctl: error: --limited: requires at least one -p PROJECT\n")
