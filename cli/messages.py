@@ -45,6 +45,7 @@ DRY_RUN = '--dry-run "{text}": must be one of client, server'
 
 UNREACHABLE = "cannot reach the server at {address}: {why}"
 NOT_RMCTL = "{address} is not an rmctl server: {why}"
+PLAIN_HTTP = "{address}: http:// is allowed only on loopback, because it does not encrypt credentials"
 NO_TLS = "{address}: the server requires TLS"
 NOT_TRUSTED = "{address}: the server's certificate is not trusted: {why}"
 NOT_TLS = "{address}: the server does not use TLS"

@@ -21,7 +21,7 @@ from rmctl.cli.setup.inputs import BackupSource, UserSettings
 from rmctl.cli.setup.settings import SettingsPlan, plan_settings
 from rmctl.resources import selectors
 from rmctl.resources.distributions import Distribution, find_distribution
-from rmctl.resources.installation import RELEASES, SERVER_DATA, is_private
+from rmctl.resources.installation import RELEASES, SERVER_DATA, is_loopback, is_private
 from rmctl.resources.kinds.edge import EdgeSpec
 from rmctl.resources.kinds.pool import Disconnect
 from rmctl.resources.records.proxies import PROGRAMS
@@ -50,7 +50,7 @@ class Endpoint(NamedTuple):
 
     @property
     def is_loopback(self) -> bool:
-        return self.host in ("localhost", "::1") or self.host.startswith("127.")
+        return is_loopback(self.host)
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"

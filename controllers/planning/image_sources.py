@@ -7,6 +7,7 @@ from functools import cached_property
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.view import Fleet
+from rmctl.resources.installation import is_loopback
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.route import Route
@@ -65,7 +66,7 @@ class ImageSources:
 
     def _resolve(self, registry: str) -> frozenset[Ref]:
         host, _, port = registry.lower().partition(":")
-        if host == "localhost" or host.startswith("127."):  # each node means itself
+        if is_loopback(host):  # each node means itself
             return frozenset()
         routes = [route for route in self._routes if route.spec.host == host]
         if routes and port in HTTP_PORTS:

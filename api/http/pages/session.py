@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Sequence
 from urllib.parse import parse_qsl, urlencode
 
@@ -13,6 +12,7 @@ from starlette.types import Scope
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.pages.render import HOME
 from rmctl.api.http.services import Caller
+from rmctl.resources.installation import is_loopback
 from rmctl.store.auth import api_tokens
 from rmctl.store.db.transaction import Tx
 
@@ -50,12 +50,7 @@ def _is_own_host(host: str, names: Sequence[str]) -> bool:
     """Return True if a Host header names this machine. The port is ignored, since it may belong to a tunnel."""
     name, colon, port = host.rpartition(":")
     bare = (name if colon and port.isdigit() else host).strip("[]")
-    if bare == "localhost" or bare in {name.lower() for name in names}:
-        return True
-    try:
-        return ipaddress.ip_address(bare).is_loopback
-    except ValueError:
-        return False
+    return is_loopback(bare) or bare in {name.lower() for name in names}
 
 
 def session_cookie(scope: Scope) -> str:

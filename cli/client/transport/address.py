@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from rmctl.cli import messages
 from rmctl.cli.errors import UsageError
+from rmctl.resources.installation import SERVER_DATA, is_loopback
 
 MAX_SOCKET_PATH_BYTES = 107
-LOOPBACK = ("localhost", "127.0.0.1", "[::1]", "::1")
 NO_SERVER = "unix:/dev/null/rmctl.testing"
 """The `RMCTL_SERVER` inside a `Trial`. No release of the client can connect to it."""
 HOST_PORT = r"(\[[0-9a-fA-F:.]+\]|[A-Za-z0-9][-A-Za-z0-9.]*):([0-9]{1,5})/?"
@@ -29,7 +29,7 @@ class ServerAddress(NamedTuple):
 
     @property
     def is_local(self) -> bool:
-        return self.scheme == "unix" or self.host in LOOPBACK or self.host.startswith("127.")
+        return self.scheme == "unix" or is_loopback(self.host.strip("[]"))
 
 
 def parse_address(text: str) -> ServerAddress:
@@ -52,7 +52,7 @@ def parse_address(text: str) -> ServerAddress:
         raise UsageError(messages.SERVER_ADDRESS.format(text=text))
     host = match[1]
     if not scheme:
-        scheme = "http" if host in LOOPBACK or host.startswith("127.") else "https"
+        scheme = "http" if is_loopback(host.strip("[]")) else "https"
     return ServerAddress(scheme, host, int(match[2]))
 
 
@@ -80,6 +80,4 @@ def find_installed_server() -> ServerAddress | None:
 
     It is never the default, because a script that has just started a server of its own would reach the fleet instead.
     """
-    from rmctl.resources.installation import SERVER_DATA
-
     return ServerAddress("unix", f"{SERVER_DATA}/rmctl.sock") if os.access(SERVER_DATA, os.F_OK) else None

@@ -440,6 +440,9 @@ class ApiClient:
         elif scheme == "https":
             context = self._tls_context(address)
             connection = HTTPSConnection(host.strip("[]"), port, timeout=CONNECT_TIMEOUT_SECONDS, context=context)
+        elif not address.is_local:  # a token or a secret would cross the network in clear
+            hint = f"use {address._replace(scheme='https')}, or an SSH tunnel"
+            raise UsageError(messages.PLAIN_HTTP.format(address=address), hint=hint)
         else:
             connection = HTTPConnection(host.strip("[]"), port, timeout=CONNECT_TIMEOUT_SECONDS)
         try:

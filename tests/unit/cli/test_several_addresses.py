@@ -12,7 +12,7 @@ from threading import Thread
 import pytest
 
 from rmctl.cli.client.transport.address import ServerAddress, parse_addresses
-from rmctl.cli.client.transport.http import ApiClient
+from rmctl.cli.client.transport.http import ApiClient, ClientCredentials
 from rmctl.cli.errors import Unreachable, UsageError
 
 
@@ -89,3 +89,20 @@ def test_a_list_is_parsed_and_a_socket_path_may_contain_commas() -> None:
     assert parse_addresses("unix:/a,b/rmctl.sock") == [ServerAddress("unix", "/a,b/rmctl.sock")]
     with pytest.raises(UsageError, match='"two"'):
         parse_addresses("one:7443,two")
+
+
+@pytest.mark.parametrize(
+    ("host", "scheme"),
+    [("127.example.com", "https"), ("127.0.0.1.example.com", "https"), ("127.0.0.2", "http"), ("[::1]", "http")],
+)
+def test_only_a_loopback_address_implies_plain_http(host: str, scheme: str) -> None:
+    assert parse_addresses(f"{host}:7443") == [ServerAddress(scheme, host, 7443)]
+
+
+@pytest.mark.parametrize("host", ["192.0.2.1", "127.invalid", "[2001:db8::1]"])
+def test_plain_http_to_another_host_is_refused_before_connecting(host: str, monkeypatch) -> None:
+    monkeypatch.setattr("socket.create_connection", lambda *_: pytest.fail("the client has connected"))
+    client = ApiClient(parse_addresses(f"http://{host}:7555"), ClientCredentials(token="t0ken"))
+    with pytest.raises(UsageError, match="only on loopback") as raised:
+        client.get("/x")
+    assert f"https://{host}:7555" in raised.value.hint
