@@ -44,6 +44,11 @@ class Status(Frozen):
     conditions: Annotated[tuple[Condition, ...], Field(json_schema_extra=merged_by("type"))] = ()
     """The resource's conditions. Every kind reports `Ready`."""
 
+    @property
+    def oldest_generation_in_use(self) -> int:
+        """The generation that an unfinished change is replacing, or else the observed one."""
+        return self.observed_generation
+
     def is_bystander(self, generation: int) -> bool:  # noqa: ARG002
         """Return True if the resource is failing because of a change other than this generation."""
         return False

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Any, NamedTuple
+
+DIGEST = re.compile("[0-9a-f]{12}")
+"""The form of a `revision` that an apply has filled in."""
 
 
 class SecretUse(NamedTuple):
@@ -40,6 +44,16 @@ def secret_references(value: Any) -> Iterator[dict[str, Any]]:
     elif isinstance(value, dict | list):
         for item in value.values() if isinstance(value, dict) else value:
             yield from secret_references(item)
+
+
+def earlier_key(key: str, revision: str) -> str:
+    """Return the name under which a value is stored once an apply has replaced it. No other key contains `@`."""
+    return f"{key}@{revision}"
+
+
+def is_setting(reference: dict[str, Any]) -> bool:
+    """Any other reference counts as a password."""
+    return reference.get("mask") is False
 
 
 def whole_secrets(value: Any) -> Iterator[str]:

@@ -1,6 +1,7 @@
 """Finds the running jobs that hold an old value of a secret, and says how to give them the current one.
 
-Nothing is recorded per job: an instance holds the value that a key had when its node was sent the start command.
+Nothing is recorded per job: an instance holds the value that a key had when its node was sent the start command,
+unless its `revision` selected an earlier one.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.effect_kinds import INSTANCE_STARTS, WRITE_FILES
 from rmctl.resources.records.messages import abridged
 from rmctl.store import effects, nodes, resources
-from rmctl.store.auth import secrets
+from rmctl.store.auth import earlier_values, secrets
 from rmctl.store.db.transaction import Tx
 
 MAX_NAMED_KEYS = 3
@@ -50,6 +51,7 @@ class _Delivery(NamedTuple):
     latest: float
     may_be_absent: bool = False
     """True for a key of `secretEnvFrom`, which an instance can have started without."""
+    revision: str | None = None
 
 
 def find_holders(tx: Tx, jobs: Iterable[Job]) -> list[Holder]:
@@ -58,11 +60,16 @@ def find_holders(tx: Tx, jobs: Iterable[Job]) -> list[Holder]:
     histories: dict[tuple[str, str, str], secrets.History] = {}
     for job in jobs:
         certainty: dict[tuple[str, str], bool] = {}
-        for secret, key, earliest, latest, may_be_absent in _list_deliveries(tx, job):
+        for secret, key, earliest, latest, may_be_absent, revision in _list_deliveries(tx, job):
             if (job.project, secret, key) not in histories:
                 histories[job.project, secret, key] = secrets.get_history(tx, job.project, secret, key)
             history = histories[job.project, secret, key]
             possible = history.digests_between(earliest, latest)
+            if revision is not None and (own := earlier_values.find(tx, job.project, secret, key, revision)):
+                if own.destroyed_at is None:
+                    continue  # it has the value of its own release, and would get it again
+                if earliest < own.destroyed_at:
+                    possible = {revision} if latest < own.destroyed_at else {revision, *possible}
             if history.current is None or possible == {history.current}:
                 continue
             is_certain = history.current not in possible and (may_be_absent or None not in possible)
@@ -118,7 +125,7 @@ def _list_deliveries(tx: Tx, job: Job) -> Iterator[_Delivery]:
 
 
 def _delivery(source: Document, effect: EffectRecord) -> _Delivery:
-    return _Delivery(source["secret"], source["key"], *_read_between(effect))
+    return _Delivery(source["secret"], source["key"], *_read_between(effect), revision=source.get("revision"))
 
 
 def _read_between(effect: EffectRecord) -> tuple[float, float]:

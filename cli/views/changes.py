@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
+from copy import deepcopy
 from typing import Any
 
 from rmctl.cli.output.terminal import safe
 from rmctl.resources.documents.differences import differences
 from rmctl.resources.records.messages import abridged
+from rmctl.resources.secret_references import DIGEST, secret_references
 
 MAX_NAMED_JOBS = 5
+REVISION_FIELD = re.compile(r"(?:^|.*?\.)(?:secretEnv|files)\.(.+)\.revision")
 FORCE_CONFLICTS_HINT = "use --force-conflicts to apply the values in the file"
 
 
@@ -35,6 +39,27 @@ def conflict_lines(name: str, conflicts: Sequence[Mapping[str, Any]]) -> Iterato
 
 def _json(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False)
+
+
+def describe_changed_value(field: str, old: object, new: object) -> str | None:
+    """Name the variable or file if this is a change of its value's digest, which would tell the reader nothing."""
+    match = REVISION_FIELD.fullmatch(field)
+    return f"{match[1]} changed" if match and _is_digest(old) and _is_digest(new) else None
+
+
+def with_digests_of(document: Any, other: Any) -> Any:
+    """Return the document with the other's digests, so that a diff leaves them to `describe_changed_value`."""
+    digests = {(each["secret"], each["key"]): each.get("revision") for each in secret_references(other)}
+    document = deepcopy(document)
+    for reference in secret_references(document):
+        digest = digests.get((reference["secret"], reference["key"]))
+        if _is_digest(digest) and _is_digest(reference.get("revision")):
+            reference["revision"] = digest
+    return document
+
+
+def _is_digest(revision: object) -> bool:
+    return isinstance(revision, str) and DIGEST.fullmatch(revision) is not None
 
 
 def change_lines(item: Mapping[str, Any]) -> Iterator[str]:

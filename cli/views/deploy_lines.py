@@ -57,7 +57,7 @@ def describe_crash(job: Document) -> str | None:
 def undo_targets(owner: Document) -> list[str]:
     """Return what `rmctl undo` must name to reverse an unfinished rollout, or nothing if an undo would not help."""
     changes = (rollout_of(owner).get("cause") or {}).get("changes") or ()
-    if all(change.get("onlySecrets") for change in changes) or not all(change.get("restores") for change in changes):
+    if not all(change.get("restores") for change in changes):
         return []
     return sorted({f"{change['kind']}/{change['name']}" for change in changes}, reverse=True)  # templates first
 

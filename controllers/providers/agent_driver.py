@@ -81,6 +81,7 @@ from rmctl.resources.records.effect_kinds import (
     WRITE_FILES,
 )
 from rmctl.resources.resource import ManagedResource
+from rmctl.resources.secret_references import earlier_key
 
 HANDOVERS = frozenset({PAUSE_OUTPUT, APPLY_POSITION, RESUME_OUTPUT})
 CONTROLS = (SIGNAL_JOB, SET_TIME_LIMIT)
@@ -467,10 +468,12 @@ class AgentDriver:
         return "" if secret_key is None else self._secret_value(effect, "container.login", secret_key)
 
     def _secret_value(self, effect: EffectRecord, field: str, secret_key: Mapping[str, str]) -> str | Deferred:
+        """Return the value of the reference's own revision if it is still stored, or else the current one."""
         project, secret, key = effect.request["project"], secret_key["secret"], secret_key["key"]
-        value = self._secrets(project, secret, key) if self._secrets is not None else None
-        if value is not None:
-            return value
+        revision = secret_key.get("revision")
+        for stored_key in (earlier_key(key, revision), key) if revision else (key,):
+            if self._secrets is not None and (value := self._secrets(project, secret, stored_key)) is not None:
+                return value
         return Deferred(missing_secret(field, project, secret, key), MISSING_SECRET_RETRY_SECONDS)
 
 

@@ -31,7 +31,7 @@ def files_of(request: Document, texts: Texts, secret: SecretValue) -> tuple[File
         value: str | Deferred | None
         if file.secret is not None and file.key is not None:
             is_sent = file.reload or "spec" in request  # a running instance keeps the other secrets
-            value = secret(f"files.{path}", {"secret": file.secret, "key": file.key}) if is_sent else ""
+            value = secret(f"files.{path}", document) if is_sent else ""
         else:
             value = texts(file.digest or "")
         if value is None:

@@ -12,7 +12,7 @@ from rmctl.controllers.runtime.clock_changes import ClockEpoch
 from rmctl.controllers.runtime.periodic import PeriodicTask
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.store import changes, clock_jumps, workflow_runs
-from rmctl.store.auth import secret_retention
+from rmctl.store.auth import earlier_values, secret_retention
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.capacity import placement_log, usage
 from rmctl.store.cluster import servers
@@ -84,6 +84,7 @@ class Housekeeping:
             return  # days of usage that were charged by mistake could not be taken back; a later call catches up
         self._writer.write(usage.record)
         self.run_chores()  # first, because one of them reads the placement log
+        self.delete_retired_values()
         self.compact()
         self._store_clock_jump()
         with self._store.read() as tx:
@@ -120,6 +121,13 @@ class Housekeeping:
                 writes = list(chore(tx))
             for write in writes:
                 self._writer.write(write)
+
+    def delete_retired_values(self) -> None:
+        """A password that has been replaced must not wait for the daily sweep."""
+        with self._store.read() as tx:
+            retired = secret_retention.list_retired(tx, earlier_values.list_all(tx))
+        if self._secrets is not None and retired:
+            self._writer.write(partial(secret_retention.delete_retired, files=self._secrets, values=retired))
 
     def sweep(self) -> None:
         """Delete all expired and orphaned rows."""

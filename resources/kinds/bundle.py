@@ -388,6 +388,12 @@ class BundleStatus(Status):
     adjustment: Adjustment | None = None
     """The latest change that did not retry failed jobs."""
 
+    @property
+    def oldest_generation_in_use(self) -> int:
+        """A rollout has a cause until it has finished, so also while it is halted or has fallen back."""
+        cause = self.rollout.cause
+        return self.observed_generation if cause is None else cause.last_good.generation
+
     def is_bystander(self, generation: int) -> bool:
         return self.rollout.is_bystander(generation)
 

@@ -292,7 +292,7 @@ class SecretVariable(SecretKey):
     """Whether the value is replaced with `***` in the job's output."""
     revision: Revision | None = None
     """An opaque string, such as the key's digest in `rmctl secret list`. Changing it restarts the job, which then
-    reads the current value."""
+    reads the current value. A compose file's job gets the value that has this digest."""
 
 
 DEFAULT_READY_GRACE_SECONDS = 60

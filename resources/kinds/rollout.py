@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
+from rmctl.resources.canonical_json import without
 from rmctl.resources.model import Frozen, Instant, Int, Number, Text
 from rmctl.resources.records.image_pin import ImagePin
 
@@ -173,8 +174,12 @@ class SpecChange(Frozen):
     """The generation whose values an undo restores. Unset if the history does not contain it."""
     fields: tuple[str, ...] = ()
     """The fields that an undo reverts, such as `jobs[web].image`."""
-    only_secrets: bool = False
-    """Whether only the revisions of secrets have changed. An undo does not revert secret values."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _drop_only_secrets(cls, document: object) -> object:
+        """Releases up to 0.7.0 stored this field."""
+        return without(document, "onlySecrets") if isinstance(document, dict) else document
 
 
 class Restart(Frozen):

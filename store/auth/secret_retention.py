@@ -1,20 +1,24 @@
-"""Deletes the secret keys that an apply has set, once no current or restorable spec references them."""
+"""Deletes the secret keys that an apply has set, and the values that it has replaced, once nothing needs them."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import groupby
 
 from sqlalchemy import select
 
-from rmctl.resources.secret_references import secret_uses
+from rmctl.resources.names import Ref
+from rmctl.resources.secret_references import is_setting, secret_references, secret_uses
 from rmctl.store import clock_jumps
-from rmctl.store.auth import secrets
+from rmctl.store import resources as stored_resources
+from rmctl.store.auth import earlier_values, secrets
+from rmctl.store.auth.earlier_values import EarlierValue
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db.tables import deleted_resources, effects, generations, resources
 from rmctl.store.db.transaction import Tx
+from rmctl.store.specs import generations as stored_generations
 from rmctl.store.specs.blobs import OPEN
 
 RETENTION_SECONDS = 3600.0
@@ -54,6 +58,36 @@ def retain(tx: Tx, keys: Iterable[Key]) -> None:
     for key in keys:
         if secrets.is_managed(tx, *key):
             secrets.mark_managed(tx, *key)
+
+
+def list_retired(tx: Tx, values: Sequence[EarlierValue]) -> list[EarlierValue]:
+    """Return those of the earlier values that neither a job nor an undo can need any more."""
+    needed = {owner: list_restorable(tx, owner) for owner in {value.owner for value in values}}
+    return [value for value in values if (value.secret, value.key, value.revision) not in needed[value.owner]]
+
+
+def delete_retired(tx: Tx, files: SecretFiles, values: Sequence[EarlierValue]) -> None:
+    for value in list_retired(tx, values):  # an apply may have needed one again since they were listed
+        earlier_values.remove(tx, files, value)
+
+
+def list_restorable(tx: Tx, owner: Ref) -> set[tuple[str, str, str | None]]:
+    """Return the secret, key and revision of each value that a resource may return to.
+
+    A setting lasts as long as its generation. A password lasts only until the rollout that replaces it has finished,
+    because it may be revoked then.
+    """
+    live = stored_resources.find(tx, owner)
+    found = live or stored_generations.find_deleted(tx, owner)
+    if found is None:
+        return set()
+    history = stored_generations.of(tx, found.uid)
+    oldest = found.generation if live is None else live.status.oldest_generation_in_use
+    in_use = [generation.document for generation in history if generation.number >= oldest]
+    if live is not None:
+        in_use += [each.document for each in (live, *stored_resources.children(tx, live.uid))]
+    settings = filter(is_setting, secret_references([generation.document for generation in history]))
+    return {(each["secret"], each["key"], each.get("revision")) for each in (*secret_references(in_use), *settings)}
 
 
 def _remove_from_index(tx: Tx) -> list[Key]:

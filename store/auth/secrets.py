@@ -68,6 +68,10 @@ class SecretFiles:
     def keys(self, project: str, name: str) -> tuple[str, ...]:
         return tuple(sorted(self._read(project, name)))
 
+    def stored_keys(self, tx: Tx, project: str, name: str) -> Collection[str]:  # noqa: ARG002
+        """Like `keys`, inside a transaction."""
+        return self._read(project, name).keys()
+
     def put(self, project: str, name: str, key: str, value: str) -> ValueDigest:
         self.put_all(project, name, {key: value})
         return self.digest(project, value)

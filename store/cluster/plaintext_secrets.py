@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-from rmctl.store.auth import secrets
+from rmctl.store.auth import earlier_values
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.cluster.sealed_secrets import SealingKey
 from rmctl.store.db.transaction import Tx
@@ -55,7 +55,7 @@ class _Database:
     def __init__(self, tx: Tx, files: SecretFiles) -> None:
         key = SealingKey(files.derive)
         self._files = files
-        self._digests = {secret[:3]: secret.digest for secret in secrets.list_all(tx)}
+        self._digests = {secret[:3]: secret.digest for secret in earlier_values.list_with_current(tx)}
         self._values = {secret: key.read_back(tx, *secret) for secret in self._digests}
         # Files can belong only to a database that was migrated, which is a restore, and whose values the key opens.
         has_right_key = not self._values or any(value is not None for value in self._values.values())

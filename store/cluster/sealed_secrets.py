@@ -13,7 +13,7 @@ from pathlib import Path
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from rmctl.store.auth import secrets
+from rmctl.store.auth import earlier_values
 from rmctl.store.auth.secrets import DIGEST_LENGTH, SEALING_KEY, SecretFiles
 from rmctl.store.cluster import servers
 from rmctl.store.db import meta
@@ -75,7 +75,7 @@ class SealedSecrets(SecretFiles):
         if stored_key_id not in (None, self._sealing.id()) and others:
             raise Refused(f"{path} differs from the key of server {others[0].name}: copy that file")
         meta.put(tx, SEALING_KEY, self._sealing.id())
-        for secret in secrets.list_all(tx):
+        for secret in earlier_values.list_with_current(tx):
             value = super().value(secret.project, secret.name, secret.key)
             if value is None or secret.digest not in self.digest(secret.project, value):
                 continue
@@ -91,7 +91,7 @@ class SealedSecrets(SecretFiles):
         with self._store.read() as tx:
             if meta.find(tx, SEALING_KEY) != self._sealing.id():
                 return
-            for secret in secrets.list_all(tx):
+            for secret in earlier_values.list_with_current(tx):
                 value = self._sealing.unseal(tx, self._sealing.entry(secret.project, secret.name, secret.key))
                 if value is not None:
                     super().put_all(secret.project, secret.name, {secret.key: value})
@@ -108,9 +108,12 @@ class SealedSecrets(SecretFiles):
         return {entry.removeprefix(prefix): self._sealing.decrypt(entry, text) for entry, text in entries.items()}
 
     def keys(self, project: str, name: str) -> tuple[str, ...]:
-        prefix = self._sealing.entry(project, name, "")
         with self._store.read() as tx:
-            return tuple(entry.removeprefix(prefix) for entry in meta.list_by_prefix(tx, prefix))
+            return self.stored_keys(tx, project, name)
+
+    def stored_keys(self, tx: Tx, project: str, name: str) -> tuple[str, ...]:
+        prefix = self._sealing.entry(project, name, "")
+        return tuple(entry.removeprefix(prefix) for entry in meta.list_by_prefix(tx, prefix))
 
     def put_all(self, project: str, name: str, values: Mapping[str, str]) -> None:
         def seal_all(tx: Tx) -> None:

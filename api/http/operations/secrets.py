@@ -38,7 +38,7 @@ from rmctl.resources.quoting import quoted
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.validation import FieldError
 from rmctl.store import resources
-from rmctl.store.auth import secret_retention, secrets
+from rmctl.store.auth import earlier_values, secret_retention, secrets
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
@@ -139,6 +139,7 @@ class SecretRoutes(RouteGroup):
 
         def write(tx: Tx) -> tuple[Document, ...]:
             items = {key: index(tx, key) for key in values}
+            earlier_values.destroy(tx, files, project, name, values)
             secret_changed(tx, project, name)
             return tuple(items[key] for key in requested)
 
@@ -167,6 +168,7 @@ class SecretRoutes(RouteGroup):
             deleted = secrets.remove(tx, project, name, key, held=held)
             if not deleted:
                 raise Problem(404, "NotFound", (f"key {key} of " if key else "") + f'secret "{name}" not found')
+            earlier_values.destroy(tx, files, project, name, None if key is None else [key])
             secret_changed(tx, project, name)
             verb = f"deleted secret {project}/{name}" + (f" {key}" if key else "")
             audit.record_server_action(tx, verb, by=by, reason=printable(reason, audit.MAX_REASON))

@@ -28,6 +28,7 @@ from rmctl.resources.names import Ref, job_display_name
 from rmctl.resources.owners import account_of
 from rmctl.resources.records.messages import abridged
 from rmctl.store import referrers, resources
+from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
 from rmctl.store.specs import generations
@@ -164,7 +165,7 @@ def show_restarts(item: Document) -> None:
 
 
 def with_undone_restart(tx: Tx, written: WriteResult, lookups: References) -> WriteResult:
-    """Add the jobs that return to their earlier image, and a warning if the jobs use secrets."""
+    """Add the jobs that return to their earlier image, and a warning if they use keys from `rmctl secret set`."""
     owner = written.resource
     jobs = {job.name: job for job in list_jobs(tx, owner.uid)}
     restarts = {affected.job: affected for affected in written.interrupted.restarts}
@@ -176,10 +177,12 @@ def with_undone_restart(tx: Tx, written: WriteResult, lookups: References) -> Wr
             if run_fingerprint(job.spec) != job.status.run_fingerprint:
                 name = job_display_name(job.name)
                 restarts.setdefault(name, AffectedJob(name, job.status.node or ""))
-    secrets = sorted({key.secret for job in jobs.values() for _, key in job.spec.secret_keys()})
+    keys = {(source.secret, source.key) for job in jobs.values() for _, source in job.spec.secret_keys()}
+    project = owner.project or PROJECT
+    manual = sorted({name for name, key in keys if key is None or not secrets.is_managed(tx, project, name, key)})
     warning = (
-        f"undo does not revert secret values: if {abridged(secrets, MAX_NAMED_USERS)} has changed, "
+        f"undo does not revert secret values: if {abridged(manual, MAX_NAMED_USERS)} has changed, "
         "set the earlier value again, since every job that starts gets the current one"
     )
     written = replace(written, interrupted=written.interrupted._replace(restarts=tuple(restarts.values())))
-    return written.with_warnings([warning] if secrets else [])
+    return written.with_warnings([warning] if manual else [])

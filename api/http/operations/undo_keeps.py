@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from rmctl.api.http.operations.undo_disconnect import find_kept_rules, with_kept_rules
 from rmctl.api.http.operations.undo_step import UndoStep
+from rmctl.api.http.operations.undo_values import without_retired_values
 from rmctl.api.http.undo_guarding import undone_fields
 from rmctl.controllers.workloads.rollout.spec_fields import (
     ALWAYS_KEPT_FIELDS,
@@ -24,7 +25,6 @@ from rmctl.controllers.workloads.rollout.undone_restart import with_restart_time
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.store.db.transaction import Tx
-from rmctl.store.resource_rows import AnyResource
 
 
 class Kept(NamedTuple):
@@ -44,13 +44,11 @@ class Reverted(NamedTuple):
 
 def revert_spec(tx: Tx, step: UndoStep) -> Reverted:
     spec, live = step.target.document, step.live
-    if live is None:
-        return Reverted(spec, frozenset(), ())
-    if step.fields is not None:
+    if live is not None and step.fields is not None:
         spec = reverted(live.document, spec, step.fields)
     notes: list[str] = []
     for keep in KEEPS:
-        spec, added = keep(tx, step, live, spec)
+        spec, added = keep(tx, step, spec)
         notes += added
     return Reverted(spec, changed_fields(step.target.document, spec), tuple(notes))
 
@@ -62,25 +60,34 @@ def keeping_less(step: UndoStep) -> UndoStep | None:
     return replace(step, keeps_fields=False) if step.keeps_fields else None
 
 
-def keep_requests(_tx: Tx, step: UndoStep, live: AnyResource, spec: Document) -> Kept:
+def keep_requests(_tx: Tx, step: UndoStep, spec: Document) -> Kept:
     """An earlier request, such as a restart, must not be repeated."""
-    spec = undone_fields(spec) | {key: value for key, value in live.document.items() if key in ONE_SHOT_FIELDS}
+    if step.live is None:
+        return Kept(spec)
+    spec = undone_fields(spec) | {key: value for key, value in step.live.document.items() if key in ONE_SHOT_FIELDS}
     return Kept(spec if step.restart is None else with_restart_time(spec, step.restart.restores))
 
 
-def keep_end_times(_tx: Tx, step: UndoStep, live: AnyResource, spec: Document) -> Kept:
-    if not isinstance(live, Bundle) or not step.keeps_fields or step.fields is not None:
+def keep_end_times(_tx: Tx, step: UndoStep, spec: Document) -> Kept:
+    if not isinstance(step.live, Bundle) or not step.keeps_fields or step.fields is not None:
         return Kept(spec)
-    return Kept(with_current_values(spec, live.document, ALWAYS_KEPT_FIELDS))
+    return Kept(with_current_values(spec, step.live.document, ALWAYS_KEPT_FIELDS))
 
 
-def keep_scaled_counts(_tx: Tx, step: UndoStep, live: AnyResource, spec: Document) -> Kept:
-    return Kept(step.scaled.kept_in(spec, live.document) if step.keeps_fields else spec)
+def keep_scaled_counts(_tx: Tx, step: UndoStep, spec: Document) -> Kept:
+    if step.live is None or not step.keeps_fields:
+        return Kept(spec)
+    return Kept(step.scaled.kept_in(spec, step.live.document))
 
 
-def keep_disconnect_rules(tx: Tx, _step: UndoStep, live: AnyResource, spec: Document) -> Kept:
-    rules = find_kept_rules(tx, live, spec)
+def keep_disconnect_rules(tx: Tx, step: UndoStep, spec: Document) -> Kept:
+    rules = find_kept_rules(tx, step.live, spec)
     return Kept(with_kept_rules(spec, rules), tuple(rule.warning for rule in rules))
 
 
-KEEPS = (keep_requests, keep_end_times, keep_scaled_counts, keep_disconnect_rules)
+def keep_rotated_passwords(tx: Tx, step: UndoStep, spec: Document) -> Kept:
+    spec, notes = without_retired_values(tx, step.ref, {} if step.live is None else step.live.document, spec)
+    return Kept(spec, tuple(notes))
+
+
+KEEPS = (keep_requests, keep_end_times, keep_scaled_counts, keep_disconnect_rules, keep_rotated_passwords)

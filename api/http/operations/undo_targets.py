@@ -132,7 +132,8 @@ def _to_newest_ready(tx: Tx, subject: Subject) -> list[UndoStep]:
     if not earlier:
         raise conflict(live.ref, "has no earlier generation")
     scaled = ScaledCounts.read(tx, live, history)
-    different = [other for other in earlier if _is_different(tx, UndoStep(live.ref, live, None, other, scaled=scaled))]
+    steps = (UndoStep(live.ref, live, None, other, scaled=scaled) for other in earlier)
+    different = [step.target for step in steps if _is_different(tx, step, history)]
     candidates = [other for other in different if other.undone_at is None]
     ready = (other for other in candidates if other.ready_at is not None)
     waiting = (other for other in candidates if is_waiting_to_start(live.ref.kind, other.reason))
@@ -225,11 +226,15 @@ def _warning_of_failure(tx: Tx, step: UndoStep) -> UndoStep:
     return replace(step, warnings=(f"generation {step.target.number} is marked as failed: {failure}",))
 
 
-def _is_different(tx: Tx, step: UndoStep) -> bool:
-    """A change that is kept with a note counts too: the user should read the note, not get an older version."""
+def _is_different(tx: Tx, step: UndoStep, history: Sequence[Generation]) -> bool:
+    """A change that is kept with a note counts until an undo has shown the note.
+
+    Someone who undoes a rotated password should learn that it stays, and not get an older release instead.
+    """
     assert step.live is not None
     spec, _, notes = revert_spec(tx, step)
-    return bool(notes) or not same(spec, step.live.document)
+    is_noted = any(later.repeats is not None for later in history if later.number > step.target.number)
+    return not same(spec, step.live.document) or (bool(notes) and not is_noted)
 
 
 def _no_target(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -17,13 +17,16 @@ from rmctl.api.http.write_rules import deployers
 from rmctl.controllers.fleet.traffic import secret_changed
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import quoted
+from rmctl.resources.names import Ref
 from rmctl.resources.records.messages import abridged
-from rmctl.resources.secret_references import secret_references
+from rmctl.resources.secret_references import is_setting, secret_references
 from rmctl.resources.validation import FieldError
 from rmctl.store import resources
-from rmctl.store.auth import secrets
+from rmctl.store.auth import earlier_values, secrets
+from rmctl.store.auth.earlier_values import EarlierValue
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.db.transaction import Tx
+from rmctl.store.specs import generations
 
 FIELDS = {"document", "name", "values"}
 EXPECTED = 'expected a list of {"document": INDEX, "name": STRING, "values": {KEY: STRING}}'
@@ -111,15 +114,43 @@ def list_unstored(submissions: Sequence[Submission], files: SecretFiles) -> Valu
     return {secret: values for secret, values in unstored.items() if values}
 
 
-def mark_managed(tx: Tx, values: Values) -> None:
+def list_replaced(tx: Tx, submissions: Sequence[Submission], values: Values) -> list[EarlierValue]:
+    """Return the indexed values that storing `values` would overwrite."""
+    replaced = []
+    for submission in submissions:
+        if (secret := submission.secret) is None:
+            continue
+        for key in values.get((submission.ref.project, secret.name), ()):
+            indexed = secrets.find_digest(tx, submission.ref.project, secret.name, key)
+            if indexed is not None and indexed not in secret.digests[key]:
+                replaced.append(EarlierValue(submission.ref, secret.name, key, indexed))
+    return replaced
+
+
+def read_earlier(replaced: Sequence[EarlierValue], files: SecretFiles) -> dict[EarlierValue, str]:
+    """Skip a value that is not the indexed one. An interrupted apply has stored it, and has kept the indexed one."""
+    stored = {secret: files.values(*secret) for secret in {(value.owner.project, value.secret) for value in replaced}}
+    earlier = {}
+    for value in replaced:
+        text = stored[value.owner.project, value.secret].get(value.key)
+        if text is not None and value.revision in files.digest(value.owner.project, text):
+            earlier[value] = text
+    return earlier
+
+
+def mark(tx: Tx, values: Values, earlier: Iterable[EarlierValue]) -> None:
     for (project, name), keys in values.items():
         for key in keys:
             secrets.mark_managed(tx, project, name, key)
+    for value in earlier:
+        earlier_values.put(tx, value)
 
 
-def store_values(values: Values, files: SecretFiles) -> None:
-    for (project, name), by_key in values.items():
-        files.put_all(project, name, by_key)
+def store_values(values: Values, earlier: Mapping[EarlierValue, str], files: SecretFiles) -> None:
+    """A value and the one that it replaces are stored together, so that no job starts with another revision's."""
+    for secret, by_key in values.items():
+        kept = {each.stored_key: text for each, text in earlier.items() if (each.owner.project, each.secret) == secret}
+        files.put_all(*secret, {**by_key, **kept})
 
 
 def with_revisions(tx: Tx, submission: Submission) -> Submission:
@@ -144,7 +175,7 @@ def record(tx: Tx, submission: Submission, options: WriteOptions, *, audited: Ca
     """Add a document's new and changed keys to the secret index. Returns None if there are none.
 
     Raises a conflict if that would overwrite a value from `rmctl secret set`, unless it is forced. Raises Denied if a
-    deployer would overwrite any value.
+    deployer would overwrite a password.
     """
     secret, project = submission.secret, submission.ref.project
     if secret is None:
@@ -153,8 +184,11 @@ def record(tx: Tx, submission: Submission, options: WriteOptions, *, audited: Ca
     revisions = _revisions(tx, project, secret)
     changed = [key for key, digest in revisions.items() if indexed[key] != digest or key in secret.unstored]
     replaced = [key for key in changed if indexed[key] not in (None, revisions[key])]
-    if replaced and deployers.is_deployer(options.caller):
-        reason = f"it has a different value for {abridged(replaced, MAX_NAMED_KEYS)}"
+    in_effect = _list_keys_in_effect(tx, submission.ref, secret.name, {key: revisions[key] for key in replaced})
+    if deployers.is_deployer(options.caller) and (
+        passwords := [key for key in replaced if key not in in_effect and not _is_setting(tx, submission, key)]
+    ):
+        reason = f"it has a different value for {abridged(passwords, MAX_NAMED_KEYS)}"
         raise deployers.denied(options.caller, f"secret {secret.name}", reason, project)
     manual = [key for key in replaced if not secrets.is_managed(tx, project, secret.name, key)]
     if manual and not options.force:
@@ -167,14 +201,37 @@ def record(tx: Tx, submission: Submission, options: WriteOptions, *, audited: Ca
         secret_changed(tx, project, secret.name)
         if audited is not None:
             audit.record_server_action(tx, f"set secret {project}/{secret.name} {key}", by=audited.name)
-    return SecretChange(secret.name, tuple(changed)) if changed else None
+    reported = tuple(key for key in changed if key not in in_effect)
+    return SecretChange(secret.name, reported) if reported else None
+
+
+def _list_keys_in_effect(tx: Tx, ref: Ref, name: str, revisions: Mapping[str, str]) -> set[str]:
+    """Return the keys for which the live spec already selects these earlier values, as it does after an undo."""
+    live = resources.find(tx, ref) if revisions else None
+    used = set() if live is None else list_revisions(live.document)
+    return {
+        key
+        for key, revision in revisions.items()
+        if (name, key, revision) in used and earlier_values.is_stored(tx, ref.project, name, key, revision)
+    }
+
+
+def _is_setting(tx: Tx, submission: Submission, key: str) -> bool:
+    """The newest spec that uses the key decides, since an undo may have removed it from the live one."""
+    assert submission.secret is not None
+    name, live = submission.secret.name, resources.find(tx, submission.ref)
+    if live is None or not secrets.is_managed(tx, live.project, name, key):
+        return False
+    for document in (live.document, *(generation.document for generation in generations.of(tx, live.uid))):
+        if uses := [each for each in secret_references(document) if (each["secret"], each["key"]) == (name, key)]:
+            return all(map(is_setting, uses))
+    return False
 
 
 def warn_of_missed_restart(tx: Tx, submission: Submission) -> list[str]:
     """Warn if a key gets back the revision that the live spec has, so that jobs with another value keep running.
 
-    That happens when an apply overwrites a value from `rmctl secret set`, or from an interrupted apply. Call this
-    before `record`.
+    That happens when an apply overwrites a value from `rmctl secret set`. Call this before `record`.
     """
     secret, project = submission.secret, submission.ref.project
     live = None if secret is None else resources.find(tx, submission.ref)
@@ -189,6 +246,7 @@ def warn_of_missed_restart(tx: Tx, submission: Submission) -> list[str]:
         and reference.get("revision") == revision
         and (indexed := secrets.find_digest(tx, project, secret.name, reference["key"])) is not None
         and (indexed != revision or reference["key"] in secret.unstored)
+        and not earlier_values.is_stored(tx, project, secret.name, reference["key"], revision)
     }
     remedy = f"run {quoted('restart', submission.ref)}"
     return (
@@ -196,36 +254,5 @@ def warn_of_missed_restart(tx: Tx, submission: Submission) -> list[str]:
     )
 
 
-def with_current_revisions(tx: Tx, project: str, spec: Document) -> tuple[Document, list[str]]:
-    """Return an earlier spec with the managed keys' current revisions, and warnings that name the changed keys.
-
-    An undo cannot revert values. If it restored their revisions, applying the earlier values would restart nothing.
-    """
-    updated, newer = deepcopy(spec), dict[str, set[str]]()
-    for reference in secret_references(updated):
-        name, key = reference["secret"], reference["key"]
-        if "revision" in reference and secrets.is_managed(tx, project, name, key):
-            digest = secrets.find_digest(tx, project, name, key)
-            if digest not in (None, reference["revision"]):
-                reference["revision"] = digest
-                newer.setdefault(name, set()).add(key)
-    return updated, [
-        f"undo does not revert secret values: secret {name} keeps the newer value of "
-        f"{abridged(sorted(keys), MAX_NAMED_KEYS)}; to revert it, apply the compose file with the earlier value"
-        for name, keys in newer.items()
-    ]
-
-
-def warn_of_reverted_revisions(project: str, before: Document, after: Document) -> list[str]:
-    """Warn if an undo changes a reference's `revision`, which restarts its jobs with the current value."""
-    old, new = _list_revisions(before), _list_revisions(after)
-    keys = {(name, key) for name, key, _ in new - old} & {(name, key) for name, key, _ in old - new}
-    return [
-        f"undo does not revert secret values: secret {name} keeps the current value of {key}; to revert it, "
-        f"set the earlier value with {quoted('secret set', name, key, project=project)}"
-        for name, key in sorted(keys)
-    ]
-
-
-def _list_revisions(spec: Document) -> set[tuple[str, str, str | None]]:
+def list_revisions(spec: Document) -> set[tuple[str, str, str | None]]:
     return {(each["secret"], each["key"], each.get("revision")) for each in secret_references(spec)}

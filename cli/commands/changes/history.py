@@ -13,6 +13,7 @@ from rmctl.cli.client.session import Session
 from rmctl.cli.output.formats import emit
 from rmctl.cli.output.tables import table_lines
 from rmctl.cli.output.terminal import out_lines, print_info
+from rmctl.cli.views.changes import describe_changed_value
 from rmctl.cli.views.wire import ReferenceClock, parse_timestamp
 from rmctl.resources.durations import format_duration
 from rmctl.resources.records.images import SHORT_DIGEST
@@ -22,6 +23,7 @@ HEADER: tuple[str, ...] = ("GENERATION", "AGE", "BY", "CHANGED", "RESULT")
 REDACTED_FIELDS = (".env", ".parameters", ".files")
 """A field's value is hidden if its path contains one of these strings, because the value may be secret or long."""
 MAX_VALUE_LENGTH = 40
+MAX_NAMED_VALUES = 3
 IMAGE_FIELD = re.compile(r"(jobs\[[^]]+]\.|job\.|tiers\[[^]]+]\.machine\.)?image")
 Item = dict[str, Any]
 
@@ -73,16 +75,19 @@ def _digests(item: Item) -> str:
 
 
 def _summarize_changes(item: Item) -> str:
-    """Name every changed image, since it identifies a release, or else the first change."""
+    """Name the changed images and secret values, since they identify a release, or else the first change."""
     changes = item.get("changes") or ()
     images = list(filter(None, map(_describe_image, changes)))
     if item.get("repeats"):
         return ", ".join((f"restores generation {item['repeats']}", *images))
     if not changes:
         return "created" if item.get("generation") == 1 else "-"
-    named = images or [_describe_change(changes[0])]
-    more = f" and {len(changes) - len(named)} more" if len(changes) > len(named) else ""
-    return f"{', '.join(named)}{more}"
+    described = (describe_changed_value(str(each.get("field")), each.get("old"), each.get("new")) for each in changes)
+    values = list(filter(None, described))
+    shown = list(dict.fromkeys(values))[:MAX_NAMED_VALUES]  # several jobs may have the same variable
+    named = [*images, *shown] or [_describe_change(changes[0])]
+    others = len(changes) - max(1, len(images) + sum(value in shown for value in values))
+    return ", ".join(named) + (f" and {others} more" if others else "")
 
 
 def _describe_image(change: Item) -> str | None:

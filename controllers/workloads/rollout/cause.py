@@ -13,7 +13,6 @@ from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.controllers.workloads.rollout.spec_fields import (
     SpecField,
     changed_fields,
-    differs_only_in_secrets,
     entries,
     is_rolled,
     jobs_wanted,
@@ -208,7 +207,6 @@ def _change(owner: Owner, trail: Trail, template: str, writes: Sequence[_Write])
         generations=tuple(write.revision.number for write in writes),
         restores=revisions[0].number if fields else None,
         fields=tuple(sorted(map(str, fields))),
-        only_secrets=bool(fields) and differs_only_in_secrets(first, current, fields),
     )
 
 
@@ -237,5 +235,5 @@ def undo_targets(cause: RolloutCause, owner: Owner) -> tuple[Ref, ...]:
 
 
 def helpful_undo(cause: RolloutCause | None, owner: Owner) -> tuple[Ref, ...]:
-    """Like `undo_targets`, but empty unless a spec has changed. An undo does not restore the values of secrets."""
-    return () if cause is None or all(change.only_secrets for change in cause.changes) else undo_targets(cause, owner)
+    """Like `undo_targets`, but empty unless a spec has changed."""
+    return () if cause is None or not cause.changes else undo_targets(cause, owner)

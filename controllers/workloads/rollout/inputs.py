@@ -41,7 +41,7 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.exits import FAILURE_CAUSES, exit_status
 from rmctl.resources.records.image_pin import ImagePin
 from rmctl.resources.records.messages import abridged
-from rmctl.resources.secret_references import secret_references, whole_secrets
+from rmctl.resources.secret_references import DIGEST, secret_references, whole_secrets
 from rmctl.resources.values import changed
 
 MAX_NAMED = 3
@@ -275,9 +275,7 @@ def describe_halt(
     options = ["Apply a fix"]
     if cause is not None and (targets := undo_targets(cause, owner)):
         undo = quoted("undo", *targets)
-        if cause.changes and all(change.only_secrets for change in cause.changes):
-            options = ["Only a secret has changed, and undo does not revert secret values: apply a working value"]
-        elif cause.changes:
+        if cause.changes:
             is_automatic = is_guarded or owner.spec.update.on_failure == "undo"
             unless = " unless the server has already done so" if is_automatic else ""
             options.append(f"roll back with {undo}{unless}")
@@ -295,7 +293,8 @@ def describe_halt(
 
 def mention_secrets(owner: Bundle | NodeService) -> str:
     """Return a sentence to append to a failure, which a secret's changed value may have caused."""
-    with_keys = (reference["secret"] for reference in secret_references(owner.document))
+    references = secret_references(owner.document)
+    with_keys = (each["secret"] for each in references if not DIGEST.fullmatch(each.get("revision") or ""))
     names = sorted({*with_keys, *whole_secrets(owner.document)})
     if not names:
         return ""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from copy import deepcopy
 from typing import Any, NamedTuple
 
 from rmctl.controllers.workloads.expansion.members import PROBES
@@ -13,7 +12,6 @@ from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.job_entry import JobEntry
 from rmctl.resources.kinds.node_service import NodeServiceSpec
 from rmctl.resources.kinds.template import TemplateSpec
-from rmctl.resources.secret_references import secret_references
 
 
 def _keys_where(matches: Callable[[Use], bool]) -> frozenset[str]:
@@ -141,11 +139,3 @@ def _reverted_entry(
 def _with_values(document: Document, source: Document, names: Collection[str]) -> Document:
     kept = {name: value for name, value in document.items() if name not in names}
     return kept | {name: value for name, value in source.items() if name in names}
-
-
-def differs_only_in_secrets(old: Document, new: Document, fields: Collection[SpecField]) -> bool:
-    """Return True if these fields differ only in the `revision` of their secret references."""
-    plain = deepcopy([old, new])
-    for reference in secret_references(plain):
-        reference.pop("revision", None)
-    return changed_fields(*plain).isdisjoint(fields)

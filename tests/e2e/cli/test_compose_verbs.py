@@ -48,7 +48,7 @@ def test_apply_sets_the_secret_once_and_a_new_password_changes_only_its_job(shop
     )
     after = shop.spec()
     assert [old == new for old, new in zip(before["jobs"], after["jobs"], strict=True)] == [False, True]
-    assert after["jobs"][0]["secretEnv"]["DB_PASSWORD"]["revision"] in diff.out
+    assert diff.out == "bundle/shop: DB_PASSWORD changed\n"
 
 
 @pytest.mark.parametrize(

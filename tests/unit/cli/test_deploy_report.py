@@ -140,7 +140,7 @@ def test_a_failed_dependency_shows_its_output_and_the_undo(api: FakeApi, apply: 
 
 def test_an_earlier_releases_output_and_a_useless_undo_are_left_out(api: FakeApi, apply: Apply) -> None:
     api.on(LOG, output("all is well\n", 1))
-    result = apply(halted(cause={"changes": [{**CAUSE["changes"][0], "onlySecrets": True}]}), crashed("web"))
+    result = apply(halted(cause={"changes": [{**CAUSE["changes"][0], "restores": None}]}), crashed("web"))
     assert result.err.splitlines()[:-2] == ["job/shop/primary/web  node-a  failed after 2s: exit 1"]
 
 

@@ -19,9 +19,11 @@ from rmctl.api.http.resources import attached_secrets
 from rmctl.api.http.resources.writes import WriteResult
 from rmctl.api.http.services import Caller
 from rmctl.controllers.runtime.housekeeping import Housekeeping, Retention
+from rmctl.resources.kinds.bundle import BundleStatus, Rollout
+from rmctl.resources.kinds.rollout import LastGood, RolloutCause
 from rmctl.resources.names import Ref
 from rmctl.store import resources
-from rmctl.store.auth import secret_retention, secrets
+from rmctl.store.auth import earlier_values, secret_retention, secrets
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.cluster.sealed_secrets import SealedSecrets
 from rmctl.store.db.tables import resources as resources_table
@@ -45,15 +47,44 @@ class Server:
         self.store, self.clock, self.files = store, clock, files
 
     def apply(self, values: dict[str, str], *, project: str = "default", force: bool = False) -> WriteResult:
-        variables = {key: {"secret": NAME, "key": key} for key in values}
+        """A key whose name begins with SETTING is unmasked."""
+        variables = {key: {"secret": NAME, "key": key, "mask": not key.startswith("SETTING")} for key in values}
         metadata = {"name": "shop", "project": project}
         spec = a_bundle(a_job_entry(secretEnv=variables))
         document = read({"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": metadata, "spec": spec})
         submissions = attached_secrets.attach([{"document": 0, "name": NAME, "values": values}], [document], self.files)
         options = WriteOptions("rmctl", force=force)
+        unstored = attached_secrets.list_unstored(submissions, self.files)
+        with self.store.read() as tx:
+            earlier = attached_secrets.read_earlier(
+                attached_secrets.list_replaced(tx, submissions, unstored), self.files
+            )
         (written,) = self.store.write(lambda tx: batch.apply(tx, submissions, options, audited=ANA))
-        attached_secrets.store_values(attached_secrets.list_unstored(submissions, self.files), self.files)
+        self.store.write(lambda tx: attached_secrets.mark(tx, unstored, earlier))
+        attached_secrets.store_values(unstored, earlier, self.files)
         return written
+
+    def observe(self, *, last_good: int | None = None) -> None:
+        """Write the bundle's status: its rollout has finished, unless it is still replacing `last_good`."""
+
+        def write(tx: Tx) -> None:
+            bundle = resources.get(tx, SHOP)
+            cause = None if last_good is None else RolloutCause(last_good=LastGood(generation=last_good))
+            status = BundleStatus(observed_generation=bundle.generation, rollout=Rollout(cause=cause))
+            resources.replace_status(tx, bundle, status)
+
+        self.store.write(write)
+
+    def undo(self, to: int) -> tuple[dict[str, str], list[str]]:
+        """Return the restored spec's revisions by variable, and the warnings."""
+        request = UndoRequest(SHOP, to)
+        ((_, written),) = self.store.write(lambda tx: undo.undo_all(tx, [request], WriteOptions("rmctl"), ANA))
+        revisions = {name: source.revision for name, source in written.resource.spec.jobs[0].secret_env.items()}
+        return revisions, [warning.partition(";")[0] for warning in written.warnings]
+
+    def values_after_housekeeping(self) -> set[str]:
+        Housekeeping(self.store, self.clock, Retention(), (), self.files).run_due()
+        return set(self.files.values("default", NAME).values())
 
     def set_by_hand(self, key: str, value: str) -> None:
         digest = self.files.put("default", NAME, key, value).scoped
@@ -65,10 +96,13 @@ class Server:
     def keys_after(self, seconds: float) -> tuple[str, ...]:
         """Run the daily sweep `seconds` later, and return the default project's remaining keys."""
         self.clock.time += seconds
-        Housekeeping(self.store, self.clock, Retention(), (), self.files).sweep()
+        housekeeping = Housekeeping(self.store, self.clock, Retention(), (), self.files)
+        housekeeping.sweep()
+        housekeeping.delete_retired_values()
         with self.store.read() as tx:
-            assert tuple(entry.key for entry in secrets.list_all(tx, "default")) == self.files.keys("default", NAME)
-        return self.files.keys("default", NAME)
+            indexed = {entry.key for entry in earlier_values.list_with_current(tx) if entry.project == "default"}
+            assert indexed == set(self.files.keys("default", NAME))
+            return tuple(entry.key for entry in secrets.list_all(tx, "default"))
 
 
 @pytest.fixture(params=["files", pytest.param("encrypted", marks=pytest.mark.needs("postgres"))])
@@ -134,16 +168,64 @@ def test_a_key_that_was_set_by_hand_is_overwritten_only_by_force(server: Server)
     assert server.apply({"A": "theirs"}, force=True).secret == (NAME, ("A",))
 
 
-def test_undo_keeps_a_newer_value_and_applying_the_earlier_one_rolls_it_out(server: Server) -> None:
-    server.apply({"A": "old", "B": "same"})
-    server.apply({"A": "new", "B": "same"})
-    request = UndoRequest(SHOP, 1, None)
-    ((_, written),) = server.store.write(lambda tx: undo.undo_all(tx, [request], WriteOptions("rmctl"), ANA))
-    assert [warning.partition(";")[0] for warning in written.warnings] == [
-        "undo does not revert secret values: secret shop-compose keeps the newer value of A"
-    ]
-    assert written.resource.spec.jobs[0].secret_env["A"].revision == server.digest("new")
-    assert server.apply({"A": "old", "B": "same"}).outcome == "configured"
+def test_a_password_is_restored_while_the_rollout_that_replaces_it_is_unfinished(server: Server) -> None:
+    server.apply({"A": "old"})
+    server.observe()
+    server.apply({"A": "new"})
+    assert server.values_after_housekeeping() == {"old", "new"}
+    server.observe(last_good=1)
+    assert server.values_after_housekeeping() == {"old", "new"}
+    assert server.undo(1) == ({"A": server.digest("old")}, [])
+    server.observe()
+    assert "old" in server.values_after_housekeeping()
+    repeated = server.apply({"A": "old"})
+    assert (repeated.outcome, repeated.secret, repeated.warnings) == ("unchanged", None, ())
+
+
+@pytest.mark.parametrize("is_deleted_yet", [False, True])
+def test_a_finished_rotation_stands_but_a_setting_is_restored(server: Server, is_deleted_yet: bool) -> None:
+    server.apply({"A": "old", "SETTING": "one"})
+    server.apply({"A": "new", "SETTING": "two"})
+    server.observe()
+    if is_deleted_yet:
+        assert server.values_after_housekeeping() == {"new", "one", "two"}
+    assert server.undo(1) == (
+        {"A": server.digest("new"), "SETTING": server.digest("one")},
+        ["secret shop-compose keeps the newer value of A, because the earlier one is no longer stored"],
+    )
+    assert server.apply({"A": "old", "SETTING": "one"}).outcome == "configured"
+
+
+def test_a_setting_is_deleted_with_its_generation(server: Server) -> None:
+    values = [f"value {number}" for number in range(generations.RETAINED_GENERATIONS + 1)]
+    for value in values:
+        server.apply({"SETTING": value})
+        server.observe()
+    assert server.values_after_housekeeping() == set(values[1:])
+
+
+@pytest.mark.parametrize(("keys", "left"), [(["A"], {"new", "one", "two"}), (None, {"new", "two"})])
+def test_destroyed_values_are_not_restored(server: Server, keys: list[str] | None, left: set[str]) -> None:
+    server.apply({"A": "old", "SETTING": "one"})
+    server.apply({"A": "new", "SETTING": "two"})
+    server.files.put("default", NAME, "A@0123456789ab", "from a restored directory")
+    server.store.write(lambda tx: earlier_values.destroy(tx, server.files, "default", NAME, keys))
+    assert set(server.files.values("default", NAME).values()) == left
+    assert server.undo(1)[0]["A"] == server.digest("new")
+
+
+@pytest.mark.parametrize("server", [pytest.param("encrypted", marks=pytest.mark.needs("postgres"))], indirect=True)
+def test_earlier_values_move_between_the_database_and_files(server: Server, tmp_path: Path) -> None:
+    sealed, plain = server.files, SecretFiles(tmp_path / "secrets", str)
+    sealed.ensure_key()
+    server.store.write(sealed.join)
+    server.apply({"SETTING": "one"})
+    server.apply({"SETTING": "two"})
+    values = sealed.values("default", NAME)
+    sealed.move_to_files()
+    assert (plain.values("default", NAME), sealed.values("default", NAME), len(values)) == (values, {}, 2)
+    server.store.write(sealed.join)
+    assert sealed.values("default", NAME) == values
 
 
 def test_undoing_a_revision_that_was_set_by_hand_warns_that_the_value_stays(server: Server) -> None:
@@ -158,7 +240,7 @@ def test_undoing_a_revision_that_was_set_by_hand_warns_that_the_value_stays(serv
         spec = a_bundle(a_job_entry(secretEnv={"WORD": {"secret": NAME, **source}}))
         document = read({"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "shop"}, "spec": spec})
         server.store.write(lambda tx, document=document: batch.apply(tx, [document], WriteOptions("rmctl")))
-    assert undo_to(1) == [f"undo does not revert secret values: secret {NAME} keeps the current value of A"]
+    assert undo_to(1) == [f"secret {NAME} keeps the current value of A"]
     assert undo_to(2) == []
 
 

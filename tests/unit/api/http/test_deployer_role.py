@@ -357,7 +357,7 @@ def test_a_node_services_template_is_not_a_deployers(project):
     assert project.refusal(request).startswith("change template/agent: node-service/agent uses it")
 
 
-def test_a_deployer_adds_secret_values_but_replaces_none(project):
+def test_a_deployer_adds_secret_values_but_replaces_no_password(project):
     def secrets(**values):
         return {"secrets": [{"document": 0, "name": "env", "values": values}]}
 
@@ -368,6 +368,18 @@ def test_a_deployer_adds_secret_values_but_replaces_none(project):
         "change secret env: it has a different value for A | ask an operator to run `rmctl -n P apply -f FILE`"
     )
     assert project.files.values(project.name, "env") == {"A": "first", "B": "new"}
+
+
+def test_a_deployer_replaces_a_setting_unless_it_is_also_a_password(project):
+    def apply(role, value, **variables):
+        sources = {name: {"secret": "env", "key": "A", "mask": mask} for name, mask in variables.items()}
+        document = a_document(name="shop", spec=a_bundle(a_job_entry(secretEnv=sources)))
+        attached = {"secrets": [{"document": 0, "name": "env", "values": {"A": value}}]}
+        return project.send(role, "POST", f"{API}/batch", project.batch(document, **attached)).status_code
+
+    assert [apply("deployer", value, SHA=False) for value in ("one", "two")] == [200, 200]
+    assert apply("operator", "three", SHA=False, TOKEN=True) == 200
+    assert apply("deployer", "four", SHA=False) == 403
 
 
 @pytest.mark.parametrize(

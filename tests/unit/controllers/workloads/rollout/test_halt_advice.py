@@ -37,9 +37,8 @@ def test_a_restart_without_an_image_can_only_be_cancelled() -> None:
     assert advice_after(restartedAt="2026-01-01T00:00:00Z") == f"{secret}. Apply a fix, {cancel}, {PROMOTE}"
 
 
-def test_no_undo_is_suggested_for_a_changed_secret() -> None:
-    advice = "Only a secret has changed, and undo does not revert secret values: apply a working value"
-    assert advice_after(web("2")) == f"{advice}, {PROMOTE}"
+def test_an_undo_is_suggested_for_a_changed_value() -> None:
+    assert advice_after(web("2")) == f"Apply a fix, roll back with `rmctl undo bundle/ch`, {PROMOTE}"
 
 
 def test_reverting_volumes_restores_removed_names_and_deletes_none() -> None:
