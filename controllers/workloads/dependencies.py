@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
+from itertools import pairwise
 from typing import Literal, NamedTuple
 
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.disruption.policy import co_located, is_serving
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.controllers.workloads.rollout.last_good import expand_good_version, find_good_version
+from rmctl.controllers.workloads.rollout.spec_fields import changed_fields
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
@@ -19,6 +21,7 @@ from rmctl.resources.kinds.template import Template
 from rmctl.resources.labels import HAS_DEPENDENCIES, USES_OTHERS, after_label, uses_label
 from rmctl.resources.names import ROLES, JobKey, Ref, job_display_name
 from rmctl.resources.records.exits import FAILURE_CAUSES
+from rmctl.resources.records.origin import Revision
 from rmctl.resources.status.endings import ending_of
 
 State = Literal["met", "waiting", "missing", "failed"]
@@ -53,6 +56,8 @@ class Dependency(NamedTuple):
     """True if the job cannot start until its bundle is repaired."""
     is_unobserved: bool = False
     """True if a job has yet to act on a change to its spec, which may or may not retry it."""
+    is_undone: bool = False
+    """True if the version that the job's update was waiting for has been rolled back."""
 
     def describe(self) -> str:
         """Complete the phrase "is waiting for …"."""
@@ -78,6 +83,9 @@ def _read(job: Job, name: str, goal: Goal, reader: Reader) -> Dependency:
         return Dependency(name, goal, "missing", bundle.ref, "it is a cron job; remove it from `after`")
     if not _has_written_jobs(bundle, reader):
         return Dependency(name, goal, "waiting", bundle.ref)
+    if key.bundle != job.spec.bundle and _was_undone_during_update(bundle, job, reader):
+        obstacle = f"{bundle.ref} was rolled back after this change"
+        return Dependency(name, goal, "waiting", bundle.ref, obstacle, is_undone=True)
     roles = (job.spec.role,) if key.bundle == job.spec.bundle else ROLES[: bundle.spec.replica_count]
     keys = [JobKey(key.bundle, role, member) for role in roles for member in entry.members]
     held = [key for key in keys if key.display_name in bundle.status.held]
@@ -103,10 +111,37 @@ def _read(job: Job, name: str, goal: Goal, reader: Reader) -> Dependency:
     return Dependency(name, goal, state, subject, obstacle, is_broken=progress == "broken", is_unobserved=is_unobserved)
 
 
+def _was_undone_during_update(dependency: Bundle, job: Job, reader: Reader) -> bool:
+    """The version that an undo restores is not the one that the job's update has been waiting for."""
+    own = reader.by_name(Bundle, job.spec.bundle, job.project)
+    if own is None or not is_update_waiting(job, own) or not (undo := _last_change(dependency, reader)).is_undo:
+        return False
+    templates = filter(None, (reader.by_name(Template, name, own.project) for name in own.status.templates))
+    changes = (_last_change(own, reader).at or 0.0, *(reader.origin(template).written_at for template in templates))
+    return (undo.at or 0.0) > max(changes)
+
+
+def is_update_waiting(job: Job, owner: Bundle) -> bool:
+    """A first start is no update, since an undo may be how someone repairs a pipeline."""
+    is_unmet = job.status.run_fingerprint != run_fingerprint(job.spec) or not job.status.dependencies_met
+    rollout = owner.status.rollout
+    return job.status.ever_ran and is_unmet and rollout.is_active and job.spec.entry in rollout.groups
+
+
+def _last_change(bundle: Bundle, reader: Reader) -> Revision:
+    """Skip scaling and the like, which nobody means as a decision about the version."""
+    revisions = reader.revisions(bundle, 0)
+    for before, after in reversed(list(pairwise(revisions))):
+        fields = changed_fields(before.document, after.document)
+        if not fields or not all(field.is_separable for field in fields):
+            return after
+    return revisions[0]
+
+
 def find_blocking(dependencies: Sequence[Dependency]) -> Dependency | None:
     """Return a dependency that has failed or, failing that, the first one that is not met."""
     unmet = [other for other in dependencies if other.state != "met"]
-    return min(unmet, key=lambda other: other.state != "failed", default=None)
+    return min(unmet, key=lambda other: (other.state != "failed", not other.is_undone), default=None)
 
 
 def _has_written_jobs(bundle: Bundle, reader: Reader) -> bool:

@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from rmctl.api.http.operations.undo_disconnect import find_kept_rules, with_kept_rules
+from rmctl.api.http.operations.undo_migrations import find_kept_steps
 from rmctl.api.http.operations.undo_step import UndoStep
 from rmctl.api.http.operations.undo_values import without_retired_values
 from rmctl.api.http.undo_guarding import undone_fields
@@ -18,12 +19,14 @@ from rmctl.controllers.workloads.rollout.spec_fields import (
     ONE_SHOT_FIELDS,
     SpecField,
     changed_fields,
+    entries,
     reverted,
     with_current_values,
 )
 from rmctl.controllers.workloads.rollout.undone_restart import with_restart_time
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle
+from rmctl.resources.merge import same
 from rmctl.store.db.transaction import Tx
 
 
@@ -85,9 +88,33 @@ def keep_disconnect_rules(tx: Tx, step: UndoStep, spec: Document) -> Kept:
     return Kept(with_kept_rules(spec, rules), tuple(rule.warning for rule in rules))
 
 
+def keep_completed_steps(tx: Tx, step: UndoStep, spec: Document) -> Kept:
+    """The step stays in the spec. If only one run were skipped, the next change would run the old version."""
+    if not isinstance(step.live, Bundle):
+        return Kept(spec)
+    earlier, current = entries("", spec), entries("", step.live.document)
+    found = find_kept_steps(tx, step.live, step.target.number)
+    steps = {name: entry for name, entry in found.items() if earlier.get(name) != current.get(name)}
+    names = [name for name, entry in steps.items() if earlier.get(name, entry) != entry]
+    if not names:
+        return Kept(spec)
+    kept = spec | {"jobs": [steps.get(name, entry) for name, entry in earlier.items()]}
+    if not same(kept, step.live.document):
+        return Kept(kept)
+    note = f"the undo keeps {', '.join(names)}, which has run; to run the earlier version, apply its file"
+    return Kept(kept, (note,))
+
+
 def keep_rotated_passwords(tx: Tx, step: UndoStep, spec: Document) -> Kept:
     spec, notes = without_retired_values(tx, step.ref, {} if step.live is None else step.live.document, spec)
     return Kept(spec, tuple(notes))
 
 
-KEEPS = (keep_requests, keep_end_times, keep_scaled_counts, keep_disconnect_rules, keep_rotated_passwords)
+KEEPS = (
+    keep_requests,
+    keep_end_times,
+    keep_scaled_counts,
+    keep_disconnect_rules,
+    keep_completed_steps,
+    keep_rotated_passwords,
+)

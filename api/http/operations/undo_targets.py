@@ -241,9 +241,11 @@ def _no_target(
     live: AnyResource, earlier: Sequence[Generation], different: Sequence[Generation], *, automatic: bool
 ) -> Problem:
     if not different and not same(undone_fields(earlier[0].document), undone_fields(live.document)):
-        kept = ", ".join(sorted(map(str, changed_fields(earlier[0].document, live.document))))
-        rule = "which an automatic undo keeps" if automatic else "and an undo never brings an end forward"
-        if any(field.name == "count" for field in changed_fields(earlier[0].document, live.document)):
+        fields = changed_fields(earlier[0].document, live.document)
+        kept, rule = ", ".join(sorted(map(str, fields))), "which an undo keeps"
+        if all(field.name == "endDateTime" for field in fields):
+            rule = "which an automatic undo keeps" if automatic else "and an undo never brings an end forward"
+        if any(field.name == "count" for field in fields):
             rule = "and an undo keeps a count that a scaler has raised from zero"
         problem = f"differs from generation {earlier[0].number} only in {kept}, {rule}"
         return conflict(live.ref, problem, hint=command("edit", live.ref))

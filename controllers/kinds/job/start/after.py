@@ -72,6 +72,8 @@ def defer_update(builder: DecisionBuilder, cause: DisruptionCause) -> DecisionBu
         return None
     if blocking.state == "failed":
         return builder.deferring(cause, "DependencyFailed", _failure(blocking))
+    if blocking.is_undone:
+        return builder.deferring(cause, "DependencyFailed", f"waiting for {blocking.describe()}")
     return builder.deferring(cause, "WaitingForJob", f"waiting for {blocking.describe()}")
 
 
@@ -103,6 +105,8 @@ def _find_stall(builder: DecisionBuilder) -> tuple[Reason, str] | None:
         if other.state == "missing" and other.name in builder.status.dependencies_seen:
             remedy = "Create it again, or remove it from `after`"
             return "DependencyBlocked", f"its dependency {other.name} was deleted. {remedy}"
+        if other.is_undone:
+            return "DependencyBlocked", f"it is waiting for {other.describe()}"
         if other.is_broken:
             return "DependencyBlocked", f"{_failure(other)}. Run {quoted('why', bundle_of(other.subject))} for details"
     return None
@@ -123,7 +127,10 @@ def _waiting_for_job(tx: Tx, job: Job) -> list[Ref]:
 
 
 def _waiting_for_bundle(tx: Tx, bundle: Bundle) -> list[Ref]:
-    return [job.ref for job in _list_waiting(tx, bundle.project, bundle.name)]
+    """Its own updates count, because a change to it ends their wait for a bundle that was rolled back."""
+    awaits_others = any("/" in name for entry in bundle.spec.jobs for name in entry.after)
+    own = filter(awaits_dependencies, Reader(tx, 0.0).owned(Job, bundle.uid) if awaits_others else ())
+    return [job.ref for job in (*_list_waiting(tx, bundle.project, bundle.name), *own)]
 
 
 def _waiting_in_used_bundles(tx: Tx, bundle: Bundle) -> list[Ref]:

@@ -1,0 +1,126 @@
+"""An undo neither runs an old migration nor releases the updates that were waiting for the undone version."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.fixtures.controller_fleets import api_user, four_cpu_fleet  # noqa: F401
+from tests.support.builders import a_bundle, a_job_entry
+
+SHOP, DB, APP = "bundle/shop", "bundle/db", "bundle/app"
+STEP = {"onRuntimeFailure": "drop", "essential": False, "requiredCapacity": 0.25}
+
+
+def migrate(version, **fields):
+    return a_job_entry("migrate", env={"V": str(version)}, requirements=STEP, **fields)
+
+
+def web(version, after="migrate", **fields):
+    requirements = {"requiredCapacity": 0.25}
+    return a_job_entry(env={"V": str(version)}, after={after: "completed"}, requirements=requirements, **fields)
+
+
+def started(fleet, name):
+    starts = (start.spec for agent in fleet.agents.values() for start in agent.starts)
+    return [int(spec.env["V"]) for spec in starts if spec.job_name == name]
+
+
+def finish(fleet, bundle, code=0):
+    fleet.advance(2)
+    fleet.exit(f"job/{bundle}/primary/migrate", code)
+    fleet.advance(20)
+
+
+def release(fleet, user, version, code=0, **step):
+    user.apply(SHOP, a_bundle(migrate(version, **step), web(version)))
+    finish(fleet, "shop", code)
+
+
+def test_a_completed_migration_is_not_undone_and_a_second_undo_goes_further_back(fleet, user):
+    for version in (1, 2, 3):
+        release(fleet, user, version)
+    assert user.undo(SHOP)["keptFields"] == ["jobs[migrate].env"]
+    fleet.advance(20)
+    assert user.undo(SHOP)["repeats"] == 1
+    fleet.advance(20)
+    user.scale(SHOP, "web", 2)
+    fleet.advance(20)
+    assert (started(fleet, "migrate"), started(fleet, "web")) == ([1, 2, 3], [1, 2, 3, 2, 1])
+    assert fleet.condition(SHOP)[0] == "AllRunning"
+
+
+def test_a_running_migration_is_not_interrupted(fleet, user):
+    release(fleet, user, 1)
+    user.apply(SHOP, a_bundle(migrate(2), web(2)))
+    fleet.advance(2)
+    user.undo(SHOP)
+    finish(fleet, "shop")
+    assert (started(fleet, "migrate"), started(fleet, "web")) == ([1, 2], [1])
+
+
+@pytest.mark.parametrize(("to", "versions"), [(None, [1, 2]), (1, [1, 2, 1])])
+def test_a_failed_migration_returns_to_the_last_one_that_completed(fleet, user, to, versions):
+    for version, code in ((1, 0), (2, 0), (3, 1)):
+        release(fleet, user, version, code)
+    user.undo(SHOP, to)
+    finish(fleet, "shop")
+    assert (started(fleet, "migrate"), started(fleet, "web")) == ([1, 2, 3, 2], versions)
+    assert fleet.condition(SHOP)[0] == "AllRunning"
+
+
+def test_applying_the_old_file_runs_the_old_step(fleet, user):
+    release(fleet, user, 1)
+    release(fleet, user, 2, stopGraceSeconds=5)
+    user.undo(SHOP)
+    fleet.advance(20)
+    release(fleet, user, 1)
+    assert (started(fleet, "migrate"), fleet.get(SHOP).document["jobs"][0]) == ([1, 2, 1], migrate(1))
+
+
+def release_both(fleet, user, version, code=0):
+    user.apply(DB, a_bundle(migrate(version)))
+    user.apply(APP, a_bundle(web(version, "db/migrate")))
+    finish(fleet, "db", code)
+
+
+def test_a_step_that_only_another_bundle_awaits_is_kept_too(fleet, user):
+    for version in (1, 2):
+        release_both(fleet, user, version)
+    result = user.undo(DB)
+    assert (result["outcome"], result["keptFields"]) == ("unchanged", ["jobs[migrate].env"])
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+def test_an_undo_does_not_release_another_bundles_update_until_a_fix_does(fleet, user, crashes):
+    release_both(fleet, user, 1)
+    release_both(fleet, user, 2, code=1)
+    user.undo(DB)
+    finish(fleet, "db")
+    if crashes:
+        fleet.exit("job/app/primary/web", 1)
+    user.apply(APP, a_bundle(web(2, "db/migrate"), priority=1))
+    fleet.advance(30)
+    assert set(started(fleet, "web")) == {1}
+    assert "bundle/db was rolled back after this change" in fleet.condition(APP, "Stalled")[1]
+    user.apply(DB, a_bundle(migrate(3)))
+    finish(fleet, "db")
+    assert (started(fleet, "web")[-1], fleet.condition(APP)[0]) == (2, "AllRunning")
+
+
+def test_a_change_to_the_waiting_bundle_releases_it(fleet, user):
+    release_both(fleet, user, 1)
+    release_both(fleet, user, 2, code=1)
+    user.undo(DB)
+    finish(fleet, "db")
+    user.apply(APP, a_bundle(web(2, "db/migrate"), a_job_entry("other", env={"V": "1"})))
+    fleet.advance(30)
+    assert started(fleet, "web") == [1, 2]
+
+
+def test_an_undo_still_releases_a_first_start(fleet, user):
+    user.apply(DB, a_bundle(migrate(1)))
+    finish(fleet, "db")
+    release_both(fleet, user, 2, code=1)
+    user.undo(DB)
+    finish(fleet, "db")
+    assert started(fleet, "web") == [2]
