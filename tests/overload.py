@@ -242,7 +242,7 @@ def validate_compose_file() -> bool:
         size = (fleet.directory / "compose.x-rmctl.yaml").stat().st_size
     cells = (size // 1000, code, "", f"{cpu:.2f} s", "", "", f"{peak_mib} MiB", f"{peak_mib - idle_mib} MiB")
     return report(
-        COMPOSE, cells, [*(["expected 0"] if code else []), *cost_misses(cpu - valid_cpu, peak_mib - idle_mib)]
+        COMPOSE, cells, [*(["expected 2"] if code != 2 else []), *cost_misses(cpu - valid_cpu, peak_mib - idle_mib)]
     )
 
 

@@ -24,6 +24,7 @@ from rmctl.cli.compose.translation import (
     options,
     overrides,
     process,
+    restrictions,
     routes,
 )
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
@@ -53,6 +54,8 @@ JOB_STEPS = (
     mounts.translate_volumes,
     mounts.translate_secrets_and_configs,
     mounts.check_nested_mounts,
+    restrictions.check_file_modes,
+    restrictions.check_logging,
     lifecycle.translate_dependencies,
     lifecycle.translate_restart,
     lifecycle.translate_stop_grace,
@@ -64,7 +67,9 @@ BUNDLE_STEPS = (
     networking.choose_host_ports,
     routes.translate_routes,
     networking.translate_aliases,
-    networking.check_networks,
+    networking.check_network_names,
+    restrictions.check_separate_networks,
+    restrictions.check_internal_networks,
     mounts.check_nested_volumes,
     overrides.apply_overrides,
 )

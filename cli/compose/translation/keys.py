@@ -22,7 +22,7 @@ class Accepted(Enum):
 
 @dataclass(frozen=True)
 class Ignored:
-    """A key that draws a warning, unless its value is empty or one of `defaults`."""
+    """A key that restricts nothing. It draws a warning, unless its value is empty or one of `defaults`."""
 
     reason: str
     defaults: tuple[str | bool, ...] = (False,)
@@ -33,7 +33,7 @@ class Unsupported:
     """A key that is an error, unless its value is empty or one of `defaults`."""
 
     remedy: str = "remove it"
-    defaults: tuple[str | bool, ...] = (False,)
+    defaults: tuple[str | int, ...] = (False,)
 
 
 @dataclass(frozen=True)
@@ -59,6 +59,7 @@ USE_NODE_STORAGE = "mount the storage on the node, and use its absolute path, wh
 USE_A_SERVICE = "run the command in its own service, and order the services with depends_on"
 LABELS = Ignored("rmctl does not set labels")
 LIMIT = Ignored("rmctl enforces only the limits on memory, cpus and pids")
+CEILING = Unsupported(f"{LIMIT.reason}, so remove it")
 TERMINAL = Ignored("jobs have no terminal or standard input, so an interactive shell exits immediately")
 ROLLOUT = Ignored("rmctl uses its own rollout rules")
 BACKOFF = Ignored("rmctl restarts a job with its own backoff")
@@ -137,10 +138,16 @@ SERVICE: Table = {
     "configs": Each(FILE_REFERENCE),
     "expose": NO_EFFECT,
     "profiles": NO_EFFECT,
+    "x-rmctl": CONVERTED,
     **dict.fromkeys(("labels", "label_file", "annotations"), LABELS),
     **dict.fromkeys(("tty", "stdin_open"), TERMINAL),
-    **dict.fromkeys(("cpuset", "cpu_count", "cpu_percent", "cpu_shares", "cpu_quota", "cpu_period"), LIMIT),
-    **dict.fromkeys(("cpu_rt_period", "cpu_rt_runtime", "blkio_config", "storage_opt"), LIMIT),
+    **dict.fromkeys(("cpu_count", "cpu_percent", "cpu_shares", "cpu_period", "cpu_rt_period", "cpu_rt_runtime"), LIMIT),
+    **dict.fromkeys(("cpuset", "storage_opt"), CEILING),
+    "cpu_quota": Unsupported("replace it with `cpus`, which is the quota divided by cpu_period, or by 100000", (0, -1)),
+    "blkio_config": {
+        **dict.fromkeys(("weight", "weight_device"), LIMIT),
+        **dict.fromkeys(("device_read_bps", "device_read_iops", "device_write_bps", "device_write_iops"), CEILING),
+    },
     **dict.fromkeys(("mem_reservation", "mem_swappiness", "memswap_limit", "oom_kill_disable", "oom_score_adj"), LIMIT),
     "logging": Ignored("rmctl collects the output for `rmctl logs`"),
     "attach": Ignored("rmctl collects the output for `rmctl logs`", (True,)),
@@ -171,7 +178,7 @@ NETWORK: Table = {
     ),
     "driver_opts": Unsupported(),
     "external": Unsupported(f"remove it; {USE_PUBLISHED_PORTS}"),
-    "internal": Ignored("the services can reach other hosts"),
+    "internal": CONVERTED,
     **dict.fromkeys(("ipam", "enable_ipv6", "attachable"), ADDRESSING),
     "enable_ipv4": Ignored(ADDRESSING.reason, (True,)),
     "labels": LABELS,
@@ -198,6 +205,7 @@ TOP_LEVEL: Table = {
     "secrets": Each(FILE_SOURCE),
     "configs": Each(FILE_SOURCE),
     "include": CONVERTED,
+    "x-rmctl": {"mergeNetworks": CONVERTED},
     "models": Unsupported(),
 }
 
@@ -216,12 +224,14 @@ def check_keys(parent: Setting, table: Table = TOP_LEVEL) -> Iterator[ComposeFin
                 yield warning(*where, f"ignored: {reason}")
             case Unsupported(remedy, defaults) if _has_effect(setting, defaults):
                 yield error(*where, f"not supported; {remedy}")
+            case None if setting.key == "x-rmctl":
+                yield error(*where, "has no effect here; move it directly below the service")
             case None if not setting.key.startswith("x-"):
                 similar = closest(setting.key, table)
                 yield error(*where, f"unknown key{did_you_mean(similar)}" if similar else "unknown key; remove it")
 
 
-def _has_effect(setting: Setting, defaults: tuple[str | bool, ...]) -> bool:
+def _has_effect(setting: Setting, defaults: tuple[str | int, ...]) -> bool:
     value = plain(setting.node)
     if setting.key == "driver_opts" and isinstance(value, dict):  # unset variables leave the options empty
         return any(value.values())

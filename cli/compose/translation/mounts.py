@@ -136,7 +136,8 @@ def _mount_path(bundle: BundleDraft, job: JobDraft, mount: Setting) -> None:
         if posixpath.basename(source) in ENGINE_SOCKETS:
             bundle.warn(mount, NO_CONTAINER_NAMES)
         if mount["bind"]["create_host_path"].is_false:
-            bundle.warn(mount["bind"]["create_host_path"], "ignored: the agent creates a missing path below a share")
+            problem = "false is not supported: the agent creates a missing path below a share"
+            raise SettingRejected(mount["bind"]["create_host_path"], f"{problem}; to accept that, remove this line")
         job.put("container.volumes", target, source + _mode(mount), mount)
     elif _stays_a_volume(bundle, source):
         name = _bundle_volume(bundle, source, mount)

@@ -166,12 +166,7 @@ def _aliases(bundle: BundleDraft) -> Iterator[tuple[JobDraft, str, Setting]]:
     yield from ((job, job.entry.get("container", {}).get("hostname", ""), job.service["hostname"]) for job in jobs)
 
 
-def check_networks(bundle: BundleDraft) -> None:
-    networks = bundle.document["networks"]
-    for network in networks.children[1:2]:
-        bundle.warn(
-            Setting(network.node, networks.path), "the networks become one, so all services can reach each other"
-        )
-    for network in networks.children:
+def check_network_names(bundle: BundleDraft) -> None:
+    for network in bundle.document["networks"].children:
         if bundle.has_custom_name(network):
             bundle.warn(network["name"], f"ignored: the network is private to this bundle; {USE_PUBLISHED_PORTS}")

@@ -5,16 +5,13 @@ from __future__ import annotations
 from rmctl.cli.compose.nodes import Mapping, Scalar, plain
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.setting import Setting, SettingRejected
-from rmctl.cli.compose.translation.unknown_overrides import UnknownKey, split_unknown_keys
 from rmctl.resources.canonical_json import Document
 
 KEY = "x-rmctl"
-MAX_UNKNOWN_KEY_WARNINGS = 20
 
 
 def apply_overrides(bundle: BundleDraft) -> None:
     """Runs after every other step, so that none of them sees a value that has not been validated."""
-    unknown: list[UnknownKey] = []
     for job in bundle.jobs.values():
         overrides = job.service[KEY]
         if not overrides.is_set:
@@ -26,19 +23,8 @@ def apply_overrides(bundle: BundleDraft) -> None:
                 )
             if "jobName" in (field.key for field in overrides.children):
                 raise SettingRejected(overrides["jobName"], "cannot be set; rename the service instead")
-            known, ignored = split_unknown_keys(overrides)
-            unknown += ignored
-            _reject_passwords(known)
-            _merge(job, job.entry, known, "")
-    _warn_of_unknown_keys(bundle, unknown)
-
-
-def _warn_of_unknown_keys(bundle: BundleDraft, unknown: list[UnknownKey]) -> None:
-    for number, key in enumerate(unknown[:MAX_UNKNOWN_KEY_WARNINGS], 1):
-        message = f"ignored: {key.describe()}"
-        if number == MAX_UNKNOWN_KEY_WARNINGS < len(unknown):
-            message += f"; only the first {number} of {len(unknown)} are shown"
-        bundle.warn(key.setting, message)
+            _reject_passwords(overrides)
+            _merge(job, job.entry, overrides, "")
 
 
 def _reject_passwords(setting: Setting) -> None:

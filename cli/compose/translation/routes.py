@@ -19,10 +19,6 @@ from rmctl.resources.kinds.route import check_host, check_path
 from rmctl.resources.ports import MAX_PORT
 
 HOST_LABEL, PORT_LABEL = "rmctl.host", "rmctl.port"
-PUBLIC = (
-    "the edge has one entry point, so the route is public; "
-    "to keep the service private, remove its routers, and publish a port instead"
-)
 
 
 def key_findings(document: Setting) -> list[ComposeFinding]:
@@ -93,11 +89,11 @@ def _routers(
             converted |= {HOST_LABEL, PORT_LABEL}
             port = labels.get(PORT_LABEL, job.service["labels"][PORT_LABEL])
             yield Router(hosts, [Match(host) for host in hosts.text.split(",")], port)
+            if not has_traefik:
+                traefik.reject_ignored_restrictions(labels)
     for name in traefik.router_names(labels) if has_traefik else ():
         with bundle.reporting():
             if (router := traefik.read_router(job.service, labels, name, middlewares)) is not None:
-                for label in traefik.unusual_entry_points(labels, name):
-                    bundle.warn(label, f"{label.quoted} is ignored: {PUBLIC}")
                 yield router
     for name in sorted(labels.keys() - converted):
         if name in (f"{HOST_LABEL}s", "rmctl.hostname", "rmctl.domain", PORT_LABEL):

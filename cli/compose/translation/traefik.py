@@ -29,6 +29,11 @@ FALSE = ("false", "f", "0")
 IMAGE = re.compile(r"(docker\.io/)?(library/)?traefik([:@].*)?")
 PLAIN_ENTRY_POINTS = frozenset({"web", "http"})
 PUBLIC_ENTRY_POINT = re.compile(r"web([-_]?secured?)?|https?")
+ROUTER_OPTION = re.compile(r"(entrypoints|middlewares|observability|priority|rule|rulesyntax|service|tls)\b")
+ONE_ENTRY_POINT = (
+    "the edge has only a public entry point; to accept that, remove the label, "
+    "or else remove the router, and publish a port"
+)
 PLAIN_HTTP = "the edge sends plain HTTP to the container; serve HTTP on the port, and remove the label"
 UNSUPPORTED = {
     "tls.options": ("default", "the edge has no TLS options, such as client certificates; remove the label"),
@@ -85,7 +90,15 @@ def is_converted(label: str) -> bool:
     return CONVERTED.fullmatch(label) is not None
 
 
-def unusual_entry_points(labels: Labels, router: str) -> Iterator[Setting]:
+def reject_ignored_restrictions(labels: Labels) -> None:
+    """Call for a service that gets a route while its routers are ignored. Raises SettingRejected."""
+    for router in router_names(labels):
+        for label in (*_list(labels, f"{router}.middlewares").values(), *_private_entry_points(labels, router)):
+            problem = "does not protect the route of rmctl.host, because the file has no external network for Traefik"
+            raise SettingRejected(label, f"{problem}; to accept that, remove the label")
+
+
+def _private_entry_points(labels: Labels, router: str) -> Iterator[Setting]:
     """Yield the labels that name an entry point which may be meant to keep a router off the internet."""
     entry_points = _list(labels, f"{router}.entrypoints")
     return (label for name, label in entry_points.items() if not PUBLIC_ENTRY_POINT.fullmatch(name))
@@ -166,7 +179,11 @@ def _backend_name(labels: Labels, router: str) -> str:
 
 
 def _unsupported(labels: Labels, router: str, balancer: str) -> Iterator[tuple[Setting, str]]:
+    for label in _private_entry_points(labels, router):
+        yield label, f"{label.quoted} may be private, but {ONE_ENTRY_POINT}"
     for key, label in labels.items():
+        if key.startswith(f"{router}.") and not ROUTER_OPTION.match(key.removeprefix(f"{router}.")):
+            yield label, "unknown router option; correct or remove the label"  # Traefik would not serve the router
         setting = key.removeprefix(f"{router}.").removeprefix(f"{balancer}.").partition("[")[0]
         if setting != key and setting in UNSUPPORTED and label.text not in ("", UNSUPPORTED[setting][0]):
             yield label, UNSUPPORTED[setting][1]

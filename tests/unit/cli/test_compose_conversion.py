@@ -186,7 +186,6 @@ def test_a_service_keeps_every_host_name(shop: Shop) -> None:
             "  db: {image: app, ports: ['80:81']}",
             'error 5 services.db.ports: port "80" is already published by "web"',
         ),
-        ("networks: [a, b]", "networks: {a: {}, b: {}}", "warning 5 networks: the networks become one"),
         ("", "networks: {default: {name: shared}}", "warning 5 networks.default.name: ignored: the network is private"),
         (
             "depends_on: {db: {condition: service_healthy}}",

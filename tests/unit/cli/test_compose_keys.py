@@ -21,15 +21,16 @@ SERVICE_KEYS = {
         "security_opt": "[no-new-privileges]", "shm_size": "1g", "stop_grace_period": "1m", "stop_signal": "SIGINT",
         "sysctls": "[net.core.somaxconn=1]", "tmpfs": "/tmp", "ulimits": "{nofile: 9}", "user": "www",
         "volumes": "[/data]", "working_dir": "/app", "cpus": "1", "pids_limit": "1", "group_add": "[mail]",
+        "x-rmctl": "{count: 2}",
     },
     WARNING: {
         "annotations": "[a=b]", "attach": "false", "blkio_config": "{weight: 10}", "build": ".", "cpu_count": "1",
-        "cpu_percent": "1", "cpu_period": "1", "cpu_quota": "1", "cpu_rt_period": "1", "cpu_rt_runtime": "1",
-        "cpu_shares": "1", "cpuset": "'0'", "develop": "{watch: [{path: ., action: rebuild}]}",
-        "label_file": "a.env", "labels": "[a=b]", "logging": "{driver: none}", "mem_reservation": "1g",
+        "cpu_percent": "1", "cpu_period": "1", "cpu_rt_period": "1", "cpu_rt_runtime": "1",
+        "cpu_shares": "1", "develop": "{watch: [{path: ., action: rebuild}]}",
+        "label_file": "a.env", "labels": "[a=b]", "logging": "{driver: syslog}", "mem_reservation": "1g",
         "mem_swappiness": "0", "memswap_limit": "1g", "oom_kill_disable": "true", "oom_score_adj": "1",
         "platform": "linux/amd64", "profiles": "[debug]", "pull_refresh_after": "1h",
-        "stdin_open": "true", "storage_opt": "{size: 1G}", "tty": "true",
+        "stdin_open": "true", "tty": "true",
     },
     ERROR: {
         "cgroup": "host", "cgroup_parent": "a", "credential_spec": "{file: a}", "device_cgroup_rules": "['c 1:3 mr']",
@@ -38,7 +39,7 @@ SERVICE_KEYS = {
         "gpus": "all", "ipc": "host", "isolation": "hyperv", "mac_address": "02:00:00:00:00:01",
         "models": "[a]", "pid": "host", "post_start": HOOK, "pre_start": HOOK, "pre_stop": HOOK, "privileged": "true",
         "provider": "{type: a}", "runtime": "nvidia", "use_api_socket": "true", "userns_mode": "host", "uts": "host",
-        "volumes_from": "[db]",
+        "volumes_from": "[db]", "cpu_quota": "1", "cpuset": "'0'", "storage_opt": "{size: 1G}",
     },
     NOTHING: {"expose": "[80]"},
 }  # fmt: skip
@@ -49,6 +50,8 @@ NESTED_KEYS = {
     "volumes": "name driver driver_opts external labels",
     "secrets": "name environment file external labels driver driver_opts template_driver",
     "configs": "name content environment file external labels template_driver",
+    "x-rmctl": "mergeNetworks",
+    "services.blkio_config": "weight weight_device device_read_bps device_read_iops device_write_bps device_write_iops",
     "services.healthcheck": "disable interval retries test timeout start_period start_interval",
     "services.deploy": "mode endpoint_mode replicas labels rollback_config update_config resources restart_policy "
     "placement",

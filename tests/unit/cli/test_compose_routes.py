@@ -222,10 +222,10 @@ def test_the_https_router_decides_since_the_edge_redirects_http(shop: Shop) -> N
     assert [route["allowFrom"] for route in fields(conversion)["routes"]] == [["::1/128"]]
 
 
-@pytest.mark.parametrize(("names", "warnings"), [("lan", 1), ("https,vpn", 1), ("web, web-secure", 0)])
-def test_an_unusual_entry_point_draws_a_warning(shop: Shop, names: str, warnings: int) -> None:
+@pytest.mark.parametrize(("names", "errors"), [("lan", 1), ("https,vpn", 1), ("web, web-secure", 0)])
+def test_an_unusual_entry_point_is_rejected(shop: Shop, names: str, errors: int) -> None:
     conversion = behind_traefik(shop, RULE, f"{ROUTER}.entryPoints={names}")
-    assert sum("so the route is public" in finding for finding in findings(conversion)) == warnings
+    assert sum(finding.is_error for finding in conversion.findings) == errors
 
 
 def test_the_files_own_traefik_is_said_to_find_no_routers(shop: Shop) -> None:
