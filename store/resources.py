@@ -293,6 +293,11 @@ def set_owner(tx: Tx, resource: AnyResource, owner: AnyResource | None) -> AnyRe
     return _write(tx, resource, changed(resource, owner=owner.uid, labels=labels | owner_labels(owner.ref)))
 
 
+def hand_over(tx: Tx, child: AnyResource, owner: AnyResource) -> AnyResource:
+    """Give the child of a built-in resource to another one. Raises Conflict."""
+    return _write(tx, child, changed(child, owner=owner.uid))
+
+
 def release(tx: Tx, child: AnyResource, owner: AnyResource) -> None:
     """Detach a child that `outlives_owner`. Only `rmctl/keep` offers it to other owners."""
     labels = without(dict(child.labels), *CHILD_LABELS)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from rmctl.api.http.problems import bad_request
 from rmctl.api.http.services import Caller
-from rmctl.controllers.workloads.rollout.spec_fields import ONE_SHOT_FIELDS, changed_fields, entries, is_rolled
+from rmctl.controllers.workloads.rollout.spec_fields import ONE_SHOT_FIELDS, changed_fields, is_rolled
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.node_service import NodeService
@@ -60,24 +60,6 @@ def extend_guard(tx: Tx, resource: AnyResource) -> None:
         member = next(member for member in guard.members if member.uid == resource.uid)
         scaled = tuple(sorted({*member.scaled, *map(str, fields)}))
         undo_guards.extend(tx, guard, updated(member, latest=resource.generation, scaled=scaled))
-
-
-def warn_of_unwatched_routes(tx: Tx, resource: AnyResource) -> Iterator[str]:
-    """Requests are judged only during a rollout, and a change of routes begins none."""
-    if not isinstance(resource, Bundle) or not any(entry.routes for entry in resource.spec.jobs):
-        return
-    if (previous := _find_previous(tx, resource)) is None:
-        return
-    specs = previous.document, resource.document
-    rolled = {field.entry for field in changed_fields(*specs) if is_rolled(field, *specs)}
-    before, after = (entries("", spec) for spec in specs)
-    for name in sorted(before.keys() - rolled):
-        old, new = before[name].get("routes", ()), after[name].get("routes", ())
-        if any(route not in old for route in new) and any(route not in new for route in old):
-            yield (
-                f"the change to the routes of {name} restarts no job, so it is not judged, and will not be undone if "
-                "requests fail; check them with `rmctl get routes`"
-            )
 
 
 def guard_batch(

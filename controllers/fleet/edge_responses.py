@@ -104,5 +104,5 @@ def store_check_results(tx: Tx, node: str, results: dict[str, bool]) -> None:
     edge_reports.put_checks(tx, node, results)
     news = {check for check, _ in results.items() - (earlier or {}).items()}
     for route in Reader(tx, 0.0).list_all(Route):
-        if earlier is None or any(check.id in news for check in route.spec.checks.values()):
+        if earlier is None or any(check.id in news for check in route.spec.all_checks):
             queue.enqueue(tx, Ref("bundle", route.spec.bundle, route.project))

@@ -236,7 +236,7 @@ def _build_table(edge: Edge | None, served: Sequence[Route], proxy: str | None, 
     if edge is not None and proxy == HTTP:
         table["log"] = _log_settings(edge, routes)
         # This includes the port routes, because nginx cannot check a backend.
-        if checks := {each.id: each.endpoint for route in served for each in route.spec.checks.values() if each.id}:
+        if checks := {each.id: each.endpoint for route in served for each in route.spec.all_checks if each.id}:
             table["checks"] = checks
     return table | {"revision": revision_of(table)}
 

@@ -89,7 +89,7 @@ def _finalizers(tx: Tx, resource: ManagedResource[Any, Any], decision: Decision,
 
 
 def _sync_child(tx: Tx, owner: ManagedResource[Any, Any], change: Apply | Delete) -> None:
-    if isinstance(change, Apply) and change.owned and not owner.status.observed_generation:
+    if isinstance(change, Apply) and change.owned and not change.takes_over and not owner.status.observed_generation:
         resources.assume_missing(tx, change.ref)  # the owner's first reconcile
     existing = resources.find(tx, change.ref)
     match change:
@@ -109,6 +109,8 @@ def _sync_child(tx: Tx, owner: ManagedResource[Any, Any], change: Apply | Delete
             managed_fields.put(tx, created.uid, CONTROLLER, {"spec": change.spec})
         case Apply() if existing.owner == owner.uid and not existing.deleting:
             _reapply(tx, existing, change)
+        case Apply(takes_over=True) if not existing.deleting:
+            _reapply(tx, resources.hand_over(tx, existing, owner), change)
         case Apply():
             return
 

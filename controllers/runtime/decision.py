@@ -44,6 +44,8 @@ class Apply:
     owned: bool = True
     parsed: Spec | None = field(default=None, compare=False)
     """The validated spec of a new child, if the controller already has it."""
+    takes_over: bool = False
+    """Whether the child is taken from its current owner, with its UID and status."""
 
 
 @dataclass(frozen=True)

@@ -342,6 +342,8 @@ class RouteSpec(RouteEntry, Spec):
     """For each backend's job, the tag of its instance, under which the edge counts its responses."""
     checks: dict[Text, BackendCheck] = Field(default_factory=dict)
     """For each of the entry's jobs, whether the edge has connected to it. Until then, it is no ready backend."""
+    port_trials: dict[Text, BackendCheck] = Field(default_factory=dict)
+    """After a change of `port`, the same for the new one. Each job is reached on the old port until then."""
     is_ready: Bool = False
     """Whether the backends are ready."""
     has_ended: Bool = False
@@ -354,6 +356,10 @@ class RouteSpec(RouteEntry, Spec):
     """Why the backends cannot serve, while a recent switch is holding back the bundle's failover."""
     hold_until: Instant | None = None
     """Set while the edge holds requests because the entry's last ready job is restarting: when the hold times out."""
+
+    @property
+    def all_checks(self) -> tuple[BackendCheck, ...]:
+        return *self.checks.values(), *self.port_trials.values()
 
 
 class Issuance(Frozen):

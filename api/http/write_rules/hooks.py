@@ -157,7 +157,6 @@ HOOKS = {
             *volumes.describe_existing_data(*write),
             *warn_of_interruptible_replicas(*write),
             *warn_of_retry_exceptions(*write),
-            *traffic.warn_of_moved_routes(*write),
         ),
         option_warnings=warn_of_unjudged_rollout,
         revivable=True,

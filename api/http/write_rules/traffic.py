@@ -12,15 +12,12 @@ from rmctl.controllers.fleet.proxy_targets import has_targets
 from rmctl.controllers.fleet.traffic import find_edge, list_claimants
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.reader import Reader
-from rmctl.controllers.workloads.disruption.policy import is_serving
 from rmctl.resources.commands import command
 from rmctl.resources.kinds.address import Address
-from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.edge import Edge
-from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.route import Route
-from rmctl.resources.names import Ref, route_name
+from rmctl.resources.names import Ref
 from rmctl.resources.selectors import parse
 from rmctl.store import resources
 from rmctl.store.db.transaction import Tx
@@ -46,21 +43,6 @@ def check_address_unused(tx: Tx, address: Address, _now: bool) -> None:
     )
     if user := next(iter((*list_claimants(tx, ("address", address.name)), *edges)), None):
         raise conflict(address.ref, f"is used by {user}", hint=command("edit", user))
-
-
-def warn_of_moved_routes(tx: Tx, bundle: Bundle, _lookups: object) -> Iterator[str]:
-    """A route leaves its old bundle immediately, whether or not the new one can serve it."""
-    reader = Reader(tx, 0.0)
-    for entry in bundle.spec.jobs:
-        for route in entry.routes:
-            live = reader.by_name(Route, route_name(route.claim), bundle.project)
-            if live is None or live.spec.bundle == bundle.name or not live.spec.is_ready or route.redirect:
-                continue
-            if not any(job.spec.entry == entry.job_name and is_serving(job) for job in reader.owned(Job, bundle.uid)):
-                yield (
-                    f"{route.claim} moves from bundle/{live.spec.bundle} immediately, so it is down until"
-                    f' "{entry.job_name}" is ready; to avoid that, start the job without the route first'
-                )
 
 
 def warn_of_unserved_routes(tx: Tx, before: Edge, after: Edge) -> Iterator[str]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from rmctl.controllers.fleet.edge_responses import instance_tag
+from rmctl.controllers.kinds.bundle.route_moves import PortMove
 from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob, run_fingerprint
 from rmctl.controllers.workloads.expansion.traffic_fields import backend_port, port_index
@@ -33,21 +34,53 @@ def with_checks(bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleVie
     """Fill in `view.checks`, from which both the rollout and the routes are planned."""
     stored = {route.name: route.spec for route in view.routes}
     checks: dict[str, dict[str, BackendCheck]] = {}
+    moves: dict[str, PortMove] = {}
     for entry, route, index in list_routes(bundle.spec, expected):
         before = stored.get(route_name(route.claim))
         earlier = {} if before is None else before.checks
         if route.protocol != "tcp" or route.redirect or (view.check_results is None and not earlier):
             continue
         checks[route.claim] = {}
+        move = None
+        former = None if before is None else _find_former_index(before, entry, route, expected)
+        if before is not None and former is not None and former != index:
+            move = PortMove(before.port, former, _try_port(bundle, before, route, index, view, now))
+            tried = [name for name, trial in move.trials.items() if trial.state != "NotReady"]
+            if not tried or not all(map(move.has_moved, tried)):
+                moves[route.claim] = move
         takes_over = before is not None and before.is_ready and bool(list_former_jobs(before, entry, view))
         for job in (job for job in view.jobs if job.spec.entry == entry):
             name = job_display_name(job.name)
-            place = find_place(job, route, index, view)
+            if move is not None and move.has_moved(name):
+                checks[route.claim][name] = move.trials[name]
+                continue
+            own_index = index if move is None else move.port_index
+            place = find_place(job, route, own_index, view)
             check = _with_result(
                 _check_of(job, place, before, now, takes_over=takes_over), view.check_results, bundle, now
             )
-            checks[route.claim][name] = _with_listeners(check, job, place, index)
-    return changed(view, checks=checks) if checks else view
+            checks[route.claim][name] = _with_listeners(check, job, place, own_index)
+    return changed(view, checks=checks, port_moves=moves) if checks else view
+
+
+def _find_former_index(before: RouteSpec, entry: str, route: RouteEntry, expected: Sequence[ExpectedJob]) -> int | None:
+    """Return the `port_index` of the port that the route is leaving, if it was in use and the entry still has it."""
+    is_in_use = before.is_ready or before.hold_until is not None or bool(before.port_trials)
+    if before.port == route.port or before.job != entry or before.redirect or not is_in_use:
+        return None
+    first = next((job.spec for job in expected if job.spec.job_name == entry), None)
+    return None if first is None else port_index(before, first.requirements.required_host_ports)
+
+
+def _try_port(
+    bundle: Bundle, before: RouteSpec, route: RouteEntry, index: int, view: BundleView, now: float
+) -> dict[str, BackendCheck]:
+    earlier, trials = updated(before, checks=before.port_trials, is_ready=False), {}
+    for job in (job for job in view.jobs if job.spec.entry == before.job):
+        place = find_place(job, route, index, view)
+        trial = _with_result(_check_of(job, place, earlier, now, takes_over=True), view.check_results, bundle, now)
+        trials[job_display_name(job.name)] = _with_listeners(trial, job, place, index)
+    return trials
 
 
 def list_routes(spec: BundleSpec, expected: Sequence[ExpectedJob]) -> Iterator[tuple[str, RouteEntry, int]]:

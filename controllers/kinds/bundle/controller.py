@@ -24,6 +24,7 @@ from rmctl.controllers.kinds.bundle.jobs import (
 from rmctl.controllers.kinds.bundle.members import member_counts
 from rmctl.controllers.kinds.bundle.replica_data import changed_volumes, plan_data, with_replica_data
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
+from rmctl.controllers.kinds.bundle.route_moves import with_wait
 from rmctl.controllers.kinds.bundle.scaling import with_entries_at_zero
 from rmctl.controllers.kinds.bundle.surplus import Surplus, has_removed_active_backup
 from rmctl.controllers.kinds.bundle.traffic import (
@@ -156,6 +157,8 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
         versions=versions.records,
     )
     routes = plan_routes(bundle, expected, failover, view, now)
+    if routes.wait is not None:
+        status = updated(status, conditions=with_wait(status.conditions, routes.wait, now))
     next_check = earliest(
         (
             plan.next_check,

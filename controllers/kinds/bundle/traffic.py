@@ -9,6 +9,7 @@ from rmctl.controllers.fleet.edge_responses import instance_tag
 from rmctl.controllers.fleet.traffic import entrance_label
 from rmctl.controllers.kinds.bundle.backend_checks import find_place, list_routes, list_timeouts
 from rmctl.controllers.kinds.bundle.failover import FailoverPlan
+from rmctl.controllers.kinds.bundle.route_moves import Wait, find_wait, list_foreign_backends
 from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.runtime.decision import Apply, Delete
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
@@ -17,18 +18,23 @@ from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.conditions import Cause, Condition, condition
 from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import Bundle, BundleStatus
-from rmctl.resources.kinds.route import Route, RouteEntry, RouteSpec
-from rmctl.resources.labels import BUNDLE_LABEL, ROUTE_LABEL
+from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.route import BackendCheck, Route, RouteEntry, RouteSpec
+from rmctl.resources.labels import BUNDLE_LABEL, HAS_FORMER_JOBS, ROUTE_LABEL
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_display_name, route_name
 from rmctl.resources.records.event import Event
 from rmctl.resources.status.health import ROUTE_FAILING, SERVER_ERRORS, is_outdated
+
+HANDOVER_RECHECK_SECONDS = 5.0
+"""Nothing enqueues a bundle if another one gives up its claim before it has taken the route over."""
 
 
 class RoutePlan(NamedTuple):
     changes: Sequence[Apply | Delete]
     events: Sequence[Event]
     next_check: float | None
+    wait: Wait | None
 
 
 def with_failover_setting(documents: Mapping[str, Document], latest_document: Document) -> dict[str, Document]:
@@ -65,7 +71,8 @@ def with_replica_state(
 def plan_routes(
     bundle: Bundle, expected: Sequence[ExpectedJob], plan: FailoverPlan, view: BundleView, now: float
 ) -> RoutePlan:
-    existing = {route.name: route for route in view.routes}
+    existing = {route.name: route for route in (*view.routes, *view.handovers.incoming)}
+    specs: list[RouteSpec] = []
     changes: list[Apply | Delete] = []
     events: list[Event] = []
     timeouts = list(list_timeouts(view))
@@ -78,9 +85,10 @@ def plan_routes(
             **_backends(route, entry, index, plan.role, before, view, bundle.status),
         }
         if checks := view.checks.get(route.claim):
-            document["checks"] = {
-                job: check.model_dump(mode="json", by_alias=True, exclude_none=True) for job, check in checks.items()
-            }
+            document["checks"] = _check_documents(checks)
+        if (move := view.port_moves.get(route.claim)) is not None:
+            document = without(document, "port") | ({} if move.port is None else {"port": move.port})
+            document["portTrials"] = _check_documents(move.trials)
         if before is not None and (hold_until := _hold_for_check(route, document, before.spec, view)) is not None:
             if now < hold_until:
                 document |= _holding(hold_until)
@@ -97,26 +105,52 @@ def plan_routes(
             document["scaledToZero"] = True
         if entry in plan.unserved:
             document["heldSwitch"] = plan.held_back
+        former_jobs = list_foreign_backends([place["job"] for place in document["backends"]], bundle.name)
+        if former_jobs or move is not None:
+            specs.append(RouteSpec.model_validate(document))
         if before is None or before.document != document:
-            labels = {BUNDLE_LABEL: bundle.name, ROUTE_LABEL: entrance_label(route.entrance)}
-            changes.append(Apply(Ref("route", route_name(route.claim), bundle.project), document, labels))
-    changes += (Delete(removed.ref) for removed in existing.values() if not removed.deleting)
-    return RoutePlan(changes, events, min(timeouts, default=None))
+            changes.append(_apply(bundle, route, document, before, has_former_jobs=bool(former_jobs)))
+    outgoing = view.handovers.outgoing
+    changes += (Delete(each.ref) for each in existing.values() if not each.deleting and each.name not in outgoing)
+    if outgoing:
+        timeouts.append(now + HANDOVER_RECHECK_SECONDS)
+    if (wait := find_wait(specs)) is not None and now < wait.stalls_at:
+        timeouts.append(wait.stalls_at)
+    return RoutePlan(changes, events, min(timeouts, default=None), wait)
+
+
+def _apply(
+    bundle: Bundle, route: RouteEntry, document: Document, before: Route | None, *, has_former_jobs: bool
+) -> Apply:
+    labels = {BUNDLE_LABEL: bundle.name, ROUTE_LABEL: entrance_label(route.entrance)}
+    if has_former_jobs or (before is not None and HAS_FORMER_JOBS in before.labels):
+        labels[HAS_FORMER_JOBS] = "true" if has_former_jobs else "false"
+    ref = Ref("route", route_name(route.claim), bundle.project)
+    return Apply(ref, document, labels, takes_over=before is not None and before.owner != bundle.uid)
+
+
+def _check_documents(checks: Mapping[str, BackendCheck]) -> Document:
+    return {job: check.model_dump(mode="json", by_alias=True, exclude_none=True) for job, check in checks.items()}
 
 
 def _backends(
     route: RouteEntry, entry: str, index: int, role: str, before: Route | None, view: BundleView, status: BundleStatus
 ) -> Document:
-    """List the entry's ready jobs. Without one, keep a former entry's, hold requests, or list the placed jobs."""
+    """List the entry's ready jobs. Without one, keep the former ones, hold requests, or list the placed jobs."""
     jobs = [job for job in view.jobs if job.spec.role == role and not job.deleting]
     own = sorted((job for job in jobs if job.spec.entry == entry), key=lambda job: job.spec.member)
     awaited = {name for name, check in view.checks.get(route.claim, {}).items() if check.is_awaited}
-    serving = {(job_display_name(job.name), job.status.node) for job in jobs if is_listed_as_ready(job)}
+    listable = (*jobs, *view.handovers.former_jobs)
+    serving = {(job_display_name(job.name), job.status.node) for job in listable if is_listed_as_ready(job)}
+    move = view.port_moves.get(route.claim)
+
+    def index_of(job: Job) -> int:
+        return index if move is None or move.has_moved(job_display_name(job.name)) else move.port_index
 
     def only_ready(places: Sequence[Document]) -> list[Document]:
         return [place for place in places if (place["job"], place["node"]) in serving and place["job"] not in awaited]
 
-    places = (find_place(job, route, index, view) for job in own if job.status.phase in ("starting", "running"))
+    places = (find_place(job, route, index_of(job), view) for job in own if job.status.phase in ("starting", "running"))
     placed = [place.model_dump(exclude_unset=True) for place in places if place is not None]
     ready = only_ready(placed)
     if not ready and before is not None:

@@ -9,7 +9,7 @@ from rmctl.controllers.kinds.bundle.traffic import find_route_failure
 from rmctl.controllers.runtime.watches import Owns, Watches, referring
 from rmctl.controllers.workloads.dependencies import awaits_dependencies, entries_of
 from rmctl.controllers.workloads.disruption.policy import is_serving
-from rmctl.controllers.workloads.peers import awaits_placement, is_about_to_be_placed
+from rmctl.controllers.workloads.peers import awaits_placement, is_about_to_be_placed, is_listed_as_ready
 from rmctl.resources import conditions
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.edge import Edge
@@ -17,8 +17,8 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_fields.references import reference_of
 from rmctl.resources.kinds.route import Route
 from rmctl.resources.kinds.template import Template
-from rmctl.resources.labels import USES_OTHERS, uses_label
-from rmctl.resources.names import Ref, bundle_of
+from rmctl.resources.labels import HAS_FORMER_JOBS, USES_OTHERS, uses_label
+from rmctl.resources.names import Ref, bundle_of, job_display_name
 from rmctl.resources.status.health import ROUTE_FAILING
 from rmctl.store import listing, resources
 from rmctl.store.db.transaction import Tx
@@ -88,6 +88,17 @@ def _next_claimants(tx: Tx, route: Route) -> list[Ref]:
     return list_claimants(tx, ("route", route.spec.claim))
 
 
+def _bundles_routing_to(tx: Tx, job: Job) -> list[Ref]:
+    """Return the bundles that have taken over a route which still leads to this job."""
+    name, routes = job_display_name(job.name), resources.labelled(tx, "route", HAS_FORMER_JOBS, "true", job.project)
+    specs = (route.spec for route in routes if any(place.job == name for place in route.spec.backends))
+    return [Ref("bundle", spec.bundle, job.project) for spec in specs]
+
+
+def _listing_changed(before: Job, after: Job) -> bool:
+    return (is_listed_as_ready(before), before.status.node) != (is_listed_as_ready(after), after.status.node)
+
+
 def _route_failure_changed(bundle: Bundle, before: Route, after: Route) -> bool:
     is_reported = conditions.find(bundle.status.conditions, ROUTE_FAILING) is not None
     return is_reported or find_route_failure(before) != find_route_failure(after)
@@ -122,6 +133,7 @@ BUNDLE_WATCHES = (
     Watches(
         Edge, _routed_bundles, on=("status",), when=lambda before, after: before.status.nodes != after.status.nodes
     ),
+    Watches(Job, _bundles_routing_to, when=_listing_changed, needs_label=("route", HAS_FORMER_JOBS)),
     Watches(Route, _next_claimants, on=("removal",)),
     Watches(Template, referring("bundle"), on=("spec", "removal")),
 )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from rmctl.api.http.undo_guarding import warn_of_unwatched_routes
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.proxies import CONFIG
 from tests.support.builders import a_job_entry
@@ -77,21 +76,6 @@ def test_errors_that_a_slow_edge_has_counted_for_the_old_instance_do_not_excuse_
     site.loaded_config = None
     settle(site)
     assert site.versions == [1]
-
-
-def test_a_guarded_change_of_a_route_alone_warns_that_it_is_not_judged(site):
-    def list_warnings():
-        with site.fleet.store.read() as tx:
-            return list(warn_of_unwatched_routes(tx, site.fleet.get(SHOP)))
-
-    site.start(1, {})
-    site.route["http2"] = True
-    site.apply(undo_within=600)
-    (warning,) = list_warnings()
-    assert warning.startswith("the change to the routes of web restarts no job, so it is not judged")
-    site.route["http2"] = False
-    site.release(0, undo_within=600)
-    assert list_warnings() == []
 
 
 def test_a_failed_apply_does_not_return_to_a_canary_that_was_never_promoted(site):

@@ -1,0 +1,108 @@
+"""A route that moves to another port or bundle keeps serving until the edge has connected to its new target."""
+
+from __future__ import annotations
+
+import pytest
+
+from rmctl.api.http.envelope import read
+from rmctl.api.http.operations import batch
+from rmctl.api.http.queries import WriteOptions
+from rmctl.resources.records.proxies import CONFIG
+from tests.support.builders import a_bundle, a_job_entry
+from tests.support.edge_traffic import list_checks
+from tests.support.http_serving import a_document
+from tests.support.traffic_fleet import traffic_fleet
+
+HOST = {"host": "shop.example", "tls": False}
+ROUTE = "route/shop.example"
+
+
+class Edge:
+    """Applies bundles together, and answers the edge's checks for the ports in `listening`."""
+
+    def __init__(self, fleet):
+        self.fleet, self.listening = fleet, {8101}
+
+    def apply(self, **entries):
+        submissions = [read(a_document(name=name, spec=a_bundle(entry))) for name, entry in entries.items()]
+        self.fleet.store.write(lambda tx: batch.apply(tx, submissions, WriteOptions("rmctl")))
+
+    def run(self, seconds):
+        """Return the ports that the route has led to, in order. None stands for an outage."""
+        fleet, seen = self.fleet, []
+        for _ in range(seconds):
+            fleet.advance(1)
+            config = fleet.files[fleet.get("job/rmctl-edge/primary/a").status.instance_id][CONFIG]
+            fleet.facts.backend_checks("a", {id_: port in self.listening for id_, port in list_checks(config).items()})
+            spec = fleet.get(ROUTE).spec
+            ports = sorted(place.port for place in spec.backends) if spec.is_ready else None
+            seen += [ports] if seen[-1:] != [ports] else []
+        return seen
+
+
+@pytest.fixture
+def edge(tmp_path, clouds):
+    with traffic_fleet(tmp_path, clouds) as fleet:
+        fleet.set_up(1)
+        fleet.apply("edge/edge", {"nodes": ""})
+        fleet.advance(2)
+        yield Edge(fleet)
+
+
+def web(*routes, ports=(8101, 8102), **fields):
+    requirements = {"requiredCapacity": 0.25, "requiredHostPorts": [f"{port}/tcp" for port in ports]}
+    return a_job_entry(routes=list(routes), requirements=requirements, **fields)
+
+
+@pytest.mark.parametrize("first", [{}, {"port": 8101}])
+def test_a_dead_port_stalls_the_bundle_and_gets_no_requests_until_it_listens(edge, first):
+    edge.apply(shop=web(HOST | first))
+    edge.run(5)
+    edge.apply(shop=web(HOST | {"port": 8102}))
+    assert edge.run(55) == [[8101]]
+    assert edge.fleet.condition("bundle/shop")[0] == "RollingOut"
+    assert edge.run(10) == [[8101]]
+    assert edge.fleet.condition("bundle/shop", "Stalled")[1].startswith(
+        "shop.example keeps its old port: shop/primary/web is running, but the edge cannot connect to it at "
+    )
+    edge.listening.add(8102)
+    assert edge.run(5) == [[8102]]
+    route = edge.fleet.get(ROUTE).spec
+    assert (route.port, route.port_trials, edge.fleet.condition("bundle/shop")[0]) == (8102, {}, "AllRunning")
+
+
+def test_the_old_port_outlasts_a_crash_and_returning_to_it_interrupts_nothing(edge):
+    edge.apply(shop=web(HOST))
+    edge.run(5)
+    edge.apply(shop=web(HOST | {"port": 8102}))
+    edge.run(5)
+    edge.fleet.exit("job/shop/primary/web", 1)
+    assert edge.run(20)[-1] == [8101]
+    edge.apply(shop=web(HOST))
+    assert edge.run(5) == [[8101]]
+    assert edge.fleet.condition("bundle/shop")[0] == "AllRunning"
+
+
+def test_a_route_keeps_its_former_bundles_job_until_the_edge_has_reached_the_new_one(edge):
+    edge.apply(old=web(HOST))
+    edge.run(5)
+    uid = edge.fleet.get(ROUTE).uid
+    edge.apply(old=web(), new=web(HOST, ports=[8201]))
+    assert edge.run(70) == [[8101]]
+    assert "shop.example still leads to bundle/old" in edge.fleet.condition("bundle/new", "Stalled")[1]
+    edge.listening.add(8201)
+    assert edge.run(5) == [[8201]]
+    route = edge.fleet.get(ROUTE)
+    assert (route.uid, route.owner) == (uid, edge.fleet.get("bundle/new").uid)
+    assert edge.fleet.condition("bundle/new")[0] == "AllRunning"
+    edge.apply(old=web(HOST), new=web(ports=[8201]))
+    assert edge.run(5) == [[8101]]
+
+
+def test_a_former_bundles_job_leaves_the_route_when_it_is_deleted(edge):
+    edge.apply(old=web(HOST))
+    edge.run(5)
+    edge.apply(old=web(), new=web(HOST, ports=[8201], after={"missing/step": "completed"}))
+    assert edge.run(5) == [[8101]]
+    edge.fleet.delete("bundle/old")
+    assert edge.run(5)[-1] is None
