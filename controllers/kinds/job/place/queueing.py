@@ -31,6 +31,7 @@ from rmctl.placement import Claim, FleetView, Request
 from rmctl.placement.explain.explanation import describe_short_share, find_obstacle
 from rmctl.placement.reservations import list_short_bookings
 from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job_fields.preemption import PREEMPTIBLE_PRIORITY
 from rmctl.resources.kinds.pool_queue import Nomination, QueueStatus
 from rmctl.resources.model import updated
@@ -264,12 +265,18 @@ def report(builder: DecisionBuilder, status: QueueStatus) -> DecisionBuilder:
 
 
 def _ready_in_queue(builder: DecisionBuilder, status: QueueStatus, wait: str) -> Condition:
-    """A job that nodes have rejected keeps its place, but is a problem unless another node is known to become free."""
+    """A job that nodes have rejected keeps its place, but is a problem unless another node is known to become free.
+
+    So is a job that would start only after its own end.
+    """
+    end = builder.job.spec.end_date_time
+    start = None if status.nomination is None else status.nomination.start
+    if start is not None and end is not None and start >= end:
+        return condition("Ready", False, "NoFit", f"is queued beyond its endDateTime, {rfc3339(end)}: {wait}")
     refusals = describe_refusals(known_refusals(builder.status, builder.now))
     if not refusals:
         return condition("Ready", False, QUEUED, f"is queued: {wait}")
-    has_expected_start = status.nomination is not None and status.nomination.start is not None
-    if has_expected_start or status.limit is not None or victims_of(status):
+    if start is not None or status.limit is not None or victims_of(status):
         return condition("Ready", False, QUEUED, f"is queued: {wait}; rejected: {refusals}")
     return condition("Ready", False, "NoFit", f"is waiting for a node: {refusals}; it is queued for the others: {wait}")
 

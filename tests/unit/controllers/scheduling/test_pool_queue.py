@@ -20,7 +20,7 @@ from rmctl.resources.validation import Invalid, parse
 from rmctl.resources.wire import to_wire
 from tests.fixtures.array_fleets import queue_stage_factory  # noqa: F401
 from tests.support.array_fleet import ArrayFleet, array_fleet
-from tests.support.builders import a_pool
+from tests.support.builders import a_bundle, a_pool
 from tests.support.elastic_fleet import FIXED, ElasticFleet, a_tier
 from tests.support.queue_stage import a_gpu_bundle, ready
 
@@ -287,6 +287,19 @@ def test_the_order_is_priority_then_share_then_age(pool, queue, first):
         stage.finish("a/running")
         started += [name for name in ("a/old", "b/young", "a/urgent") if stage.running(name) and name not in started]
     assert started == ["a/urgent", first]
+
+
+@pytest.mark.parametrize(("later_seconds", "reason"), [(0, "NoFit"), (3600, "Queued")])
+def test_a_job_that_is_queued_beyond_its_own_end_is_a_problem(fleet, later_seconds, reason):
+    fleet.apply("pool/local", a_pool(queue=BACKFILL))
+    fleet.join("n1", 1)
+    end = int(fleet.clock.time) + 3 * 3600
+    fleet.apply("bundle/first", a_bundle(endDateTime=rfc3339(end)))
+    fleet.apply("bundle/second", a_bundle(endDateTime=rfc3339(end + later_seconds)))
+    fleet.advance(2)
+    assert fleet.condition("job/second/primary/web")[0] == reason
+    assert ("second" in problems(fleet)[0]) == (reason == "NoFit")
+    assert fleet.get("job/second/primary/web").status.queue.nomination.start == pytest.approx(end + 30)
 
 
 def test_short_jobs_fill_the_gap_before_a_nomination(pool, fleet):
