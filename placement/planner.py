@@ -240,13 +240,15 @@ class Cascade:
     def _find_in_tiers(self, *, compliant: bool) -> Iterator[Placed | Provision]:
         """Yield the options in tier order: each tier's best existing node, and then the instance that it could launch.
 
-        A tier's new instance is omitted if its best existing node violates no resilience flags. Launches into avoided
-        zones come after all other options.
+        A tier's new instance is omitted if its best existing node violates no resilience flags, but comes first if
+        that node would hold all of a service's members. Launches into avoided zones come after all other options.
         """
         last_resorts: list[Provision] = []
         for tier in self.policy.tiers:
             best = self.finder.best(tier, compliant=compliant)
             if best is not None:
+                if (apart := self._launch_apart(best, tier)) is not None:
+                    yield apart
                 yield self._place_on(best, tier)
                 if not best.violated:
                     continue
@@ -259,6 +261,26 @@ class Cascade:
             elif not self._is_undercut(machine, tier):
                 yield provision
         yield from last_resorts
+
+    def _launch_apart(self, best: Ranked, tier: TierPolicy) -> Provision | None:
+        """Return a second instance for a service whose placed members are all on `best`, if it is an ordinary one.
+
+        The job fits without it, so it is no GPU instance, no fallback type, and not the last that the tier may have.
+        """
+        request = self.request
+        if not (tier.elastic and request.launches_apart and request.members):
+            return None
+        if self.fleet.nodes_of_any(request.members - {request.owner}) != {best.node}:
+            return None
+        machine = self.finder.machine(tier)
+        if not isinstance(machine, NewMachine) or len(machine.violated) > len(best.violated):
+            return None
+        if machine.shape.devices is not None or machine.is_substitute or self._is_last_resort(machine, tier):
+            return None
+        size = sum(node.tier == tier.name for node in self.fleet.pool(request.pool))
+        if tier.max_nodes is not None and size + 1 >= tier.max_nodes:
+            return None
+        return Provision(tier.name, machine.shape, machine.zones, machine.violated)
 
     def _is_last_resort(self, machine: NewMachine, tier: TierPolicy) -> bool:
         return bool(tier.avoided_zones) and is_last_resort(machine.zones, tier, self.fleet.pool(self.request.pool))

@@ -90,6 +90,8 @@ class Request:
     """Sibling jobs, which should preferably run on different nodes."""
     spreads_zones: bool = False
     """Whether a new instance should be launched in a zone that has the fewest of the `members`."""
+    launches_apart: bool = False
+    """Whether an elastic tier should launch an instance rather than put all the `members` on one node."""
     forbid: Forbid = NO_FORBID
     same_zone: SameZone = "off"
     peers: frozenset[str] = frozenset()

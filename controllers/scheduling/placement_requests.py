@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -35,6 +35,7 @@ from rmctl.placement.wording import NEEDS_DURABLE
 from rmctl.resources.counted import counts_of
 from rmctl.resources.device_asks import DeviceAsk
 from rmctl.resources.instants import earliest, next_after, rfc3339
+from rmctl.resources.job_classes import is_finite
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_entry import WHOLE_GPU
 from rmctl.resources.kinds.pool import InstanceShape, PoolSpec, Tier
@@ -102,13 +103,14 @@ def request_for(
     pin: str | None = None,
     waited_in: float | None = None,
     durable: bool | None = None,
+    awaited: Collection[str] = (),
 ) -> Request:
     """Build the job's placement request, given the other jobs in both replicas of its bundle.
 
     `pin` is the node that holds the job's data. A co-located job may also be pinned to a node. No node fits a job whose
     own data and replica's data are on different nodes, because one of them would be empty.
 
-    `durable` keeps a job that is not pinned off interruptible nodes.
+    `durable` keeps a job that is not pinned off interruptible nodes. `awaited` is as for `classify`.
 
     The first job of a co-located group to be placed requests capacity, ports and labels for the whole group.
     """
@@ -176,6 +178,7 @@ def request_for(
         separate=_owners(ref, spec, spec.separate_from),
         members=frozenset({sibling.owner for sibling in replica if sibling.entry == entry}),
         spreads_zones=spec.same_az == "off" and not spec.runs_to_completion,
+        launches_apart=not (ever_ran or spec.co_locate_with or is_finite(spec, awaited)),
         forbid=_forbid(spec, other_replica, fleet),
         same_zone=spec.same_az,
         peers=frozenset({sibling.owner for sibling in replica}),
@@ -396,7 +399,7 @@ def _forbid(spec: JobSpec, others: Sequence[SiblingSpec], fleet: FleetView) -> F
     flags = spec.forbid if spec.role == "backup" else others[0].spec.forbid
     zoned = nodes if flags.same_az == "forbid" else []
     return Forbid(
-        nodes=names if flags.same_node == "forbid" else frozenset(),
+        nodes=names if flags.avoids_nodes else frozenset(),
         zones=frozenset(node.zone for node in zoned),
         zone_clouds=frozenset(node.cloud for node in zoned),
         clouds=frozenset(node.cloud for node in nodes if node.cloud) if flags.same_cloud == "forbid" else frozenset(),

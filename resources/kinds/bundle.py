@@ -46,8 +46,8 @@ class ResiliencePolicy(Frozen):
 
     pool: Text | None = None
     """The pool for the backup replica. Defaults to the bundle's pool."""
-    same_node: Flag = "allow"
-    """`forbid` keeps the backup off the primary's nodes, if possible."""
+    same_node: Flag = "forbid"
+    """`forbid` keeps the backup off the primary's nodes, if possible, even if that launches an instance."""
     same_az: Flag = "allow"
     """`forbid` keeps the backup out of the primary's zones, if possible."""
     same_cloud: Flag = "allow"

@@ -54,7 +54,7 @@ class Forbid(Frozen):
     """The primary replica's failure domains that a backup job avoids, if possible."""
 
     same_node: Flag = "allow"
-    """`forbid` avoids the primary's nodes."""
+    """The backup avoids the primary's nodes unless `allow` is stated."""
     same_az: Flag = "allow"
     """`forbid` avoids the primary's zones."""
     same_cloud: Flag = "allow"
@@ -63,8 +63,13 @@ class Forbid(Frozen):
     """`forbid` avoids interruptible tiers while the primary uses one."""
 
     @property
+    def avoids_nodes(self) -> bool:
+        """The default stays `allow`, which tells a stated `forbid` from an omitted field in every stored spec."""
+        return self.same_node == "forbid" or "same_node" not in self.model_fields_set
+
+    @property
     def has_rules(self) -> bool:
-        return "forbid" in (self.same_node, self.same_az, self.same_cloud, self.both_interruptible)
+        return self.avoids_nodes or "forbid" in (self.same_az, self.same_cloud, self.both_interruptible)
 
 
 def _unless_scaled_to_zero(active: bool, info: ValidationInfo) -> bool:

@@ -70,7 +70,9 @@ def _separate(survey: Survey, _only: str) -> Iterator[Source]:
     """Bundles that no move would help come last, so that they hide no obstacle."""
     unhelped = []
     for bundle, node, message in _degraded_bundles(survey):
-        sources = _misplaced_jobs(survey, bundle) if survey.count_broken_rules([bundle.ref]) else iter(())
+        # An omitted `sameNode` guides new placements, but is no reason to move a healthy job.
+        is_misplaced = survey.count_broken_rules([bundle.ref], only_stated=True)
+        sources = _misplaced_jobs(survey, bundle) if is_misplaced else iter(())
         if (first := next(sources, None)) is None:
             unhelped.append((node, NoAction(f"{bundle.ref} is degraded: {message}")))
         else:

@@ -134,10 +134,11 @@ class Survey:
             self.count_broken_rules(bundles), len(self.outdated), waiting, len(self.instances), positions, price
         )
 
-    def count_broken_rules(self, bundles: Iterable[Ref]) -> int:
+    def count_broken_rules(self, bundles: Iterable[Ref], *, only_stated: bool = False) -> int:
         """Count the `forbid` flags that backups violate, and the entries with `count` that are all on one node.
 
         `bothInterruptible` counts for primaries too, so that either replica can leave one job at a time.
+        `only_stated` leaves out a `sameNode` that the manifest omits.
         """
         broken = 0
         for jobs in map(self.jobs_of, set(bundles)):
@@ -146,6 +147,8 @@ class Survey:
                 for node in filter(None, map(self.view.node, self.view.nodes_of(owner_of(job.ref)))):
                     if job.spec.role == "backup" or node.interruptible:
                         flags = violations(request_of(job, jobs, self.view, self.now), node)
+                        if only_stated and job.spec.forbid.same_node != "forbid":
+                            flags = tuple(flag for flag in flags if flag != "sameNode")
                         broken += len(flags) if job.spec.role == "backup" else flags.count(BOTH_INTERRUPTIBLE)
                     if not job.spec.co_locate_with and not job.spec.runs_to_completion:
                         members[job.spec.role, job.spec.entry].append(node.name)

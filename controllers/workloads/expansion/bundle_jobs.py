@@ -481,7 +481,7 @@ def _forbidden(spec: BundleSpec) -> Document | None:
     policy = spec.resilience_policy
     if policy is None:
         return None
-    return {flag: value for flag, value in policy.rules.items() if value == "forbid"} or None
+    return {flag: value for flag, value in policy.rules.items() if value == "forbid" or flag == "sameNode"} or None
 
 
 def _unless(default: str, value: str) -> str | None:

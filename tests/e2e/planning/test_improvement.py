@@ -110,6 +110,15 @@ def test_separate_moves_the_backup_once_a_second_node_has_joined(fleet: ElasticF
     assert not fleet.list("drain")
 
 
+def test_separate_leaves_a_backup_whose_manifest_states_no_rule(fleet: ElasticFleet) -> None:
+    fleet.join("n1", 4)
+    fleet.apply("bundle/tv", a_bundle(resiliencePolicy={}))
+    fleet.join("n2", 4)
+    improve(fleet, "separate")
+    play(fleet, rounds=2, pause=2 * HOUR)
+    assert nodes_of(fleet) == {"tv/primary/web": "n1", "tv/backup/web": "n1"}
+
+
 def test_separate_leaves_a_backup_that_is_not_movable(fleet: ElasticFleet) -> None:
     fleet.join("n1", 4)
     fleet.apply("bundle/tv", a_bundle(a_job_entry(movable=False), resiliencePolicy={"sameNode": "forbid"}))

@@ -79,6 +79,7 @@ def placement_request(
         pin=status.data_node or job.spec.data_node or _data_of_group(job, view) or view.awaiting_node,
         waited_in=status.waited_in_reservation,
         durable=status.needs_durable_node,
+        awaited=view.awaited_entries,
     )
     if job.spec.preemptible:
         request = changed(request, returns_by=earliest_return(job.spec, now, view.protected_until))

@@ -80,7 +80,7 @@ def test_parameter_overrides_apply_only_to_the_backup() -> None:
 @pytest.mark.req("F105", "F106")
 def test_forbid_rules_are_set_only_on_the_backup() -> None:
     specs = jobs(spec(resiliencePolicy={"sameNode": "forbid"}))
-    assert specs["ch.primary.web"].forbid.same_node == "allow"
+    assert "forbid" not in specs["ch.primary.web"].model_fields_set
     flags = specs["ch.backup.web"].forbid
     assert (flags.same_node, flags.same_az, flags.same_cloud) == ("forbid", "allow", "allow")
 
