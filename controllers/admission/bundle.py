@@ -170,8 +170,8 @@ def _overlaps_on_lost_nodes(spec: BundleSpec, jobs: Iterable[ExpectedJob]) -> li
     """Warn an author who has asked for runs not to overlap, and has not chosen what happens on a lost node."""
     replaced = {job.entry for job in jobs if job.spec.on_disconnect == "replace"}
     return [
-        f"spec.jobs[{index}].schedule.overlap: if its node is lost, a run starts again while it may still be running"
-        " there; set onDisconnect to hold or stop to prevent that, or to replace to accept it"
+        f"spec.jobs[{index}].schedule.overlap: if its node is lost, the next run starts while this one may still be"
+        " running there; set onDisconnect to hold or stop to prevent that, or to replace to accept it"
         for index, entry in enumerate(spec.jobs)
         if entry.schedule is not None and entry.schedule.overlap == "skip"
         if "overlap" in entry.schedule.model_fields_set

@@ -9,9 +9,11 @@ from functools import partial
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.scheduling.provisioner import Provisioner
+from rmctl.controllers.workloads.awaited_steps import read_awaited
 from rmctl.placement import FleetView, Request
 from rmctl.placement.explain.suggestions import Diagnosis, Suggestion, confirm_trial
 from rmctl.resources.commands import command
+from rmctl.resources.job_classes import is_finite
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 
@@ -57,12 +59,14 @@ def _is_disposable(node: Node, reader: FleetReader) -> bool:
     if facts is None or facts.epoch < reader.epoch() or node.deleting or node.status.terminate is not None:
         return False
     owners = (reader.find(each.owner) for each in reader.allocations(node=node.name) if not each.service)
-    return all(isinstance(job, Job) and _is_replaceable(job) for job in owners) and not reader.data_on(node.name)
+    return all(isinstance(job, Job) and _is_replaceable(job, reader) for job in owners) and not reader.data_on(
+        node.name
+    )
 
 
-def _is_replaceable(job: Job) -> bool:
+def _is_replaceable(job: Job, reader: FleetReader) -> bool:
     """A job keeps its allocation on a lost node until it has another, in case the node returns."""
-    return job.spec.on_disconnect != "hold" and not job.spec.runs_to_completion
+    return job.spec.on_disconnect != "hold" and not is_finite(job.spec, read_awaited(job, reader))
 
 
 def _choose(nodes: Sequence[Node], suffice: Callable[[Sequence[Node]], bool]) -> list[Node]:

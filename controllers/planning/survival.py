@@ -25,9 +25,11 @@ from rmctl.controllers.planning.image_sources import ImageSources
 from rmctl.controllers.scheduling.preemption import schedule_preempting
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import Ask, Granted, Trial, recovery_order
+from rmctl.controllers.workloads.awaited_steps import read_awaited
 from rmctl.controllers.workloads.disruption.policy import co_located
 from rmctl.controllers.workloads.start_needs import find_missing_secret
 from rmctl.resources.durations import HOUR
+from rmctl.resources.job_classes import breaks_bundle, is_finite
 from rmctl.resources.kinds import edge
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node_service import job_name_on
@@ -120,7 +122,7 @@ class SurvivalCheck:
         jobs = list(self._jobs_in_recovery_order(case, [each for each in allocations if not each.service]))
         lost = {job.ref for job in jobs}
         recoverable = [job for job in jobs if self._may_recover(job, case, lost)]
-        covered = {job.ref for job in recoverable if _must_survive(job)}
+        covered = {job.ref for job in recoverable if _must_survive(job, self._reader)}
         others = frozenset(job.ref for job in jobs if job.ref not in covered and job.spec.schedule is None)
         silence = self._fleet.nodes.silence_of(self.pool.name, self._now, case.nodes)
         if covered and silence.exceeds(self.pool.spec.brake):
@@ -146,7 +148,11 @@ class SurvivalCheck:
 
     def covers(self, job: Job, node: str) -> bool:
         """Return True if the promise applies to a job whose node has already failed."""
-        if not _must_survive(job) or not job.spec.active or job.deleting or job.status.cancellation is not None:
+        if (
+            job.deleting
+            or job.status.cancellation is not None
+            or not (job.spec.active and _must_survive(job, self._reader))
+        ):
             return False
         self._bundles = {(job.spec.bundle, job.project): self._reader.bundle_jobs(job.spec.bundle, job.project)}
         lost = {other.ref for other in self._bundle_of(job) if node in _recent_nodes(other)}
@@ -162,7 +168,7 @@ class SurvivalCheck:
     def _is_plain(self, job: Job, placed: Collection[Ref]) -> bool:
         """A plain job is rescheduled by itself, or stays down without affecting another."""
         spec = job.spec
-        if spec.gang_size or spec.tasks:
+        if spec.gang_size or spec.tasks or spec.reservation:
             return False
         if spec.preemptible and self.pool.spec.queue is not None:
             return False
@@ -207,10 +213,9 @@ class SurvivalCheck:
     def _may_recover(self, job: Job, case: Case, lost: Collection[Ref]) -> bool:
         """Return False if the job's spec rules out its recovery, or the spec of a job that it cannot run without."""
         siblings = [other for other in self._bundle_of(job) if other.ref in lost]
-        if any(
-            other.spec.requirements.essential and other.spec.schedule is None and self._never_restarts(other)
-            for other in siblings
-        ):
+        awaited = read_awaited(job, self._reader)
+        essential = (other for other in siblings if breaks_bundle(other.spec, awaited) and other.spec.schedule is None)
+        if any(map(self._never_restarts, essential)):
             return False
         return not self._never_restarts(job) and not any(
             other.spec.on_disconnect == "hold" or (other.spec.node or other.awaited_data_node) in case.nodes
@@ -283,10 +288,10 @@ def _failure_of(stranded: Mapping[Ref, str]) -> Failure:
     return "CannotStart" if all(stranded.values()) else "NoRoom"
 
 
-def _must_survive(job: Job) -> bool:
+def _must_survive(job: Job, reader: FleetReader) -> bool:
     """A job that has been waiting for another job since before the loss is not a running service."""
     spec = job.spec
-    return not (spec.runs_to_completion or spec.schedule is not None or spec.node_service or _awaits_other_job(job))
+    return not (is_finite(spec, read_awaited(job, reader)) or spec.node_service or _awaits_other_job(job))
 
 
 def _awaits_other_job(job: Job) -> bool:

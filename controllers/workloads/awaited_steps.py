@@ -19,6 +19,5 @@ def read_awaited(job: Job, reader: Reader) -> frozenset[str]:
 
 def read_awaited_in(bundle: Bundle, reader: Reader) -> frozenset[str]:
     dependents = list_dependents(reader, bundle.project, bundle.name)
-    others = (job.spec.after for job in dependents if job.spec.bundle != bundle.name and not job.deleting)
-    qualified = ({name: goal for name, goal in after.items() if "/" in name} for after in others)
-    return awaited_entries(bundle.name, (*(entry.after for entry in bundle.spec.jobs), *qualified))
+    others = (job.spec for job in dependents if job.spec.bundle != bundle.name and not job.deleting)
+    return awaited_entries(bundle, others)

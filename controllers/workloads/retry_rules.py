@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Literal
 
 from rmctl.controllers.runtime.reader import Reader
@@ -10,6 +10,7 @@ from rmctl.controllers.workloads.dependencies import list_dependents
 from rmctl.controllers.workloads.rollout.proof import has_proven, job_version
 from rmctl.controllers.workloads.rollout.spec_fields import entries
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.job_classes import breaks_bundle, is_finite, states_essential
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec
 from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobSpec
 from rmctl.resources.kinds.job_fields.dependencies import EntryKey
@@ -117,6 +118,22 @@ def _is_awaited_as_ended(spec: JobSpec, dependents: Iterable[JobSpec]) -> bool:
         for other in dependents
         for name, goal in other.after.items()
     )
+
+
+def list_breaking(failed: Sequence[Job], jobs: Sequence[Job], awaited: Collection[str]) -> list[Job]:
+    """Return the jobs among a bundle's `failed` essential jobs that hold back its services, as well as its runs.
+
+    A job that has only followed finite work into failure does not, or that work would break the bundle through it.
+    """
+    has_failed_work = any(job.status.verdict and is_finite(job.spec, awaited) for job in jobs)
+
+    def has_followed_work(job: Job) -> bool:
+        verdict = job.status.verdict
+        if verdict is None or verdict.reason != "DependencyFailed" or states_essential(job.spec):
+            return False
+        return has_failed_work or "completed" in job.spec.after.values()
+
+    return [job for job in failed if breaks_bundle(job.spec, awaited) and not has_followed_work(job)]
 
 
 def find_final_failure(failed: Sequence[Job], jobs: Sequence[Job]) -> Job | None:

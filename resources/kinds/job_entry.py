@@ -519,7 +519,7 @@ class PartialRequirements(Declared):
     node fits; `preferSpare` restarts it on a hot spare if possible; `drop` does not restart it."""
     essential: Annotated[Bool | None, Use("live", "revert")] = None
     """Whether the bundle is marked as broken when this job fails permanently. Defaults to false for an array, and
-    for an entry whose `count` is greater than 1."""
+    for an entry whose `count` is greater than 1. Unless it is stated, failed finite work holds back no service."""
     max_restarts_per_hour: Annotated[Annotated[Int, Field(ge=0, le=1_000_000)] | None, Use("live", "revert")] = None
     """The number of restarts allowed per hour. One more failure drops the job. Node losses count, but migrations,
     drains and reclaimed instances do not. Defaults to the pool's limit."""
@@ -635,7 +635,9 @@ class Work(Declared):
     start_mode: Annotated[Literal["auto", "manual"], Use("live", "revert", to_agent=True)] = "auto"
     """`auto` starts the job immediately; `manual` leaves it dormant until `rmctl start`."""
     restart_on: Annotated[Literal["failure", "always"], Use("live", "revert", to_agent=True)] = "failure"
-    """With `failure`, exit code 0 completes the job. With `always`, every exit counts as a failure."""
+    """With `failure`, exit code 0 completes the job. With `always`, every exit counts as a failure. If it is omitted, a
+    job with `readiness`, `routes` or an `address` acts as with `always`, unless it is finite work or has
+    `onRuntimeFailure: drop`."""
     readiness: Annotated[Probe | None, Use("nextStart", "revert", to_agent=True)] = None
     """The probe that determines when the job is ready. A job that is not ready within `graceSeconds` fails; later probe
     failures mark it as not ready without restarting it. Without a probe, a job is ready after one second."""
@@ -662,7 +664,8 @@ class Work(Declared):
     on_disconnect: Annotated[Literal["replace", "stop", "hold"], Use("live", "revert", to_agent=True)] = "replace"
     """What happens when the node is lost. `replace` starts the job elsewhere, although the old instance may still be
     running; `stop` has the agent stop the old instance first; `hold` waits until the node returns or an operator
-    declares it lost. An agent stops only the instances that started with `stop`."""
+    declares it lost. An agent stops only the instances that started with `stop`. Finite work first waits for the
+    pool's `giveUpSeconds`, unless it states `replace`."""
     log: Annotated[LogSettings, Use("nextStart", "revert", to_agent=True)] = LogSettings()
     """Retention of the job's output."""
     reload_signal: Annotated[ReloadSignal | None, Use("mayRestart", "revert", to_agent=True)] = None

@@ -279,8 +279,8 @@ class Disconnect(Frozen):
     """The time without a heartbeat after which a node is declared lost and its jobs' `onDisconnect` policy applies.
     Must be greater than `silentSeconds`."""
     give_up_seconds: Annotated[Number, Field(gt=0, le=365 * 86_400)] | None = None
-    """The time without a heartbeat after which a batch job, task, cron run or protected service that would not run
-    again is marked as failed. At least `lostSeconds`. Defaults to 1800, or to `lostSeconds` if that is not 60."""
+    """The time without a heartbeat after which finite work, or a protected service that would not run again, is given
+    up. At least `lostSeconds`. Defaults to 1800, or to `lostSeconds` if that is longer."""
 
     @model_validator(mode="after")
     def _ordered(self) -> Disconnect:
@@ -294,7 +294,7 @@ class Disconnect(Frozen):
     def give_up_after_seconds(self) -> float:
         if self.give_up_seconds is not None:
             return self.give_up_seconds
-        return DEFAULT_GIVE_UP_SECONDS if self.lost_seconds == DEFAULT_LOST_SECONDS else self.lost_seconds
+        return max(DEFAULT_GIVE_UP_SECONDS, self.lost_seconds)
 
     @property
     def fences(self) -> bool:

@@ -236,8 +236,9 @@ class World:
         latency = self.random.choice([0.001, 0.05, 0.3])
         with self.disk.write(self.outside) as tx:
             disconnect = {"silentSeconds": self.silent_seconds, "lostSeconds": self.lost_seconds}
-            if self.profile.give_up_seconds is not None:
-                disconnect["giveUpSeconds"] = self.profile.give_up_seconds
+            # A run is too short for the default, so most profiles with a short timeout give a node up once it is lost.
+            if self.profile.give_up_seconds is not None or self.lost_seconds < 60:
+                disconnect["giveUpSeconds"] = self.profile.give_up_seconds or self.lost_seconds
             pool = {**self.profile.pool, **({} if self.mix is None else self.mix.pool)}
             resources.create(tx, Ref("pool", "local"), a_pool(disconnect=disconnect, **pool))
             if self.groups:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.admission.lookups import Lookups
@@ -13,8 +13,6 @@ from rmctl.controllers.workloads.expansion.bundle_jobs import template_names
 from rmctl.controllers.workloads.retry_rules import NEVER_READY, find_exception, suggest_end_time
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import JobSpec
-from rmctl.resources.kinds.job_fields.dependencies import EntryKey
-from rmctl.resources.names import ROLES
 from rmctl.resources.owners import account_of
 from rmctl.store.db.transaction import Tx
 
@@ -34,39 +32,6 @@ def warn_of_retry_exceptions(tx: Tx, bundle: Bundle, lookups: Lookups) -> Iterat
         else:
             continue
         yield f"spec.jobs[{index}].requirements.afterRestartLimit: `retry` {problem}{suggest_end_time(spec)}"
-    primary = {job.entry: job.spec for job in jobs if job.key.role == ROLES[0]}
-    yield from _warn_of_time_limits(entries, primary, bundle.created_at)
-
-
-def _warn_of_time_limits(
-    services: Mapping[int, JobSpec], entries: Mapping[int, JobSpec], created_at: float
-) -> Iterator[str]:
-    """A job fails at its time limit, and a broken bundle restarts nothing. Both mappings are keyed by entry index."""
-    for index, service in services.items():
-        for other_index, other in entries.items():
-            if _may_break_bundle(other, service, created_at):
-                yield (
-                    f'spec.jobs[{index}].requirements.afterRestartLimit: `retry` does not apply once "{other.entry}"'
-                    " reaches its time limit, because that breaks the bundle;"
-                    f" set spec.jobs[{other_index}].requirements.essential to false"
-                )
-
-
-def _may_break_bundle(job: JobSpec, service: JobSpec, created_at: float) -> bool:
-    """Return True if the job is essential, and could reach its time limit while the service should be running."""
-    if job.time_limit_seconds is None or not job.requirements.essential or job.schedule is not None:
-        return False
-    if service.runs_to_completion or "ended" in service.after.values():  # the latter runs in a broken bundle too
-        return False
-    if _awaits_end(job, service) or _awaits_end(service, job):
-        return False
-    earliest = max(created_at, job.start_date_time or 0) + job.time_limit_seconds
-    return not (job.is_over(earliest) or service.is_over(earliest))
-
-
-def _awaits_end(job: JobSpec, other: JobSpec) -> bool:
-    goals = {EntryKey.parse(name, job.bundle): goal for name, goal in job.after.items()}
-    return goals.get(EntryKey(other.bundle, other.entry)) in ("completed", "ended")
 
 
 def _mentions_retry(bundle: Bundle, lookups: Lookups) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -55,7 +55,7 @@ from rmctl.resources.conditions import Cause, Condition, condition
 from rmctl.resources.instants import earliest
 from rmctl.resources.kinds.bundle import Bundle, BundleStatus, JobCounts
 from rmctl.resources.kinds.failover import other_role
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.route import Route
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_display_name, job_ref
@@ -102,8 +102,8 @@ class BundleController:
 def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: float) -> Decision:
     """A spec that cannot be expanded only holds the jobs. Failover, addresses and routes follow them all the same."""
     jobs = {job.name: job for job in view.jobs}
-    broken = bundle_status.find_broken(bundle, view.jobs, now)
-    stops_placing = broken is not None and broken.stops_placing
+    broken = bundle_status.find_broken(bundle, view.jobs, now, view.awaited_entries)
+    stops_placing = partial(bundle_status.stops_placing, broken)
     expected: tuple[ExpectedJob, ...]
     try:
         expected, problem = jobs_in_force(bundle, cache.expanded(bundle, view.templates), view.jobs), ""
@@ -191,7 +191,9 @@ def _find_stand_ins(
         return []
     kept = view.jobs
     if not problem:
-        plan = _roll_out(bundle, view, expected, FailoverPlan(bundle.status.active), now, broken=False).plan
+        plan = _roll_out(
+            bundle, view, expected, FailoverPlan(bundle.status.active), now, broken=lambda _spec: False
+        ).plan
         kept = plan.surplus.jobs if plan.rolling else ()
     return [job for job in kept if job.spec.role == "backup" and not job.deleting]
 
@@ -210,11 +212,12 @@ def _roll_out(
     failover: FailoverPlan,
     now: float,
     *,
-    broken: bool,
+    broken: Callable[[JobSpec], bool],
 ) -> _Update:
     jobs = {job.name: job for job in view.jobs}
     documents = {
-        job.key.wire: desired_document(bundle, job.document, jobs.get(job.key.wire), broken=broken) for job in expected
+        job.key.wire: desired_document(bundle, job.document, jobs.get(job.key.wire), broken=broken(job.spec))
+        for job in expected
     }
     rewound = rewound_jobs(
         view.change.trail, ((jobs[job.key.wire], job.spec) for job in expected if job.key.wire in jobs)
@@ -222,7 +225,7 @@ def _roll_out(
     images, documents = pin_bundle(bundle, expected, with_rewound_jobs(documents, rewound), jobs | rewound, view.change)
     standby = other_role(failover.role) if failover.is_automatic else "backup"
     plan = _with_cause(bundle, view, plan_rollout(bundle, expected, documents, view, now, standby))
-    documents |= {name: added_document(bundle, job, broken=broken) for name, job in plan.added.items()}
+    documents |= {name: added_document(bundle, job, broken=broken(job.spec)) for name, job in plan.added.items()}
     return _Update(plan, documents, images)
 
 
@@ -273,7 +276,7 @@ def _status(
     return BundleStatus(
         observed_generation=bundle.generation,
         conditions=tuple(filter(None, candidates)),
-        state="live" if broken is None else "broken",
+        state="broken" if broken is not None and broken.is_broken else "live",
         replica_count=bundle.spec.replica_count,
         jobs=job_counts,
         members=member_counts(bundle, jobs),
@@ -283,7 +286,7 @@ def _status(
         data=bundle.status.data,
         active=bundle.status.active,
         templates={template.name: template.generation for template in view.used_templates},
-        broken=None if broken is None else broken.status,
+        broken=broken.status if broken is not None and broken.is_broken else None,
         restarted_at=latest_restart(bundle),
         adjustment=bundle.status.adjustment,
     )

@@ -16,6 +16,7 @@ from rmctl.controllers.workloads.rollout.batches import RolloutMember
 from rmctl.controllers.workloads.rollout.inputs import spec_version
 from rmctl.controllers.workloads.rollout.last_good import expand_good_version
 from rmctl.resources import conditions
+from rmctl.resources.job_classes import completes_on_success
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_fields.dependencies import EntryKey
@@ -71,7 +72,7 @@ def _should_revert(job: Job, good: JobSpec) -> bool:
     last = job.status.last_exit
     if last is None or not _is_stranded(job) or spec_version(good) == spec_version(job.spec):
         return False
-    has_completed = (last.cause, last.code) == ("exited", 0) and good.restart_on == "failure"
+    has_completed = (last.cause, last.code) == ("exited", 0) and completes_on_success(good, ())
     return is_service(good) and not has_completed and good.requirements.on_runtime_failure != "drop"
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from rmctl.controllers.runtime.decision import Apply, Delete
@@ -12,7 +12,7 @@ from rmctl.controllers.workloads.rollout.last_good import good_generation, held_
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_fields.references import reference_of
 from rmctl.resources.kinds.job_fields.tasks import change_problem
 from rmctl.resources.kinds.template import TemplateSpec
@@ -58,7 +58,7 @@ def _rerun_requests(bundle: Bundle, document: Document, job: Job | None) -> Docu
     return {field: rfc3339(at) for field, at in times.items() if at is not None}
 
 
-def held_document(bundle: Bundle, job: Job, *, broken: bool) -> Document:
+def held_document(bundle: Bundle, job: Job, *, broken: Callable[[JobSpec], bool]) -> Document:
     """Return the current spec of a job that the rollout has not reached yet. A new end applies to it immediately."""
     document = job.document
     if not is_one_off(job.spec):  # a new generation would run a failed command again
@@ -66,7 +66,8 @@ def held_document(bundle: Bundle, job: Job, *, broken: bool) -> Document:
     if any(entry.job_name == job.spec.entry for entry in bundle.spec.jobs):
         end = bundle.spec.end_of(job.spec.entry)
         document = without(document, "endDateTime") | ({} if end is None else {"endDateTime": end})
-    return _with_bundle_fields(bundle, document, job.spec.restarted_at, broken=broken and job.status.retry is None)
+    stops_placing = broken(job.spec) and job.status.retry is None
+    return _with_bundle_fields(bundle, document, job.spec.restarted_at, broken=stops_placing)
 
 
 def added_document(bundle: Bundle, job: ExpectedJob, *, broken: bool) -> Document:

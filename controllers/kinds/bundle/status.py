@@ -14,11 +14,12 @@ from rmctl.controllers.runtime.pausing import was_paused
 from rmctl.controllers.workloads.disruption.policy import co_located, is_serving
 from rmctl.controllers.workloads.job_troubles import Trouble, find_stall, is_held_by_protection, list_troubles
 from rmctl.controllers.workloads.one_offs import keeps_result
-from rmctl.controllers.workloads.retry_rules import find_final_failure
+from rmctl.controllers.workloads.retry_rules import find_final_failure, list_breaking
 from rmctl.controllers.workloads.rollout.cause import helpful_undo
 from rmctl.resources import conditions
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
+from rmctl.resources.job_classes import breaks_bundle, is_finite
 from rmctl.resources.kinds.bundle import Broken, Bundle, JobCounts, ResiliencePolicy
 from rmctl.resources.kinds.failover import lacks_durable_replica
 from rmctl.resources.kinds.job import DERIVED_VERDICTS, Job, JobSpec, Verdict
@@ -46,7 +47,17 @@ class Breakage(NamedTuple):
     status: Broken
     verdict: Verdict
     job: Job
-    stops_placing: bool
+    is_broken: bool
+    """False if only finite work has failed, in a bundle with services. The bundle is then merely stalled."""
+    holds_runs: bool
+    holds_services: bool
+    awaited: Collection[str]
+
+
+def stops_placing(breakage: Breakage | None, spec: JobSpec) -> bool:
+    if breakage is None:
+        return False
+    return breakage.holds_runs if is_finite(spec, breakage.awaited) else breakage.holds_services
 
 
 def counts(jobs: Sequence[Job], missing: int = 0) -> JobCounts:
@@ -70,11 +81,14 @@ def _services(jobs: Sequence[Job]) -> list[Job]:
     return [job for job in jobs if not job.spec.is_cron or job.status.ended]
 
 
-def find_broken(bundle: Bundle, jobs: Sequence[Job], now: float) -> Breakage | None:
-    """Return the failed essential job that breaks the bundle, if any. Changing the bundle resets this."""
+def find_broken(bundle: Bundle, jobs: Sequence[Job], now: float, awaited: Collection[str] = ()) -> Breakage | None:
+    """Return the failed essential job that breaks or stalls the bundle, if any. Changing the bundle resets this."""
     failed = [job for job in jobs if job.spec.requirements.essential and has_failed(bundle, job)]
     if not failed:
         return None
+    holds_runs = find_final_failure(failed, jobs) is not None
+    breaking = list_breaking(failed, jobs, awaited)
+    failed = breaking or failed
     final = find_final_failure(failed, jobs)
     if final is not None:  # it outlasts the others, and needs an operator
         failed = [job for job in failed if not job.is_retried]
@@ -86,7 +100,15 @@ def find_broken(bundle: Bundle, jobs: Sequence[Job], now: float) -> Breakage | N
     verdict, text = job.status.verdict, job.status.terminal or ""
     assert verdict is not None
     since = before.since if before is not None and (before.job, before.reason) == (job_display_name(job), text) else now
-    return Breakage(Broken(since=since, reason=text, job=job_display_name(job)), verdict, job, final is not None)
+    return Breakage(
+        Broken(since=since, reason=text, job=job_display_name(job)),
+        verdict,
+        job,
+        is_broken=bool(breaking) or all(is_finite(each.spec, awaited) for each in jobs),
+        holds_runs=holds_runs,
+        holds_services=bool(breaking) and final is not None,
+        awaited=awaited,
+    )
 
 
 def has_failed(bundle: Bundle, job: Job) -> bool:
@@ -135,7 +157,7 @@ def ready_condition(
     services = _services(jobs)
     exited = sum(_reason(job) == EXITED for job in services)
     summary = _describe_counts(job_counts, exited) + _stopped_but_running(jobs) + describe_unready_entries(bundle, jobs)
-    if broken_by is not None:
+    if broken_by is not None and broken_by.is_broken:
         return condition("Ready", False, "Broken", _describe_breakage(broken_by))
     if problem:
         reason: BundleReason = "RollingOut" if jobs else "Starting"
@@ -425,7 +447,7 @@ def _next_exit_breaks(job: Job) -> bool:
     """Return True if the job's next exit will break the bundle. A pending restart counts as used."""
     used = job.status.restarts.last_hour + job.status.owes_restart
     ceiling = job.status.restarts.ceiling
-    return ceiling is not None and used >= ceiling and job.spec.requirements.essential
+    return ceiling is not None and used >= ceiling and breaks_bundle(job.spec, ())
 
 
 def _required_groups(jobs: Sequence[Job], entries: Collection[str]) -> Iterator[Sequence[Job]]:

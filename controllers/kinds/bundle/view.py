@@ -14,6 +14,7 @@ from rmctl.controllers.fleet.rollout_origin import observe_change
 from rmctl.controllers.fleet.traffic import find_edge
 from rmctl.controllers.kinds.bundle.route_moves import Handovers, PortMove, read_handovers
 from rmctl.controllers.kinds.bundle.surplus import Obstacles, find_obstacles, has_removed_active_backup
+from rmctl.controllers.workloads.awaited_steps import read_awaited_in
 from rmctl.controllers.workloads.dependencies import awaits_dependencies, list_dependents
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint, template_names
 from rmctl.controllers.workloads.peers import restarting_peers
@@ -75,6 +76,8 @@ class BundleView:
     change: RolloutOrigin = field(default_factory=RolloutOrigin)
     is_awaited: bool = False
     """Whether a job in another bundle is waiting for this one. Read only with `deleteAfterSeconds`."""
+    awaited_entries: frozenset[str] = frozenset()
+    """The entries that any bundle awaits as `completed`. Read only if a job has failed."""
     left_behind: Sequence[SavedResults] = ()
     """The incomplete copies of the jobs' results. Read only with `deleteAfterSeconds`."""
     data_nodes: Mapping[str, Node] = field(default_factory=dict)
@@ -131,6 +134,7 @@ def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
     view = changed(
         EMPTY_VIEW,
         jobs=jobs,
+        awaited_entries=read_awaited_in(bundle, reader) if any(job.status.verdict for job in jobs) else frozenset(),
         templates=templates,
         domains=domains,
         peers=neighbours,

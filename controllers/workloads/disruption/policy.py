@@ -119,7 +119,7 @@ class Budget:
                 update = owner.spec.update
                 all_at_once = update.strategy == "allAtOnce"
                 protection = protection_of(owner)
-                awaited = awaited_entries(owner.name, (entry.after for entry in owner.spec.jobs if entry.after))
+                awaited = awaited_entries(owner)
                 return cls(update.max_unavailable, all_at_once, update.ready_timeout_seconds, protection, {}, awaited)
             case NodeService():
                 timeout = owner.spec.update.ready_timeout_seconds or PERMIT_TIMEOUT_SECONDS

@@ -28,10 +28,6 @@ STEP_SECONDS = 60
 BACK_SECONDS = 300 + 2 * STEP_SECONDS
 REPLACEMENT_SECONDS = 120 + 2 * STEP_SECONDS
 """Noticing that an instance is gone, and booting another."""
-TIME_LIMIT_WARNING = (
-    'spec.jobs[0].requirements.afterRestartLimit: `retry` does not apply once "record" reaches its time limit,'
-    " because that breaks the bundle; set spec.jobs[1].requirements.essential to false"
-)
 
 
 @dataclass
@@ -236,7 +232,9 @@ def reach_time_limit(fleet: ElasticFleet, job: str) -> None:
 @pytest.mark.parametrize("case", ["alone", "with a backup", "in a broken bundle"])
 def test_the_suggested_restart_tries_every_waiting_job_now(studio: Studio, case: str) -> None:
     fleet = studio.fleet
-    others = [a_job_entry("record", timeLimitSeconds=3600)] if "broken" in case else []
+    others = (
+        [a_job_entry("record", timeLimitSeconds=3600, requirements={"essential": True})] if "broken" in case else []
+    )
     studio.apply(*others, endDateTime=studio.after(7200), **(BACKUP if "backup" in case else {}))
     studio.run(660)
     if others:
@@ -249,33 +247,15 @@ def test_the_suggested_restart_tries_every_waiting_job_now(studio: Studio, case:
 
 
 @pytest.mark.parametrize("essential", [True, False])
-def test_apply_warns_that_the_time_limit_of_an_essential_job_ends_the_retries(studio: Studio, essential: bool) -> None:
+def test_a_time_limit_ends_the_retries_only_if_its_job_states_essential(studio: Studio, essential: bool) -> None:
     studio.source = "first"
-    requirements = {"requiredCapacity": 1} | ({} if essential else {"essential": False})
-    warnings = studio.apply(a_job_entry("record", timeLimitSeconds=600, requirements=requirements))
-    assert warnings == ((TIME_LIMIT_WARNING,) if essential else ())
+    requirements = {"requiredCapacity": 1} | ({"essential": True} if essential else {})
+    assert studio.apply(a_job_entry("record", timeLimitSeconds=600, requirements=requirements)) == ()
     studio.run(600)
     reach_time_limit(studio.fleet, RECORD)
     studio.fleet.exit(PRIMARY, 1)
     studio.run(120)
     assert studio.fleet.condition(PRIMARY)[0] == ("Broken" if essential else "Running")
-
-
-@pytest.mark.parametrize(
-    ("record", "encoder", "end_seconds", "warns"),
-    [
-        pytest.param({}, {}, 7200, True, id="before the end"),
-        pytest.param({"after": {"web": "ready"}}, {}, 7200, True, id="follows the start"),
-        pytest.param({}, {}, 300, False, id="after the end"),
-        pytest.param({"after": {"web": "ended"}}, {}, 7200, False, id="follows the end"),
-        pytest.param({}, {"after": {"record": "completed"}}, 7200, False, id="precedes the start"),
-        pytest.param({"schedule": {"cron": "0 * * * *"}}, {}, 7200, False, id="cron job"),
-    ],
-)
-def test_a_time_limit_matters_only_while_the_service_runs(studio: Studio, record, encoder, end_seconds, warns) -> None:
-    entry = encoder | {"endDateTime": studio.after(end_seconds)}
-    warnings = studio.apply(a_job_entry("record", timeLimitSeconds=600, **record), entry=entry, **BACKUP)
-    assert warnings == ((TIME_LIMIT_WARNING,) if warns else ())
 
 
 @pytest.mark.parametrize("goal", ["ended", "completed"])

@@ -161,6 +161,40 @@ def test_finite_work_is_adopted_or_keeps_its_result_while_a_service_is_replaced(
     assert sorted(log(fleet)) == sorted(f"{event} {name}" for event in ("start", "end") for name in early + late)
 
 
+def test_finite_work_runs_once_although_another_node_has_room(fleet):
+    def script(name):
+        return ["sh", "-c", work(fleet, name, "gate")]
+
+    set_timeouts(fleet)
+    agent = fleet.agent("a", "--capacity", "4")
+    once = {
+        "cron": {"schedule": {"cron": "0 3 29 2 *"}},
+        "task": {"tasks": 1},
+        "limited": {"timeLimitSeconds": 900},
+        "step": {},
+    }
+    repeated = {
+        "requeue": {"runToCompletion": True, "requeue": True},
+        "replace": {"timeLimitSeconds": 900, "onDisconnect": "replace"},
+    }
+    for name, entry in (once | repeated).items():
+        apply(fleet, name, command=script(name), **entry)
+    apply(fleet, "follower", after={"step/j": "completed"})
+    until(lambda: statuses(fleet).get("cron", {}).get("schedule"))
+    run(fleet, "restart", "job/cron/primary/j")
+    until(lambda: [job["phase"] for job in statuses(fleet).values()].count("running"), (6).__eq__)
+    fleet.agent("b", "--capacity", "4")
+    with frozen(agent.popen.pid):
+        until(lambda: log(fleet), lambda lines: all(lines.count(f"start {name}") == 2 for name in repeated))
+        (fleet.cwd / "gate").touch()
+        until(lambda: log(fleet), lambda lines: all(f"end {name}" in lines for name in once))
+    until(lambda: statuses(fleet)["follower"]["phase"], "running".__eq__)
+    until(lambda: {statuses(fleet)[name]["phase"] for name in ("task", "limited", "step")}, {"completed"}.__eq__)
+    runs = until(lambda: statuses(fleet)["cron"]["schedule"].get("runs"))
+    assert [each["outcome"] for each in runs] == ["succeeded"]
+    assert [log(fleet).count(f"start {name}") for name in once] == [1, 1, 1, 1]
+
+
 def test_a_job_that_was_given_up_saves_its_checkpoint_before_the_next_one_starts(fleet):
     set_timeouts(fleet, giveUpSeconds=10)
     fleet.agent("a", "--capacity", "1")

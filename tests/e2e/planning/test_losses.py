@@ -122,7 +122,7 @@ def test_an_array_is_shown_with_the_nodes_of_its_new_slots(fleet: ElasticFleet) 
     run(fleet, "sweep", count=2, tasks={"total": 9})
     fleet.join("n2", 1)
     fleet.join("n3", 1)
-    assert lines(fleet.lose("node/n1"))[1] == "sweep/primary/web 1m n2, n3"
+    assert lines(fleet.lose("node/n1"))[1] == "sweep/primary/web 30m n2, n3"
 
 
 def test_a_lowered_timeout_is_not_assumed_before_the_agent_knows_it(fleet: ElasticFleet) -> None:

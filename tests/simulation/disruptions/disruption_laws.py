@@ -19,6 +19,7 @@ from rmctl.resources.resource import ManagedResource
 from rmctl.store import effects, nodes, resources
 from rmctl.store.db.transaction import Tx
 from tests.simulation.health.readiness_laws import ready_instance
+from tests.simulation.jobs.finite_work import is_awaited_step
 from tests.simulation.lab.lab_api import CALLERS
 from tests.simulation.model.machine import CONFIG_FILE, lacks_image_or_secret
 from tests.simulation.promises import RanTwice, WrongStop
@@ -71,6 +72,9 @@ class DisruptionLaws:
 
     def job_written(self, before: Job | None, job: Job) -> None:
         held, permit = None if before is None else before.status.disruption, job.status.disruption
+        is_moved = held is None and permit is not None and permit.cause == "move"
+        if is_moved and is_awaited_step(self._world, job) and not (self.is_forced(job) or self._is_overridden(job)):
+            self._world.fail(WrongStop(f"{job.ref} is awaited as completed, but is moved before it has finished"))
         if job.spec.replica is not None and not job.spec.is_standby:
             self._once_active.add(job.status.instance_id)
         self._permitted.update(p.instance for p in (held, permit) if p is not None)

@@ -3,6 +3,7 @@
 1. It is not given up for a replacement that has nowhere to run.
 2. Finite or protected work that would not run again is not called failed before `giveUpSeconds`.
 3. Once it has been given up, nothing is placed beside it during its grace period.
+4. Finite work starts twice only if it has allowed that, or its node has been given up.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rmctl.controllers.kinds.job.core.instances import wanted
+from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_fields.protection import protection_of
 from rmctl.resources.kinds.node import Node
@@ -21,12 +23,21 @@ from rmctl.resources.values import changed
 from rmctl.store import resources
 from rmctl.store.notifications import Reserved, ResourceDeleted, ResourceWritten
 from tests.simulation.disruptions.disruption_laws import ROUNDING_SECONDS
+from tests.simulation.jobs.finite_work import allows_repeat, is_finite
 from tests.simulation.laws import Laws
 from tests.simulation.model.machine import Process
-from tests.simulation.promises import LimitPassed, WrongStop
+from tests.simulation.promises import LimitPassed, RanTwice, WrongStop
 
 if TYPE_CHECKING:
+    from tests.simulation.model.agent import SimAgent
     from tests.simulation.world import World
+
+Run = tuple[str, str, float | None]
+
+
+def _run_of(command: StartJob) -> Run:
+    """A new spec, a restart and a cron job's next time each begin another run."""
+    return command.job_uid, command.instance.rsplit(".", 2)[1], command.run_time
 
 
 def is_protected(world: World, job: Job) -> bool:
@@ -53,6 +64,8 @@ class LossLaws(LostNodes):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._given_up: list[Process] = []
+        self._unfinished: dict[Run, Process] = {}
+        """The finite work that was given up although its node was still awaited."""
         self._reserved: set[tuple[str, str]] = set()
 
     def notified(self, note: object) -> None:
@@ -67,6 +80,12 @@ class LossLaws(LostNodes):
                 self._check_neighbors(allocation)
             case _:
                 pass
+
+    def forking(self, agent: SimAgent, command: StartJob) -> None:
+        first = self._unfinished.get(_run_of(command))
+        if first is not None and first.command.instance != command.instance:
+            text = f"{first.command.instance} was awaited on {first.facts.node}, but runs again on {agent.name}"
+            self.world.fail(RanTwice(text))
 
     def _find_awaited(self, instance: str) -> Process | None:
         """Return the process if the server last knew it to be ready, and nothing says that its machine has ended it."""
@@ -90,13 +109,17 @@ class LossLaws(LostNodes):
         if self.world.watcher.disruptions.waives_every_rule(unscheduled):
             return
         self.world.counts["lost instances given up"] += 1
+        # A replica's services come back on another node, and cannot leave a job that shares their network behind.
+        is_excused = allows_repeat(job) or job.spec.shares_replica or self.world.watcher.disruptions.is_forced(before)
+        is_sound = process.alive or has_succeeded
+        if is_sound and is_finite(self.world, before) and not (is_excused or self._is_overdue(job, process)):
+            self._unfinished[_run_of(process.command)] = process
         has_no_place = status.phase == "backoff" or health_of(job).reason in ("NoFit", "WaitingForVolume")
         is_run_over = job.spec.is_cron and self._is_overdue(job, process)
         if process.alive and has_no_place and job.spec.gang_size is None and not is_run_over:
             self.world.fail(WrongStop(f"{job.ref} gives up its instance on {node}, although nothing replaces it"))
         is_called_lost = status.verdict and status.last_exit and status.last_exit.cause == "nodeLost"
-        is_sound = process.alive or has_succeeded
-        is_awaited = job.spec.runs_to_completion or (is_protected(self.world, job) and status.retry is None)
+        is_awaited = is_finite(self.world, job) or (is_protected(self.world, job) and status.retry is None)
         if is_awaited and is_called_lost and is_sound and not self._is_overdue(job, process):
             self.world.fail(WrongStop(f"{job.ref} is called failed before its deadline, but has not failed on {node}"))
 

@@ -11,6 +11,7 @@ from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
 from rmctl.resources.names import Ref
 from rmctl.store import resources
+from tests.simulation.model.machine import Process
 from tests.simulation.profiles import Profile
 from tests.simulation.stories import put, until, write
 from tests.simulation.world import World
@@ -63,5 +64,31 @@ def test_work_that_nothing_replaces_is_awaited(fields: Document) -> None:
             node.machine.end(*world.processes(), "exited", code=0)
         world.scheduler.sleep(70)
         assert [job.status.phase for job in world.watcher.jobs.values()] == ["running"]
+
+    world.play(story)
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [
+        pytest.param([a_job_entry(runToCompletion=True)], id="run"),
+        pytest.param([a_job_entry("step"), a_job_entry(after={"step": "completed"})], id="awaited"),
+    ],
+)
+def test_finite_work_starts_once_although_another_node_has_room(entries: list[Document]) -> None:
+    world = World(1, Profile("loss", limits=((8, 30),), give_up_seconds=900.0, drift=0.0))
+
+    def work() -> list[Process]:
+        jobs = world.watcher.jobs
+        return [process for process in world.processes() if jobs[process.facts.uid].spec.bundle == "b"]
+
+    def story() -> None:
+        until(world, 90, lambda: all(node.connected_for() > 5 for node in world.nodes))
+        write(world, partial(put, Ref("bundle", "b", "default"), a_bundle(*entries)))
+        until(world, 90, lambda: any(process.is_known_ready for process in work()))
+        (first,) = work()
+        world.find_node(first.facts.node).link.cut()
+        world.scheduler.sleep(70)
+        assert work() == [first]
 
     world.play(story)

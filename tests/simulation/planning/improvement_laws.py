@@ -22,6 +22,7 @@ from rmctl.store import resources
 from rmctl.store.capacity import ledger
 from rmctl.store.db.transaction import Tx
 from rmctl.store.notifications import ResourceDeleted, ResourceWritten
+from tests.simulation.jobs.finite_work import is_finite
 from tests.simulation.laws import Laws
 from tests.simulation.model.hardware import zones_of
 from tests.simulation.model.machine import always_exits
@@ -98,7 +99,7 @@ class ImprovementLaws(Laws):
         is_movable = spec.movable or (
             spec.movable is None and (may_restart or spec.migration_strategy != "stopThenStart")
         )
-        if not is_movable or spec.runs_to_completion or spec.volumes:
+        if not is_movable or is_finite(self.world, job) or spec.volumes:
             self.world.fail(WrongStop(f"the planner moves {job.ref}, which is not movable"))
         if job.status.protection is not None:
             self.world.fail(f"the planner moves {job.ref}, which is protected")

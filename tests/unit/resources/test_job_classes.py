@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rmctl.controllers.workloads.expansion.bundle_jobs import expand
-from rmctl.resources.job_classes import JobClass, awaited_entries, classify
+from rmctl.resources.job_classes import JobClass, classify
 from rmctl.resources.kinds.bundle import BundleSpec
 from tests.support.builders import a_bundle, a_job_entry
 
@@ -33,8 +33,3 @@ ROUTE = {"routes": [{"host": "a.example.com"}], "requirements": {"requiredHostPo
 def test_the_class_of_a_job(fields, awaited, expected) -> None:
     (job,) = expand("b", BundleSpec.model_validate(a_bundle(a_job_entry("a", **fields))), {})
     assert classify(job.spec, awaited) is expected
-
-
-def test_only_completed_makes_an_entry_a_step() -> None:
-    afters = [{"a": "completed", "b": "ended"}, {"shop/c": "completed", "other/d": "completed", "e": "ready"}]
-    assert awaited_entries("shop", afters) == {"a", "c"}

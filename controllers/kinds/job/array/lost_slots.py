@@ -1,4 +1,4 @@
-"""Keeps the slots on a lost node until their tasks can run elsewhere or, if they would not, until their deadline."""
+"""Keeps the slots on a lost node until their deadline or, if their tasks may be repeated, can run elsewhere."""
 
 from __future__ import annotations
 
@@ -7,10 +7,12 @@ from collections.abc import Sequence
 
 from rmctl.controllers.kinds.job.array import endings, placement
 from rmctl.controllers.kinds.job.array.state import ArrayState
+from rmctl.controllers.kinds.job.core.give_up import awaits_report
 from rmctl.controllers.kinds.job.core.instances import find_loss
 from rmctl.controllers.kinds.job.core.life import Life, life_of
 from rmctl.controllers.kinds.job.core.view import NodeState
 from rmctl.controllers.messages import counted
+from rmctl.resources.job_classes import may_repeat
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.task_rows import Slot
@@ -30,7 +32,7 @@ def keep_or_give_up(array: ArrayState) -> None:
             continue
         if life == "ended" or slot.state != "open":
             ended.append(slot)
-        elif is_assigning and array.ledger.would_retry_lost(slot):
+        elif is_assigning and may_repeat(array.job.spec) and array.ledger.would_retry_lost(slot):
             replaceable.append(slot)
             array.builder = array.builder.requeue_at(node.awaited_until)
         elif (deadline := node.give_up_at) is not None and array.builder.now < deadline:
@@ -45,7 +47,11 @@ def _life(array: ArrayState, slot: Slot, node: NodeState) -> Life:
     if node.lost and not slot.attempts:
         return "ended"
     loss = find_loss(node, array.job.spec, array.builder.now, is_fenced=slot.fenced)
-    return "unheard" if loss is None else life_of(loss, is_silent=True)
+    if loss is None:
+        return "unheard"
+    if awaits_report(array.job.spec, array.view.job, node, array.builder.now):
+        return "presumedLost"
+    return life_of(loss, is_silent=True)
 
 
 def _list_replaced(array: ArrayState, lost: Sequence[Slot]) -> Sequence[Slot]:

@@ -110,7 +110,9 @@ class DecisionBuilder(Builder[JobStatus]):
         ends_at = None if protection is None else protection.until
         builder = cls(job, view, facts, states, lives, now=now, status=status, next_reconcile=ends_at)
         for allocation in view.allocations:
-            if lives[allocation.instance] == "presumedLost":
+            if not isinstance(state := states[allocation.instance], NodeLost):
+                continue
+            if state.may_return or give_up.awaits_report(job.spec, view, view.node(allocation.node), now):
                 builder = _with_deadline(builder, allocation)
         return builder
 

@@ -8,7 +8,8 @@ from rmctl.controllers.kinds.job.core.instances import Exited, InstanceState, No
 from rmctl.controllers.kinds.job.core.life import REPLACEABLE
 from rmctl.controllers.kinds.job.core.restart_policy import InstanceEnd, Recovery
 from rmctl.controllers.kinds.job.core.view import essentials
-from rmctl.controllers.workloads.retry_rules import find_final_failure
+from rmctl.controllers.workloads.retry_rules import find_final_failure, list_breaking
+from rmctl.resources.job_classes import breaks_bundle, is_finite
 from rmctl.resources.kinds.job import Job, LastExit
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
@@ -53,7 +54,8 @@ def _with_failed_tier(builder: DecisionBuilder, name: str | None) -> DecisionBui
 def find_breaking_job(builder: DecisionBuilder) -> Job | None:
     """Return an essential sibling that has failed permanently or is about to.
 
-    Cron jobs, retries, and jobs that wait for another job to end run even in a broken bundle.
+    Cron jobs, retries, and jobs that wait for another job to end run even in a broken bundle. A service is not held
+    back by failed finite work.
 
     The bundle sets `placingStopped` only after the sibling has failed, so relying on that field would make the result
     depend on the order of reconciles.
@@ -63,7 +65,12 @@ def find_breaking_job(builder: DecisionBuilder) -> Job | None:
         return None
     siblings = () if spec.node_service else builder.view.sibling_jobs
     failed = essentials(other for other in siblings if other.status.verdict)
-    peers = (DecisionBuilder.of(job, view, builder.facts) for job, view in builder.view.essential_peers)
+    endangered = builder.view.essential_peers
+    awaited = builder.view.awaited_entries
+    if not is_finite(spec, awaited):
+        failed = list_breaking(failed, siblings, awaited)
+        endangered = [(job, view) for job, view in endangered if breaks_bundle(job.spec, awaited)]
+    peers = (DecisionBuilder.of(job, view, builder.facts) for job, view in endangered)
     return find_final_failure(failed, siblings) or next((peer.job for peer in peers if _is_about_to_fail(peer)), None)
 
 
@@ -135,11 +142,12 @@ def unreported(builder: DecisionBuilder, node: str, cause: ExitCause, reason: st
 
 
 def recover(builder: DecisionBuilder, end: InstanceEnd) -> DecisionBuilder:
+    awaited = builder.view.awaited_entries
     if builder.status.retry is not None:
-        if not restart_policy.completes(builder.job.spec, end.exit):
+        if not restart_policy.completes(builder.job.spec, end.exit, awaited):
             return _apply_recovery(builder, retries.after_failed_try(builder, end))
         builder = retries.recovered(builder)
-    recovery = restart_policy.after_end(builder.job, builder.status, end, builder.view.pool, builder.now)
+    recovery = restart_policy.after_end(builder.job, builder.status, end, builder.view.pool, builder.now, awaited)
     return _apply_recovery(builder, retries.with_first_try(builder, end, recovery))
 
 

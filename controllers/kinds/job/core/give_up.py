@@ -1,24 +1,27 @@
-"""The deadline of finite or protected work that is on a lost node, and would not run again."""
+"""The deadline of finite or protected work that is on a lost node, and must not or would not run again."""
 
 from __future__ import annotations
 
 from rmctl.controllers.kinds.job.core import instances
 from rmctl.controllers.kinds.job.core.restart_policy import recent_restarts, restart_limit
-from rmctl.controllers.kinds.job.core.view import JobView
+from rmctl.controllers.kinds.job.core.view import JobView, NodeState
 from rmctl.controllers.workloads.disruption.policy import co_located, is_same_group
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.job_classes import is_finite, may_repeat
+from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.records.allocation import Allocation
 
 
 def find_deadline(job: Job, view: JobView, allocation: Allocation, *, is_protected: bool) -> float | None:
-    """Return when to give up an instance on a lost node, or None if it is not the last attempt of such work."""
+    """Return when to give up an instance on a lost node, or None if a replacement need not wait for it."""
     spec = job.spec
     status = job.status
     node = view.node(allocation.node)
-    is_awaited = spec.runs_to_completion or (is_protected and not (spec.node_service or view.keeps_trying))
+    is_work = is_finite(spec, view.awaited_entries)
+    is_awaited = is_work or (is_protected and not (spec.node_service or view.keeps_trying))
     if not is_awaited or job.deleting or allocation.instance != instances.wanted(job.uid, status):
         return None
-    if node.lost_at is None or _would_run_again(job, view, node.lost_at):
+    is_replaceable = not is_work or may_repeat(spec)
+    if node.lost_at is None or (is_replaceable and _would_run_again(job, view, node.lost_at)):
         return None
     start = instances.start_of(view, allocation.instance)
     if spec.gang_size is not None:
@@ -26,6 +29,11 @@ def find_deadline(job: Job, view: JobView, allocation: Allocation, *, is_protect
     if start is None or not start.attempts:
         return None
     return node.give_up_at
+
+
+def awaits_report(spec: JobSpec, view: JobView, node: NodeState, now: float) -> bool:
+    """Finite work waits even if its lost node is sure to have stopped it, since it may have succeeded before that."""
+    return is_finite(spec, view.awaited_entries) and not may_repeat(spec) and instances.is_expected_back(node, now)
 
 
 def _would_run_again(job: Job, view: JobView, lost_at: float) -> bool:

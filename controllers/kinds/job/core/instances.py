@@ -172,8 +172,13 @@ def find_loss(node: NodeState, spec: JobSpec, now: float, *, is_fenced: bool) ->
         return NodeLost(may_return=False)
     if not node.lost or not (node.abandoned or may_replace_lost_instance(spec.on_disconnect, is_fenced=is_fenced)):
         return None
+    return NodeLost(may_return=not is_fenced and is_expected_back(node, now))
+
+
+def is_expected_back(node: NodeState, now: float) -> bool:
+    """Return True if a lost node may still return, and report what became of its instances."""
     is_overdue = node.awaited_until is not None and now >= node.awaited_until
-    return NodeLost(may_return=not (node.abandoned or is_fenced or is_terminating or is_overdue))
+    return node.lost and not (node.abandoned or node.terminating_since is not None or is_overdue)
 
 
 def _is_missing(start: EffectRecord, key: InstanceId, view: JobView, now: float) -> bool:

@@ -12,6 +12,7 @@ from rmctl.controllers.messages import node_lost_command, refused_start, retry_c
 from rmctl.resources.commands import quoted
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339, utc_time
+from rmctl.resources.job_classes import breaks_bundle
 from rmctl.resources.kinds.job import Job, JobStatus, LastExit, Refusal, Verdict
 from rmctl.resources.reasons import JobReason
 from rmctl.resources.records.agent_report import Instance
@@ -50,7 +51,7 @@ def waiting_for_start(job: Job, status: JobStatus) -> tuple[str, str]:
     allowed = status.restarts.ceiling or 0
     budget = f"{used} of {allowed} restarts used"
     if used + 1 >= allowed:
-        consequence = f"will break {job.belongs_to}" if job.spec.requirements.essential else "will mark it as failed"
+        consequence = f"will break {job.belongs_to}" if breaks_bundle(job.spec, ()) else "will mark it as failed"
         budget += f": one more exit {consequence}"
     return state, f"{exit_}, {start}. {budget}."
 

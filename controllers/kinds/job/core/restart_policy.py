@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
@@ -19,6 +20,7 @@ from rmctl.controllers.kinds.job.core.transitions import (
 from rmctl.controllers.messages import refused_start
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources.durations import HOUR
+from rmctl.resources.job_classes import breaks_bundle, completes_on_success, is_finite
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, LastExit, Refusal, Retry, Verdict
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.model import updated
@@ -102,20 +104,22 @@ class Recovery:
     """The node that rejected the start. It is enqueued so that it can count rejections."""
 
 
-def after_end(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool | None, now: float) -> Recovery:
+def after_end(
+    job: Job, status: JobStatus, end: InstanceEnd, pool: Pool | None, now: float, awaited: Collection[str] = ()
+) -> Recovery:
     """Complete the job, schedule its next attempt, or mark it as failed.
 
     The exit cause takes precedence over the exit code: code 0 counts as success only if the process exited without
-    being asked to stop.
+    being asked to stop. `awaited` is as for `classify`.
     """
     last = end.exit
     rule = RULES[end.exit.cause]
     status = restart_fields.end_delay(status)
-    if completes(job.spec, last):
+    if completes(job.spec, last, awaited):
         completed = updated(to_completed(_without_streaks(status)), last_exit=last)
         return Recovery(completed, (Event("JobUpdated", f"completed: {end.summary}"),))
     status = updated(to_pending(_with_streaks(status, last)), last_exit=last, attempt=status.next_attempt)
-    recovery = _restart_or_fail(job, status, end, pool, now)
+    recovery = _restart_or_fail(job, status, end, pool, now, awaited)
     status = recovery.status
     if rule is FAILURE:  # the first restart avoids the node on which the job failed
         avoid = status.phase == "backoff" and status.consecutive_failures == 1
@@ -128,8 +132,8 @@ def after_end(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool | None, 
     return Recovery(status, (event, *recovery.events))
 
 
-def completes(spec: JobSpec, last: LastExit) -> bool:
-    return (last.cause, last.code) == ("exited", 0) and (spec.restart_on == "failure" or spec.schedule is not None)
+def completes(spec: JobSpec, last: LastExit, awaited: Collection[str]) -> bool:
+    return (last.cause, last.code) == ("exited", 0) and completes_on_success(spec, awaited)
 
 
 def after_failed_try(status: JobStatus, end: InstanceEnd, retry: Retry) -> JobStatus:
@@ -231,17 +235,19 @@ def with_refusal(status: JobStatus, start: EffectRecord | SlotRefusal, now: floa
     return updated(status, refusals=(*others, latest)[-MAX_REFUSALS:])
 
 
-def _restart_or_fail(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool | None, now: float) -> Recovery:
+def _restart_or_fail(
+    job: Job, status: JobStatus, end: InstanceEnd, pool: Pool | None, now: float, awaited: Collection[str]
+) -> Recovery:
     """Schedule the next attempt, unless the job's policy or its restart limit forbids one."""
     spec = job.spec
     rule = RULES[end.exit.cause]
     if end.exit.cause == "timeLimit" and spec.active:
         return mark_failed(job, status, Verdict(reason="TimeLimit", message=end.exit.reason or end.summary))
-    is_exempt = rule.always_restarts_services and not spec.runs_to_completion
+    is_exempt = rule.always_restarts_services and not is_finite(spec, awaited)
     is_exempt = is_exempt or (spec.requeues and end.exit.cause in REQUEUE_CAUSES)
     if spec.requirements.on_runtime_failure == "drop" and spec.active and not is_exempt:
         policy = "onRuntimeFailure is drop"
-        if spec.runs_to_completion and end.exit.cause in REQUEUE_CAUSES:
+        if is_finite(spec, awaited) and end.exit.cause in REQUEUE_CAUSES:
             policy = "it runs again only if submitted with --requeue (requeue: true)"
         return mark_failed(job, status, Verdict(reason="Dropped", message=f"{end.summary}; {policy}"))
     if rule.counter is not None:
@@ -254,7 +260,7 @@ def _restart_or_fail(job: Job, status: JobStatus, end: InstanceEnd, pool: Pool |
     allowed = restart_limit(spec, pool) or 0
     restarts = recent_restarts(status, now)
     if len(restarts) >= allowed and not spec.node_service:
-        return mark_failed(job, status, messages.restart_limit_reached(end.summary, allowed, restarts))
+        return mark_failed(job, status, messages.restart_limit_reached(end.summary, allowed, restarts), awaited)
     spacing = _backoff_seconds(status.consecutive_failures)
     due = now + spacing
     if not rule.backoff and not status.consecutive_failures:  # delay only after a recent restart
@@ -266,11 +272,11 @@ def _backoff_seconds(consecutive_failures: int) -> float:
     return RESTART_BACKOFF_SECONDS[min(max(consecutive_failures, 1), len(RESTART_BACKOFF_SECONDS)) - 1]
 
 
-def mark_failed(job: Job, status: JobStatus, verdict: Verdict) -> Recovery:
-    """Mark the job as failed. If an essential job hit its restart limit, the bundle emits the event instead."""
+def mark_failed(job: Job, status: JobStatus, verdict: Verdict, awaited: Collection[str] = ()) -> Recovery:
+    """Mark the job as failed. If its restart limit breaks the bundle, the bundle emits the event instead."""
     dropped = updated(to_failed(status, verdict), excluded_node=None)
-    breaks_bundle = verdict.reason == "RestartCeiling" and job.spec.requirements.essential
-    events = () if breaks_bundle else (Event("JobDropped", verdict.message, "Warning"),)
+    is_breaking = verdict.reason == "RestartCeiling" and breaks_bundle(job.spec, awaited)
+    events = () if is_breaking else (Event("JobDropped", verdict.message, "Warning"),)
     return Recovery(dropped, events)
 
 

@@ -112,7 +112,7 @@ class NodeState:
     """When a lost cloud instance is due to be terminated. None if it is kept for its data or a job with `hold`."""
     lost_at: float | None = None
     give_up_at: float | None = None
-    """When a lost node's work that would not run again is given up."""
+    """When a lost node's finite or protected work is given up."""
     is_launched: bool = False
     has_data: Mapping[str, bool] = field(default_factory=dict)
     """As in `NodeFacts.image_files`."""

@@ -20,7 +20,8 @@ from rmctl.controllers.messages import dormant, fix_and_restart, next_try, scale
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import COMPLETED, condition
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.kinds.job import JobSpec, LastExit, Verdict
+from rmctl.resources.job_classes import JobClass, classify, is_finite
+from rmctl.resources.kinds.job import LastExit, Verdict
 from rmctl.resources.model import updated
 from rmctl.resources.reasons import JobReason
 from rmctl.resources.status.fallback_directories import fallback_clause
@@ -84,10 +85,12 @@ def _failed(builder: DecisionBuilder, verdict: Verdict) -> DecisionBuilder:
 def _find_late_success(builder: DecisionBuilder) -> str | None:
     """Return the node of a given-up attempt that has turned out to have succeeded. The failure stays final."""
     last = builder.status.last_exit
-    if last is None or last.cause != "nodeLost" or not builder.job.spec.runs_to_completion:
+    spec = builder.job.spec
+    awaited = builder.view.awaited_entries
+    if last is None or last.cause != "nodeLost" or not is_finite(spec, awaited):
         return None
     row = builder.view.instance(str(InstanceId(builder.job.uid, builder.status.run_generation, last.attempt)))
-    return row.node if row is not None and not row.alive and completes(builder.job.spec, LastExit.of(row)) else None
+    return row.node if row is not None and not row.alive and completes(spec, LastExit.of(row), awaited) else None
 
 
 def ended(builder: DecisionBuilder, detail: str) -> DecisionBuilder:
@@ -104,7 +107,7 @@ def _completed(builder: DecisionBuilder) -> DecisionBuilder:
     last = builder.status.last_exit
     builder = builder.transition(to_completed)
     exit_ = "exit 0" if last is None else messages.last_exit(last)
-    if not _is_server(builder.job.spec):
+    if not _has_abandoned_port(builder):
         return builder.report(condition("Ready", True, COMPLETED, f"completed: {exit_}{fallback_clause(builder.job)}"))
     problem = messages.server_exited(builder.job, exit_)
     ready = condition("Ready", False, "Exited", problem)
@@ -112,10 +115,11 @@ def _completed(builder: DecisionBuilder) -> DecisionBuilder:
     return builder.blocked_by("Exited", problem).report(ready, stalled=("Exited", advice))
 
 
-def _is_server(spec: JobSpec) -> bool:
-    """Return True if clients depend on the job to keep running, in which case exit code 0 is no success."""
-    serves = spec.readiness is not None and bool(spec.requirements.required_host_ports)
-    return serves and spec.active and spec.schedule is None and not spec.runs_to_completion
+def _has_abandoned_port(builder: DecisionBuilder) -> bool:
+    """Return True for a server whose spec lets exit code 0 end it, although clients depend on its probed port."""
+    spec = builder.job.spec
+    is_probed = spec.readiness is not None and bool(spec.requirements.required_host_ports)
+    return is_probed and spec.active and classify(spec, builder.view.awaited_entries) is JobClass.SERVING
 
 
 def _dormant(builder: DecisionBuilder) -> DecisionBuilder:
@@ -127,7 +131,7 @@ def _dormant(builder: DecisionBuilder) -> DecisionBuilder:
 
 def _bundle_broken(builder: DecisionBuilder) -> DecisionBuilder:
     bundle = builder.job.belongs_to
-    message = f"will not be scheduled: {bundle} is broken. Run {quoted('why', bundle)} for details"
+    message = f"will not be scheduled: an essential job of {bundle} has failed. Run {quoted('why', bundle)} for details"
     pending = builder.transition(to_pending_without_backoff)
     return pending.report(condition("Ready", False, "Broken", message))
 

@@ -140,7 +140,8 @@ def _with_outcome(builder: DecisionBuilder, launch: Launch) -> Launch:
     succeeded = (last.cause, last.code) == ("exited", 0)
     if rule is LOSS or (rule is FAILURE and (builder.job.spec.single_use or not succeeded)):
         return Launch(node=launch.node, used_up_at=builder.now, lost=rule is LOSS, spare=launch.spare)
-    if launch.spare and rule.backoff and not completes(builder.job.spec, last):  # its restart may take the next one
+    has_completed = completes(builder.job.spec, last, builder.view.awaited_entries)
+    if launch.spare and rule.backoff and not has_completed:  # its restart may take the next one
         return Launch(node=launch.node, used_up_at=builder.now, spare=True)
     return launch
 

@@ -46,7 +46,8 @@ def find(first: Attempt, fleet: FleetView, retry: Callable[[], Attempt]) -> Reus
 def is_recovering(builder: DecisionBuilder) -> bool:
     """A job that rmctl has only paused, as for a backup, must not stay down either."""
     last = builder.status.last_exit
-    has_failed = last is not None and last.cause in RECOVERY_CAUSES and not completes(builder.job.spec, last)
+    awaited = builder.view.awaited_entries
+    has_failed = last is not None and last.cause in RECOVERY_CAUSES and not completes(builder.job.spec, last, awaited)
     return has_failed or builder.status.resuming
 
 

@@ -63,7 +63,7 @@ def test_a_crash_loop_that_has_ended_does_not_return_without_a_crash() -> None:
 
 
 def test_a_server_that_exits_with_0_is_a_problem() -> None:
-    stage = running(**PROXY)
+    stage = running(**PROXY, restartOn="failure")
     stage.ended(code=0)
     problem = "has exited (exit 0 after 2.5s) and no longer serves 443/tcp"
     assert health_of(stage.job) == ("job", "False", "Exited", problem, True, False)
@@ -75,7 +75,11 @@ def test_a_server_that_exits_with_0_is_a_problem() -> None:
 
 @pytest.mark.parametrize(
     "spec",
-    [{"readiness": PROXY["readiness"]}, {"requirements": PROXY["requirements"]}, PROXY | {"runToCompletion": True}],
+    [
+        {"readiness": PROXY["readiness"], "restartOn": "failure"},
+        {"requirements": PROXY["requirements"]},
+        PROXY | {"runToCompletion": True},
+    ],
 )
 def test_other_jobs_still_complete(spec: dict[str, Any]) -> None:
     stage = running(**spec)

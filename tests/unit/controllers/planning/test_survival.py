@@ -41,10 +41,21 @@ def test_a_job_that_is_still_running_in_a_broken_bundle_breaks_the_promise(fleet
     SurvivalSweeper(fleet.store, fleet.clock, fleet.manager.fleet).step()
     fleet.advance(1)
     message = (
-        "would not survive losing n1: a/primary/web would stay down: it will not be scheduled: bundle/a is broken. "
-        "Run `rmctl why bundle/a` for details. See `rmctl plan --lose node/n1`"
+        "would not survive losing n1: a/primary/web would stay down: it will not be scheduled: an essential job of "
+        "bundle/a has failed. Run `rmctl why bundle/a` for details. See `rmctl plan --lose node/n1`"
     )
     assert fleet.condition(POOL, "Survives") == ("CannotStart", message)
+
+
+def test_a_job_whose_reservation_is_on_the_lost_node_needs_the_preview(fleet: ElasticFleet) -> None:
+    fleet.apply(POOL, a_pool())
+    fleet.join("n1")
+    fleet.apply("reservation/r", {"pool": "local", "amounts": {"vcpuMilli": 1000}, "holder": "a"})
+    fleet.apply("bundle/a", a_bundle(a_job_entry(reservation="r")))
+    fleet.wait(fleet.is_running, 30)
+    fleet.join("n2")
+    assert preview(fleet, "n1") == {"a/primary/web": "back"}
+    assert check(fleet, "n1").needs_preview
 
 
 def test_the_promise_notices_a_bundle_that_breaks_without_releasing_capacity(fleet: ElasticFleet) -> None:
@@ -60,7 +71,8 @@ def test_the_promise_notices_a_bundle_that_breaks_without_releasing_capacity(fle
     sweeper.step()
     assert fleet.condition(POOL, "Survives")[0] == "HasCapacity"
     web = a_job_entry(requirements={"requiredCapacity": 1})
-    fleet.apply("bundle/a", a_bundle(web, a_job_entry("db", after={"setup/web": "completed"})))
+    db = a_job_entry("db", after={"setup/web": "completed"}, requirements={"essential": True})
+    fleet.apply("bundle/a", a_bundle(web, db))
     assert fleet.get(WEB).spec.placing_stopped
     sweeper.step()
     fleet.advance(1)

@@ -236,7 +236,7 @@ def test_a_dead_shim_loses_only_its_running_task(fleet: ArrayFleet) -> None:
 
 def test_tasks_on_a_lost_node_are_retried_elsewhere_and_late_results_are_ignored(fleet: ArrayFleet) -> None:
     fleet.hold_tasks()
-    fleet.submit(2)
+    fleet.submit({"total": 2, "retries": 2})
     fleet.join("b")
     agent = fleet.agents["a"]
     fleet.disconnect("a")

@@ -258,7 +258,7 @@ def test_broken_bundle_stops_placement_but_keeps_running_jobs() -> None:
     assert env.condition_tuple() == (
         "False",
         "Broken",
-        "will not be scheduled: bundle/ch is broken. Run `rmctl why bundle/ch` for details",
+        "will not be scheduled: an essential job of bundle/ch has failed. Run `rmctl why bundle/ch` for details",
     )
     assert env.settle().requeue_after is None
 
@@ -272,7 +272,7 @@ def test_broken_bundle_cancels_a_pending_restart() -> None:
     assert env.condition_tuple() == (
         "False",
         "Broken",
-        "will not be scheduled: bundle/ch is broken. Run `rmctl why bundle/ch` for details",
+        "will not be scheduled: an essential job of bundle/ch has failed. Run `rmctl why bundle/ch` for details",
     )
 
 

@@ -26,6 +26,7 @@ pytestmark = pytest.mark.slow
 JOB = "job/b/primary/j"
 DROP = {"onRuntimeFailure": "drop"}
 ONCE = {"runToCompletion": True, "requirements": DROP}
+REPLACE = {"onDisconnect": "replace"}
 NEW = {"env": {"V": "2"}}
 YEARLY = {"schedule": {"cron": "0 3 1 7 *"}}
 
@@ -218,7 +219,7 @@ def test_a_user_ends_the_wait_immediately(fleet, action, entry):
     assert [job.status.phase for job in fleet.list("job")] == ([] if action == "delete" else ["dropped"])
 
 
-@variants("entry", {}, ONCE | {"requeue": True}, YEARLY, {"tasks": 1})
+@variants("entry", {}, ONCE | {"requeue": True}, YEARLY | REPLACE, {"tasks": 1} | REPLACE)
 def test_work_that_runs_again_is_replaced_once_the_node_is_lost(fleet, entry):
     start(fleet, **entry)
     fleet.join("b")
