@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 import pytest
 
+from tests.compatibility.releases import PREVIOUS, released
 from tests.support import container_engine
 from tests.support.container_engine import CONTAINER_PROGRAMS, Site
 from tests.support.fleet import Fleet, a_fleet
@@ -143,3 +144,28 @@ def test_a_finished_rotation_stands(shop: Project) -> None:
 
     shop.run("secret delete shop-compose web.RELEASE --force --reason leaked")
     assert "web.RELEASE" not in (shop.fleet.directory / "secrets/default/shop-compose.json").read_text()
+
+
+@pytest.mark.night
+def test_an_upgrade_restarts_nothing_and_the_values_that_it_finds_can_be_restored(site: Site, tmp_path: Path) -> None:
+    (tmp_path / "compose.yaml").write_text(COMPOSE.replace("IMAGE", f"{site.registry}/shell:1"))
+    with a_fleet() as fleet:
+        fleet.cwd = tmp_path
+        with released(PREVIOUS, fleet) as previous:
+            server, before = previous.server(), Project(previous, tmp_path)
+            fleet.nodes.append("docked")
+            previous.agent("docked", "--engine", f"unix:{site.socket}", "--capacity", "2")
+            before.write("v1")
+            before.run(APPLY)
+            instances = [before.status(job, "instanceId") for job in MEMBERS]
+            server.popen.terminate()
+            server.popen.wait()
+            fleet.server()
+            shop = Project(fleet, tmp_path)
+            shop.run("wait node/docked")
+            assert shop.run(APPLY).startswith("bundle/shop unchanged\n")
+            assert [shop.status(job, "instanceId") for job in MEMBERS] == instances
+            shop.write("v2")
+            shop.run(APPLY)
+            shop.run("undo bundle/shop --wait")
+            assert shop.all_values() == {("v1", "good", "first-password")}

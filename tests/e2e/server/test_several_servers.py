@@ -110,6 +110,25 @@ def test_secrets_logs_and_exec_reach_a_node_connected_to_another_server(servers:
     assert servers.errors() == []
 
 
+@pytest.mark.night
+def test_setting_or_deleting_a_key_removes_its_earlier_values_from_the_database(servers: Servers) -> None:
+    def earlier_keys() -> list[str]:
+        rows = postgres.query(servers.url, "SELECT name FROM meta WHERE starts_with(name, 'sealed/') ORDER BY name")
+        return [name.rpartition("/")[2].partition("@")[0] for (name,) in rows if "@" in name]
+
+    servers.start("a")
+    fleet = servers.first
+    for value in (SECRET, "damson-and-medlar"):
+        service = {"image": "db", "environment": {"PASSWORD": value, "TOKEN": value}}
+        compose = json.dumps({"name": "cart", "services": {"db": service}})
+        assert fleet.rmctl("apply", "-f", "-", stdin=compose).code == 0
+    assert earlier_keys() == ["db.PASSWORD", "db.TOKEN"]
+    assert fleet.rmctl("secret", "set", "cart-compose", "db.PASSWORD", stdin="by hand").code == 0
+    assert earlier_keys() == ["db.TOKEN"]
+    assert fleet.rmctl("secret", "delete", "cart-compose", "db.TOKEN", "--force", "--reason", "leaked").code == 0
+    assert (earlier_keys(), files_containing(fleet.directory, SECRET)) == ([], [])
+
+
 def test_a_fleet_moves_to_postgresql_and_back_while_its_job_runs(servers: Servers) -> None:
     fleet, store = servers.first, ("--store", servers.url)
     backup = str(fleet.directory / "moved.db")
