@@ -203,6 +203,7 @@ class Agent:
         )
         self._supervisor.copies.on_change = self._outbox.notify
         self._supervisor.backends.on_change = self._outbox.notify
+        self._supervisor.usage.on_urgent = self._outbox.notify
         self._tools = sorted(find_tools())
         self._tails = LogShipper(self._supervisor, self._outbox)
         self._ranks = Ranks(settings.data / "ranks.json", self._needs_address)

@@ -30,7 +30,7 @@ NIGHTS_PER_FLEET_CYCLE = 4
 NIGHTS_PER_MUTANT_CYCLE = 21
 NIGHTS_PER_RESTIC_CYCLE = 7
 NIGHTS_PER_TEST_CYCLE = 7
-RELEASE_CYCLE = (("1.busy",), ("3.busy",), ("1.quiet", "slow-edge"), ("3.quiet",))
+RELEASE_CYCLE = (("1.busy",), ("3.busy", "backup"), ("1.quiet", "slow-edge"), ("3.quiet",))
 STOP_GRACE_SECONDS = 5
 
 

@@ -21,11 +21,17 @@ class OpenRequests(NamedTuple):
     """When the proxy loaded these instances, in Unix seconds."""
 
 
+def read_load_time(directory: Path) -> float:
+    """Return when the proxy was last given its routes' instances, in Unix seconds, or 0 if it has none."""
+    try:
+        return (directory / LOGGED_ROUTES).stat().st_mtime
+    except OSError:
+        return 0.0
+
+
 def inspect_open_requests(directory: Path) -> OpenRequests | None:
     """Count the overdue requests, and mark those whose client has left. Returns None if the proxy does not respond."""
-    try:
-        listed_at = (directory / LOGGED_ROUTES).stat().st_mtime
-    except OSError:
+    if not (listed_at := read_load_time(directory)):
         return None
     routes = read_json(directory / LOGGED_ROUTES) or {}
     sessions, loaded = list_sessions(directory), list_instances(directory)

@@ -14,7 +14,7 @@ import anyio
 
 from rmctl.agent.containers.engine import EngineError
 from rmctl.agent.containers.images import ImageManager
-from rmctl.agent.edge.open_requests import inspect_open_requests
+from rmctl.agent.edge.open_requests import inspect_open_requests, read_load_time
 from rmctl.agent.edge.request_log import RequestCounter
 from rmctl.agent.hardware.gpu_usage import GpuMeter
 from rmctl.agent.hardware.machine_usage import MachineMeter
@@ -29,6 +29,8 @@ from rmctl.resources.records.resource_usage import Consumption
 
 HEARTBEATS_PER_SAMPLE = 2
 MIN_INTERVAL_SECONDS = 1.0
+URGENT_INTERVAL_SECONDS, URGENT_SECONDS = 2.0, 65.0
+"""The interval after the proxy has loaded its backends, and for how long. That covers a rollout's longest watch."""
 ENGINE_TIMEOUT_SECONDS = 5.0
 
 
@@ -59,19 +61,37 @@ class UsageSampler:
         self._idle_since: dict[tuple[str, str], float] = {}
         """By instance and GPU."""
         self._latest: wire.Usage | None = None
+        self.is_urgent = False
+        """Whether the latest samples should be sent without waiting for the next heartbeat."""
+        self.on_urgent: Callable[[], None] = lambda: None
 
     def use_gpu_meter(self, meter: GpuMeter) -> None:
         self._gpus = meter
 
     async def run(self, heartbeat_seconds: float) -> None:
         """Take samples until cancelled."""
+        interval = max(MIN_INTERVAL_SECONDS, HEARTBEATS_PER_SAMPLE * heartbeat_seconds)
         while True:
-            await anyio.sleep(max(MIN_INTERVAL_SECONDS, HEARTBEATS_PER_SAMPLE * heartbeat_seconds))
+            is_urgent = await self._await_next_sample(interval)
             self._latest = await self.sample()
+            if is_urgent:
+                self.is_urgent = True
+                self.on_urgent()
+
+    async def _await_next_sample(self, interval: float) -> bool:
+        """Return early, with True, if a rollout may be waiting for the proxy's counts."""
+        due = anyio.current_time() + interval
+        while (remaining := due - anyio.current_time()) > 0:
+            proxy = _find_proxy(self._instances())
+            await anyio.sleep(remaining if proxy is None else min(remaining, URGENT_INTERVAL_SECONDS))
+            if proxy is not None and 0 <= time.time() - read_load_time(proxy.target.directory) < URGENT_SECONDS:
+                return True
+        return False
 
     def take(self) -> wire.Usage | None:
         """Return the latest samples, unless they have already been taken."""
         latest, self._latest = self._latest, None
+        self.is_urgent = False
         return latest
 
     async def sample(self) -> wire.Usage:
@@ -126,7 +146,7 @@ class UsageSampler:
             )
 
     def _count_requests(self, instances: Iterable[JobInstance]) -> wire.Requests | None:
-        proxy = next((each for each in instances if each.request.proxy == "haproxy"), None)
+        proxy = _find_proxy(instances)
         if proxy is None:
             return None
         open_requests = inspect_open_requests(proxy.target.directory)
@@ -141,6 +161,10 @@ class UsageSampler:
             return None
         meter.pids = processes.list_descendants(meter.root)
         return (meter.cgroup and read_cgroup(meter.cgroup)) or processes.read(meter.pids, shim)
+
+
+def _find_proxy(instances: Iterable[JobInstance]) -> JobInstance | None:
+    return next((each for each in instances if each.request.proxy == "haproxy" and each.facts.alive), None)
 
 
 def _read_container(instance: JobInstance, meter: Meter, processes: ProcessTable) -> Reading | None:

@@ -161,6 +161,7 @@ class Session:
             image_files = self._changed_image_files()
             checks = self._changed_checks()
             has_news = any(each is not None for each in (copies, ranks, hosts, image_files, checks))
+            has_news |= self._parts.supervisor.usage.is_urgent
             if boottime() >= due or has_news or self._pace != self._promised_pace:
                 interval = min(self._welcome.heartbeat_seconds, self._pace or math.inf)
                 seq, due = seq + 1, boottime() + until_heartbeat(interval, time.time())

@@ -239,15 +239,6 @@ class DeployReport:
             if text := describe_traffic(verdict):
                 scope = SAMPLE_NOTE if quotes_counts(verdict) else ""
                 print_info(f"Requests to {name(owner)}/{entry}: {text}{scope}")
-            if verdict.get("isWorse"):
-                self._warn_of_worse_version(owner, entry)
-
-    def _warn_of_worse_version(self, owner: Document, entry: str) -> None:
-        warn(f"{name(owner)}/{entry} fails clearly more requests than its previous version")
-        for record in status(owner).get("versions") or ():
-            if record["entry"] == entry and record.get("current") and record.get("deployedBy"):
-                targets = sorted(record["deployedBy"], reverse=True)  # templates first
-                print_info(f"To undo the change: {self._session.command('undo', *targets, project=namespace(owner))}")
 
     def _warn_of_unreached_jobs(self, route: Document) -> None:
         for job in (place["job"] for place in spec(route).get("backends", ())):

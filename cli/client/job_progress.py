@@ -89,7 +89,7 @@ class JobProgress:
         row, deferred = self._rows[project_and_name(job)], status(job).get("deferred")
         if status(job).get("consecutiveFailures") and not deferred:
             self._report_crash(job)
-        if not row.has_crashed and ready(job).status != "True":
+        if not row.has_crashed and ready(job).status != "True" and not spec(job).get("heldGeneration"):
             self._print(row, "not updated" if deferred else ready(job).message or "not ready", is_failure=True)
 
     def report_if_missing(self, job: Document, *, was_started: bool) -> None:

@@ -30,7 +30,8 @@ class EdgeResponses:
         """Return a failing route's counts. Instances that have left it are omitted, as far as the agents can tell."""
         current = {"", *route.spec.instances.values()}
         tally = Tally.of(row for row in self.of(route) if row.instance in current)
-        return tally if tally.is_outage(self.covered_seconds(current), self.usual([route])) else None
+        seconds = self.covered_seconds(current)
+        return tally if tally.is_outage(seconds if seconds >= WARM_UP_SECONDS else 0.0, self.usual([route])) else None
 
     def usual(self, routes: Sequence[Route]) -> Period:
         """Return the routes' recent past on all edge nodes, scaled to the shortest one."""
@@ -40,13 +41,13 @@ class EdgeResponses:
         return Period.of(past.scaled_to(seconds) for past in pasts)._replace(seconds=seconds)
 
     def covered_seconds(self, instances: Collection[str]) -> float:
-        """Return for how much of the counts' period any of these instances was in its route, or 0 while it warms up."""
+        """Return for how much of the counts' period any of these instances was in its route."""
         spans = [
             min(max((report.counted_seconds.get(tag, 0.0) for tag in instances), default=0.0), report.seconds)
             for report in self.reports.values()
             if report
         ]
-        return min(spans) if spans and min(spans) >= WARM_UP_SECONDS else 0.0
+        return min(spans, default=0.0)
 
     def counted_seconds(self, instance: str) -> float:
         """Return how much of the instance's time in its routes every edge node has reported on."""

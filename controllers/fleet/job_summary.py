@@ -61,6 +61,7 @@ class JobSummary(NamedTuple):
     data_node: str | None
     fallback_directories: dict[str, str] | None
     shares_replica: bool
+    image_volumes: tuple[str, ...]
     ever_ran: bool
     owes_restart: bool
     consecutive_failures: int

@@ -32,6 +32,14 @@ from rmctl.controllers.workloads.job_troubles import Trouble, find_stall, is_hel
 from rmctl.controllers.workloads.rollout.batches import RolloutMember, Version, next_batch
 from rmctl.controllers.workloads.rollout.cause import cause_of
 from rmctl.controllers.workloads.rollout.changed_probes import with_probe_trials
+from rmctl.controllers.workloads.rollout.fallback import (
+    Fallback,
+    HaltedRollout,
+    describe_fallback,
+    is_fallback_enabled,
+    plan_fallback,
+    with_fallback,
+)
 from rmctl.controllers.workloads.rollout.image_pins import pin_service, with_digest
 from rmctl.controllers.workloads.rollout.inputs import (
     RolloutOrigin,
@@ -45,10 +53,13 @@ from rmctl.controllers.workloads.rollout.inputs import (
 )
 from rmctl.controllers.workloads.rollout.last_good import (
     GoodVersion,
+    as_fallback,
     expand_good_service,
     find_good_version,
     good_generation,
     held_at,
+    is_startable,
+    may_halt,
 )
 from rmctl.controllers.workloads.rollout.template_progress import templates_to_enqueue
 from rmctl.controllers.workloads.rollout.undone_restart import rewound_jobs, with_restart_time
@@ -58,7 +69,7 @@ from rmctl.resources import conditions, deletion
 from rmctl.resources.canonical_json import Document, fingerprint, without
 from rmctl.resources.conditions import Cause, Condition, condition
 from rmctl.resources.instants import earliest, latest
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import (
     PROJECT,
@@ -100,8 +111,9 @@ class NodeServiceView:
     """The resources that `templates` was read from."""
     change: RolloutOrigin = field(default_factory=RolloutOrigin)
     good_version: GoodVersion | None = None
-    """Read only if a job has to be created during a rollout."""
+    """Read only if a job has to be created during a rollout, or may have to fall back."""
     clock_jump: ClockJump | None = None
+    can_fall_back: bool = False
 
 
 class NodeServiceController:
@@ -127,14 +139,17 @@ class NodeServiceController:
         used = [template] if template is not None and not (template.deleting or resource.spec.proxy) else []
         jobs = {job.name: summarized(job) for job in reader.owned(Job, resource.uid)}
         lacks_jobs = any(job_name_on(resource.name, node.name) not in jobs for node in nodes)
+        may_fall_back = is_fallback_enabled(resource) and not resource.spec.proxy and may_halt(resource, jobs.values())
+        good = find_good_version(resource, reader) if lacks_jobs or may_fall_back else None
         return NodeServiceView(
             nodes,
             jobs,
             {template.name: template.spec for template in used},
             used,
             observe_change(resource, used, reader),
-            find_good_version(resource, reader) if lacks_jobs else None,
+            good,
             reader.clock_jump,
+            may_fall_back and good is not None and is_startable(good, PROJECT, reader),
         )
 
     def decide(self, resource: NodeService, view: NodeServiceView, facts: Facts) -> Decision:
@@ -187,11 +202,17 @@ def _find_proven_job(view: NodeServiceView, rollout: RolloutProgress) -> Job | N
 
 def _find_good_job(service: NodeService, view: NodeServiceView, rollout: RolloutProgress) -> ExpectedJob | None:
     """Return the last good version. If the history lacks it, a job that the rollout has not reached may have it."""
-    if view.good_version is not None and (job := expand_good_service(service, view.good_version)) is not None:
-        labels = {**job.labels, BUNDLE_LABEL: service.name, VERSION_LABEL: version_of(job)}
-        return replace(job, document=with_digest(job.document, view.good_version.images), labels=labels)
+    if (job := _expand_good_job(service, view)) is not None:
+        return job
     proven = _find_proven_job(view, rollout)
     return None if proven is None else KeptJob.of(proven)
+
+
+def _expand_good_job(service: NodeService, view: NodeServiceView) -> ExpectedJob | None:
+    if view.good_version is None or (job := expand_good_service(service, view.good_version)) is None:
+        return None
+    labels = {**job.labels, BUNDLE_LABEL: service.name, VERSION_LABEL: version_of(job)}
+    return replace(job, document=with_digest(job.document, view.good_version.images), labels=labels)
 
 
 def _copy_to(service: NodeService, node: Node, job: ExpectedJob) -> Apply:
@@ -238,14 +259,21 @@ def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob
             members[index] = with_pending_change(member, job, desired, service, now, view.clock_jump)
     outdated = (view.jobs[member.name].spec for member in members if member.state == "outdated")
     policy = policy_of(service, view.change, ((spec, updated(expected.spec, node=spec.node)) for spec in outdated))
-    batch = next_batch(members, Version(version, {service.name: version}), policy, _progress(service), now)
+    versions_by_group, before = Version(version, {service.name: version}), _progress(service)
+    batch = next_batch(members, versions_by_group, policy, before, now)
+    fallback, earlier = _fall_back(service, view, members, batch.progress, now)
+    if earlier:
+        members = [replace(member, state="outdated") if member.name in earlier else member for member in members]
+        batch = next_batch(members, versions_by_group, policy, with_fallback(before, fallback), now)
     images = pin_service(service, expected.spec, jobs.values(), view.change)
     cause = cause_of(service, view.change.trail, view.jobs.values(), batch.progress)
     progress = updated(batch.progress, cause=cause)
     halt, awaited = batch.progress.halt, tuple(job.name for job in batch.progress.awaited)
+    remarks = [describe_fallback(service, progress, members, view.jobs), fallback.remark]
+    failed = "" if halt is None else "; ".join(filter(None, (halt.message, *remarks)))
     status = updated(
         service.status,
-        rollout=ServiceRollout.of(progress, updating=awaited, failed="" if halt is None else halt.message),
+        rollout=ServiceRollout.of(progress, updating=awaited, failed=failed),
         updated=sum(member.state == "ready" for member in members),
         images=images,
         needs=_needs(service, expected),
@@ -257,6 +285,9 @@ def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob
     if good is not None and good.labels.get(VERSION_LABEL) != version:
         copies, missing = [_copy_to(service, nodes[name], good) for name in missing], []
         texts = {**good.texts, **texts}
+    for name, job_spec in earlier.items():
+        copies.append(_copy_to(service, nodes[name], job_spec))
+        texts = {**job_spec.texts, **texts}
     written = (*missing, *batch.release)
     current = (view.jobs[member.name] for member in members if member.state not in ("missing", "outdated"))
     for pin in images:
@@ -279,6 +310,24 @@ def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob
         events=(*_events(service, status, view), *versions.events),
         requeue_after=None if next_check is None else max(next_check - now, 0.0),
     )
+
+
+def _fall_back(
+    service: NodeService, view: NodeServiceView, members: Sequence[RolloutMember], progress: RolloutProgress, now: float
+) -> tuple[Fallback, dict[str, ExpectedJob]]:
+    """Also return what each job that falls back receives."""
+    if progress.halt is None or not view.can_fall_back or progress.target != service.status.rollout.target:
+        return Fallback(), {}
+    if (good := _expand_good_job(service, view)) is None:
+        return Fallback(), {}
+    template = JobSpec.model_validate(good.document)
+    specs = {name: updated(template, node=job.spec.node) for name, job in view.jobs.items()}
+    fallback = plan_fallback(HaltedRollout(service, progress, members, view.jobs, specs, now))
+    earlier = {}
+    for name, spec in fallback.specs.items():
+        job = as_fallback(good, view.jobs[name], spec)
+        earlier[name] = replace(job, document=with_restart_time(job.document, spec.restarted_at))
+    return fallback, earlier
 
 
 def _member(

@@ -125,6 +125,8 @@ def is_update_waiting(job: Job, owner: Bundle) -> bool:
     """A first start is no update, since an undo may be how someone repairs a pipeline."""
     is_unmet = job.status.run_fingerprint != run_fingerprint(job.spec) or not job.status.dependencies_met
     rollout = owner.status.rollout
+    if job.name in rollout.fallen_back:
+        return False
     return job.status.ever_ran and is_unmet and rollout.is_active and job.spec.entry in rollout.groups
 
 
@@ -165,7 +167,7 @@ def _may_use_old_version(job: Job, reader: Reader, *, is_sibling: bool) -> bool:
     held = bundle.status.held
     if job_display_name(job.name) in held:
         has_update = job.status.run_fingerprint not in ("", run_fingerprint(job.spec))  # from an earlier change
-        return bundle.status.rollout.is_in_doubt and not has_update
+        return job.name in bundle.status.rollout.fallen_back or (bundle.status.rollout.is_in_doubt and not has_update)
     peers = (other for other in reader.owned(Job, bundle.uid) if other.spec.entry == job.spec.entry)
     return any(
         other.uid != job.uid and other.status.dependencies_met and not awaits_dependencies(other)
@@ -176,6 +178,8 @@ def _may_use_old_version(job: Job, reader: Reader, *, is_sibling: bool) -> bool:
 
 def _is_restarting_good_version(job: Job, bundle: Bundle, reader: Reader) -> bool:
     """Return True if the job has run before, and a halted rollout is keeping it on the last good version."""
+    if job.name in bundle.status.rollout.fallen_back:
+        return True
     is_held = bundle.status.rollout.halt is not None and job_display_name(job.name) in bundle.status.held
     if not is_held or job.status.last_exit is None or (version := find_good_version(bundle, reader)) is None:
         return False

@@ -82,9 +82,8 @@ class UpdateRule(UpdatePolicy):
     ready_timeout_seconds: Annotated[Number, Field(gt=0)] = 600
     """The rollout halts if the updated jobs do not become ready within this time."""
     halt_on_errors: Bool | None = None
-    """Whether to halt if the updated jobs fail clearly more of their routes' requests than the old ones. By default,
-    only a change that is undone on failure is halted. `true` covers every change, and the first three minutes of a
-    canary pause. It needs `minReadySeconds` or a canary."""
+    """Whether to halt if the updated jobs fail clearly more of their routes' requests than the old ones. Defaults to
+    true, which also covers the first three minutes of a canary pause."""
 
 
 def _stored_volume_name(name: str) -> str:
@@ -313,8 +312,8 @@ class Rollout(RolloutProgress):
     """What each of those entries is compared with once it has no old job left. Empty once the counting has ended."""
     unreachable: str = ""
     """Describes a ready job that the rollout is waiting for, because the edge cannot connect to it."""
-    counted_until: Instant | None = None
-    """Set for a minute after a rollout that did not wait for its requests to be counted."""
+    counted_until: Annotated[Instant | None, Field(exclude=True)] = None
+    """Unused. 0.7.0 stored it."""
 
     @property
     def is_condemned(self) -> bool:
@@ -323,7 +322,7 @@ class Rollout(RolloutProgress):
 
     def counts_requests(self, now: float) -> bool:
         """Return True if new counts from the edge may change `traffic`."""
-        if not self.baselines or (self.halt is not None and self.halt.reason == "Failed"):
+        if not self.baselines or self.is_condemned or self.fallen_back:
             return False
         return self.suspended is None or not self.is_paused or now < self.suspended.since + CANARY_WATCH_SECONDS
 

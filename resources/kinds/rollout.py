@@ -10,10 +10,12 @@ from rmctl.resources.canonical_json import without
 from rmctl.resources.model import Frozen, Instant, Int, Number, Text
 from rmctl.resources.records.image_pin import ImagePin
 
+FIRST_BATCH_SECONDS = 5.0
+"""Without `minReadySeconds`, how long the first rollout batch must stay ready."""
 GUARDED_MIN_READY_SECONDS = 30.0
 """The default `minReadySeconds` for a change that is rolled back on failure."""
 CANARY_WATCH_SECONDS = 180.0
-"""How long `haltOnErrors` watches a canary. Any longer, and repeated tests would add up to false alarms."""
+"""How long a paused canary's requests are judged. Any longer, and repeated tests would add up to false alarms."""
 
 SuspensionReason = Literal["Busy", "MinReady", "Edge", "Canary"]
 TrafficOutcome = Literal[
@@ -31,12 +33,13 @@ class UpdatePolicy(Frozen):
     and moves combined."""
     min_ready_seconds: Annotated[Number, Field(ge=0, le=86_400)] | None = None
     """How long an updated job must stay ready. The first rollout batch must reach this before the rest are updated,
-    and all jobs before the rollout completes. Defaults to 0, or to 30 for a change that is rolled back on failure."""
+    and all jobs before the rollout completes. By default, only the first batch must, for 5 seconds; for a change that
+    is rolled back on failure, the default is 30. With 0, the rollout does not wait for a verdict on requests either."""
     canary: Annotated[Int, Field(ge=0, le=10_000)] = 0
     """Pause after updating this many jobs per entry, or per node service, until `rmctl promote`. 0 disables this."""
-    on_failure: Literal["halt", "undo"] = "halt"
-    """What to do when a rollout fails. `halt` leaves the remaining jobs unchanged; `undo` also restores the previous
-    generation."""
+    on_failure: Literal["halt", "undo"] | None = None
+    """What to do when a rollout fails. By default, it halts, and the updated services fall back to the last good
+    version. `halt` leaves them on the new version; `undo` also restores the previous generation of the spec."""
 
 
 class Suspension(Frozen):
@@ -54,10 +57,10 @@ class Halt(Frozen):
     """Why a rollout has stopped updating further jobs."""
 
     reason: Literal["Failed", "Stuck", "TimedOut"]
-    """`Failed`: an updated job has crashed, or is failing requests; the halt lasts until a new version or
-    `rmctl promote`. `Stuck`: the job cannot start, or will not be restarted. `TimedOut`: the job was not ready within
-    `readyTimeoutSeconds`, or has listened in the wrong place for a minute. The last two also clear when the job
-    recovers."""
+    """`Failed`: an updated job has crashed, is failing requests, or has caused a fallback; the halt lasts until a new
+    version or `rmctl promote`. `Stuck`: the job cannot start, or will not be restarted. `TimedOut`: the job was not
+    ready within `readyTimeoutSeconds`, or has listened in the wrong place for a minute. The last two also clear when
+    the job recovers."""
     job: str
     """The name of the job."""
     message: str
@@ -71,15 +74,17 @@ class TrafficVerdict(Frozen):
 
     outcome: TrafficOutcome = "Unwatched"
     """`Worse` halts the rollout, and becomes `Overruled` after `rmctl promote`. `Passed`: not clearly worse than the
-    old version. `Unwatched`: the requests were only counted. The others say why there is no verdict."""
+    old version. `Unwatched`: there was no traffic to wait for. The others say why there is no verdict."""
     requests: Int = 0
     """The number of requests to the new version."""
     errors: Int = 0
     """How many of those got a 5xx, or a response that broke off."""
     unanswered: Int = 0
     """How many had no response header within five seconds."""
+    refused: Int = 0
+    """How many got a 4xx in place of the usual answers."""
     is_worse: bool = False
-    """Whether the new version is clearly worse, even if that has halted nothing."""
+    """Whether the new version is clearly worse, even if that has been overruled."""
     old_requests: Int = 0
     """The number of requests to the old version."""
     old_errors: Int = 0
@@ -115,6 +120,10 @@ class TrafficBaseline(Frozen):
     """Whether the old instances have become clearly worse since, so that these counts prove nothing."""
     version: str = ""
     """A digest of the new version, which neither a restart nor a probe changes."""
+    watched_since: Instant | None = None
+    """When an updated job began to receive requests, while the rollout is waiting for the verdict."""
+    is_watch_over: bool = False
+    """Whether that wait has ended. The counts can still halt the rest of the rollout."""
     condemned: TrafficVerdict | None = None
     """The verdict from before a restart or a change of probes. It applies again unless the version passes this time."""
 
@@ -217,6 +226,10 @@ class RolloutProgress(Frozen):
     """The total duration of this rollout's earlier suspensions."""
     halt: Halt | None = None
     """Set while the rollout is halted."""
+    may_fall_back: bool = False
+    """False if `rmctl promote` has overruled a halt, or if the rollout began before 0.8."""
+    fallen_back: tuple[str, ...] = ()
+    """The jobs that have been given the last good version again, because the new one has failed."""
     retrying: str = ""
     """The job that had halted the rollout and is being retried, or has been stopped. No other job is updated until it
     is ready."""
@@ -228,7 +241,8 @@ class RolloutProgress(Frozen):
     awaited: tuple[AwaitedJob, ...] = ()
     """The jobs that the rollout is waiting for."""
     postponed: tuple[str, ...] = ()
-    """The jobs that have the new spec, but need another turn because of their protection or a peer's retrial."""
+    """The jobs that have the new spec, but need another turn because of their protection, a peer's retrial, or a
+    verdict that is pending on the other replica."""
     ignored: tuple[str, ...] = ()
     """The jobs that cannot delay or halt the rollout: those skipped by `rmctl promote`, and node service jobs that are
     new or were already down."""

@@ -16,6 +16,8 @@ WARM_UP_SECONDS = 20.0
 """Until an instance has been in its route for this long, slowness does not count against it."""
 MISSING_ANSWERS_DEVIATIONS = 2.5
 """With random arrivals, prompt answers fall this far below their usual rate in about one period of 200."""
+REFUSAL_DEVIATIONS = 3.5
+REMAINING_ANSWERS_SHARE = 0.1
 USUAL_SECONDS = 300.0
 
 
@@ -59,6 +61,11 @@ class Tally(NamedTuple):
         return self.errors + self.unanswered + self.late
 
     @property
+    def answers(self) -> int:
+        """The successful responses, however slow."""
+        return self.requests - self.errors - self.unanswered - self.others
+
+    @property
     def certain(self) -> Tally:
         """Leave out the failures that a healthy version has too: long polls, and one client's repeated request."""
         return Tally(self.requests - self.unanswered - self.late - self.repeats, self.errors - self.repeats)
@@ -90,6 +97,12 @@ class Tally(NamedTuple):
         # The rates are cross-multiplied, so that the boundary is exact.
         limit = (100 * RATE_FACTOR * old.failures + RATE_MARGIN_PERCENT * old.requests) * self.requests
         return 100 * self.failures * old.requests >= limit
+
+    def leaves_more_unanswered_than(self, peer: Tally) -> bool:
+        """Compare with an instance that had the same mix of requests. Its 4xx responses may be long polls here."""
+        excusable = Tally(peer.requests, peer.failures + peer.others)
+        hanging = Tally(self.requests, unanswered=self.unanswered + self.late)
+        return hanging.is_clearly_worse_than(excusable)
 
     def is_clearly_worse_than(self, old: Tally) -> bool:
         return self.failures >= MIN_ERRORS and self.has_higher_rate_than(old) and fisher_p(self, old) < SIGNIFICANCE
@@ -133,8 +146,28 @@ class Period(NamedTuple):
             return False
         if missing < min(added / 2, expected / 4):  # on a busy route, even a small dip would be significant
             return False
-        share = expected / (expected + before.prompt)
-        return _deviations(self.prompt + 0.5, self.prompt + before.prompt, share) > MISSING_ANSWERS_DEVIATIONS
+        return self._shortfall(expected, before) > MISSING_ANSWERS_DEVIATIONS
+
+    def may_be_refusing(self, before: Period) -> bool:
+        """Return True if added 4xx responses stand where nearly all the usual answers should."""
+        usual = before.scaled_to(self.seconds)
+        is_nearly_silent = self.prompt + self.slow + self.failures < REMAINING_ANSWERS_SHARE * usual.prompt
+        return is_nearly_silent and self.others - usual.others > usual.prompt / 2
+
+    def count_refusals(self, before: Period, settled_share: float) -> int:
+        """Return the number of added 4xx responses, or 0 if chance could explain the missing answers.
+
+        Outside the `settled_share` of the period, they may be missing only because they are slow.
+        """
+        usual = before.scaled_to(self.seconds)
+        is_refusing = self.may_be_refusing(before) and settled_share > 0
+        if not is_refusing or self._shortfall(usual.prompt * settled_share, before) <= REFUSAL_DEVIATIONS:
+            return 0
+        return round(self.others - usual.others)
+
+    def _shortfall(self, expected: float, before: Period) -> float:
+        """Return by how many standard deviations the prompt answers are below the expected number."""
+        return _deviations(self.prompt + 0.5, self.prompt + before.prompt, expected / (expected + before.prompt))
 
     def has_collapsed_from(self, usual: Period) -> bool:
         return 2 * self.prompt < usual.scaled_to(self.seconds).prompt and self.has_lost_answers_since(usual)

@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-SAMPLE_NOTE = " (a sample: at most a minute of the rollout, counted up to 15s late)"
+SAMPLE_NOTE = " (a sample: at most a minute of the rollout)"
 
 
 def describe_traffic(verdict: Mapping[str, Any]) -> str | None:
     """Describe a `TrafficVerdict` in its JSON form. Returns None if nothing was judged, and nothing was counted."""
     requests, old_requests = verdict.get("requests", 0), verdict.get("oldRequests", 0)
     new = f"the new version {describe_failures(requests, verdict.get('errors', 0), verdict.get('unanswered', 0))}"
+    if refused := verdict.get("refused"):
+        new = f"the new version answered {refused} of {requests} requests with 4xx"
     both = f"{new}, and the old one {verdict.get('oldErrors', 0)} of {old_requests}"
     node = verdict.get("node")
     match verdict.get("outcome"):
         case "Passed" | "Worse" | "Overruled":
-            return both
-        case "Unwatched" if verdict.get("isWorse"):
             return both
         case "Inconclusive" | "SlowBefore":
             return f"not judged, because chance, long polls or a single client may explain the failures: {both}"

@@ -1,7 +1,7 @@
-"""Releases bad and healthy versions of a web app behind the real edge, and checks which ones are undone.
+"""Releases bad and healthy versions of a web app behind the real edge, and checks which ones fall back.
 
-A case is named RELEASE.MEMBERS.RATE, such as `hang.3.busy`. Any of these parts selects cases: `hang`, `1.quiet` or
-`slow-edge`. It needs root, ip and haproxy.
+A case is named RELEASE.MEMBERS.RATE, such as `hang.3.busy`. Any of these parts selects cases: `hang`, `1.quiet`,
+`backup` or `slow-edge`. It needs root, ip and haproxy.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tests.support.lan import PATH
 
 STAGGER_SECONDS = 6
 """The sites share the edge's reloads. Much closer releases make it lag by half a minute on a busy host."""
-ROW = "{:28} {:>7} {:>4}  {:8} {:14} {:>7} {:>12}  {}"
+ROW = "{:28} {:>7} {:>4}  {:9} {:14} {:>7} {:>7} {:>12} {:>12}  {}"
 
 
 def main() -> int:
@@ -33,7 +33,7 @@ def main() -> int:
     if os.geteuid() != 0 or not all(shutil.which(program, path=PATH) for program in ("ip", "haproxy")):
         raise SystemExit("this suite needs root, ip and haproxy: run `./dev setup` as root")
     cases = select_cases(arguments.cases)
-    options = Options(arguments.seed, not arguments.unguarded, arguments.record)
+    options = Options(arguments.seed, arguments.record)
     if options.recordings:
         options.recordings.mkdir(parents=True, exist_ok=True)
     print(f"{len(cases)} cases, seed {options.seed}", flush=True)
@@ -42,7 +42,7 @@ def main() -> int:
         kinds = {case.has_slow_edge for case in cases}
         edges = {is_slow: stack.enter_context(an_edge(is_slow=is_slow)) for is_slow in kinds}
         results = asyncio.run(run_cases(cases, edges, options, arguments.concurrency, arguments.stagger))
-    return report(results, options, time.monotonic() - started)
+    return report(results, time.monotonic() - started)
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -54,7 +54,6 @@ def parse_arguments() -> argparse.Namespace:
         "--stagger", type=float, default=STAGGER_SECONDS, metavar="SECONDS", help="the least time between starts"
     )
     parser.add_argument("--record", type=Path, metavar="DIRECTORY", help="write each case's requests and edge log")
-    parser.add_argument("--unguarded", action="store_true", help="let every release finish, and require no outcome")
     return parser.parse_args()
 
 
@@ -116,19 +115,20 @@ async def run_cases(
     return sorted(results, key=lambda result: cases.index(result.case))
 
 
-def report(results: Sequence[Result], options: Options, seconds: float) -> int:
-    failed = [each for each in results if each.problem and (options.is_guarded or each.outcome == "error")]
+def report(results: Sequence[Result], seconds: float) -> int:
+    failed = [each for each in results if each.problem]
     for result in failed:
         print(f"\n{result.case.name} {result.problem}:\n{result.output.rstrip()}")
     print()
-    print(ROW.format("RELEASE", "MEMBERS", "RATE", "OUTCOME", "VERDICT", "SECONDS", "FAILED PAGES", "").rstrip())
+    measures = ("REACHED", "SECONDS", "LAST FAILURE", "FAILED PAGES")
+    print(ROW.format("RELEASE", "MEMBERS", "RATE", "OUTCOME", "VERDICT", *measures, "").rstrip())
     for result in results:
         print(format_row(result, f"FAILED: {result.problem}" if result in failed else ""))
-    optional = [each for each in results if each.case.release.harm is Harm.PARTIAL and not each.case.must_be_undone]
-    undone = sum(each.outcome == "undone" for each in optional)
+    optional = [each for each in results if each.case.release.harm is Harm.PARTIAL and not each.case.must_fall_back]
+    fell_back = sum(each.outcome == "fell back" for each in optional)
     print(
         f"{len(results) - len(failed)} of {len(results)} cases ok in {seconds:.0f} s; "
-        f"{undone} of {len(optional)} other partial failures undone"
+        f"{fell_back} of {len(optional)} other partial failures fell back"
     )
     return 1 if failed else 0
 
@@ -137,8 +137,9 @@ def format_row(result: Result, remark: str) -> str:
     case = result.case
     release = f"{case.release.name} (slow edge)" if case.has_slow_edge else case.release.name
     pages = f"{result.failed_pages} of {result.pages}"
-    cells = (case.members, f"{case.rate:g}", result.outcome, result.verdict or "-", f"{result.seconds:.0f}", pages)
-    return ROW.format(release, *cells, remark).rstrip()
+    layout = ("backup" if case.has_backup else case.members, f"{case.rate:g}")
+    measures = (result.reached, f"{result.seconds:.0f}", f"{result.recovery_seconds:.0f}", pages)
+    return ROW.format(release, *layout, result.outcome, result.verdict or "-", *measures, remark).rstrip()
 
 
 if __name__ == "__main__":

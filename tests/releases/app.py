@@ -15,7 +15,7 @@ PAGE_SECONDS = 0.2
 POLL_SECONDS = 25
 COLD_CACHE_SECONDS = 12
 SLOW_START_SECONDS = 15
-CRASH_SECONDS = 20
+CRASH_SECONDS = {"crash": 3, "late-crash": 40}
 WRONG_PORT_OFFSET = 10_000
 BODY = b"." * 2000
 WEBSOCKET = "Connection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
@@ -36,19 +36,19 @@ class App:
         self.note("started")
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, self.exit, "stopped", 0)
-        if self.behaviour == "crash":
-            loop.call_later(CRASH_SECONDS, self.exit, "crashed", 1)
+        if self.behaviour in CRASH_SECONDS:
+            loop.call_later(CRASH_SECONDS[self.behaviour], self.exit, "crashed", 1)
         if self.behaviour == "slow-start":
             await asyncio.sleep(SLOW_START_SECONDS)
         address = "127.0.0.1" if self.behaviour == "loopback" else "0.0.0.0"
-        port = self.port + WRONG_PORT_OFFSET if self.behaviour == "wrong-port" else self.port
+        port = self.port + WRONG_PORT_OFFSET if self.behaviour == "moved-port" else self.port
         server = await asyncio.start_server(self.serve, address, port)
         self.note("listening")
         await server.serve_forever()
 
     def note(self, change):
         with open(self.events_file, "a") as events:  # noqa: PTH123
-            print(time.time(), self.port, self.version, change, file=events)
+            print(time.time(), os.environ["RM_JOB"], self.version, change, file=events)
 
     def exit(self, change, code):
         self.note(change)
@@ -98,6 +98,8 @@ class App:
     async def send_page(self, page, writer):
         if page in FAILING_PAGES.get(self.behaviour, ""):
             self.send(writer, 500)
+        elif self.behaviour == "all-404":
+            self.send(writer, 404)
         elif page in HANGING_PAGES.get(self.behaviour, ""):
             await asyncio.sleep(3600)
         elif self.behaviour == "break-off":

@@ -1,4 +1,4 @@
-"""The releases, the layouts in which each one runs, and what the guard must do about them."""
+"""The releases, the layouts in which each one runs, and what rmctl must do about them."""
 
 from __future__ import annotations
 
@@ -32,6 +32,7 @@ class Release(NamedTuple):
 
 RELEASES = (
     Release("all-500", Harm.TOTAL, "all-500"),
+    Release("all-404", Harm.TOTAL, "all-404"),
     Release("two-paths-500", Harm.PARTIAL, "two-paths-500"),
     Release("one-path-500", Harm.MINOR, "one-path-500"),
     Release("hang", Harm.TOTAL, "hang"),
@@ -42,8 +43,9 @@ RELEASES = (
     Release("reset", Harm.TOTAL, "reset"),
     Release("late-503", Harm.TOTAL, "late-503"),
     Release("crash", Harm.PARTIAL, "crash"),
+    Release("late-crash", Harm.MINOR, "late-crash"),
     Release("loopback", Harm.TOTAL, "loopback", has_probe=False),
-    Release("wrong-port", Harm.TOTAL, "wrong-port", has_probe=False),
+    Release("moved-port", Harm.TOTAL, "moved-port", has_probe=False),
     Release("plain", Harm.NONE),
     Release("polls", Harm.NONE, clients="polls"),
     Release("new-polls", Harm.NONE, old_behaviour="no-polls", clients="polls"),
@@ -56,6 +58,7 @@ RELEASES = (
     Release("slow-start", Harm.NONE, "slow-start", has_probe=False),
 )
 BEHIND_A_SLOW_EDGE = ("two-paths-500", "late-503", "loopback", "plain")
+WITH_A_BACKUP = ("all-500", "all-404", "two-paths-500", "hang", "two-paths-hang", "crash", "moved-port", "plain")
 
 
 class Case(NamedTuple):
@@ -63,18 +66,18 @@ class Case(NamedTuple):
     members: int
     rate: float
     has_slow_edge: bool = False
+    has_backup: bool = False
+    """Whether the bundle has a backup replica, with `failover`."""
 
     @property
     def name(self) -> str:
         if self.has_slow_edge:
             return f"{self.release.name}.slow-edge"
         rate = "busy" if self.rate == BUSY else "quiet"
-        return f"{self.release.name}.{self.members}.{rate}"
+        return f"{self.release.name}.{'backup' if self.has_backup else self.members}.{rate}"
 
     @property
-    def must_be_undone(self) -> bool:
-        if self.release.name == "two-paths-hang" and self.members == 1:
-            return False  # its counts can equal those of a healthy version that adds long polls
+    def must_fall_back(self) -> bool:
         return self.release.harm is Harm.TOTAL or (self.release.harm is Harm.PARTIAL and self.rate == BUSY)
 
     def matches(self, selector: str) -> bool:
@@ -84,4 +87,6 @@ class Case(NamedTuple):
 
 def list_cases() -> list[Case]:
     slow = [Case(release, 1, BUSY, has_slow_edge=True) for release in RELEASES if release.name in BEHIND_A_SLOW_EDGE]
-    return [Case(release, members, rate) for release in RELEASES for members in (1, 3) for rate in (BUSY, QUIET)] + slow
+    backups = [Case(release, 1, BUSY, has_backup=True) for release in RELEASES if release.name in WITH_A_BACKUP]
+    plain = [Case(release, members, rate) for release in RELEASES for members in (1, 3) for rate in (BUSY, QUIET)]
+    return [*plain, *backups, *slow]

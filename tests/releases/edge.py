@@ -1,4 +1,4 @@
-"""A server and one node, which is the edge and runs every site, in network namespaces of their own."""
+"""A server and two nodes that run every site, one of which is the edge, in network namespaces of their own."""
 
 from __future__ import annotations
 
@@ -45,6 +45,7 @@ class Edge:
             self._wrap_haproxy()
         lan.hub.run(";".join(f"ip addr add {ip}/24 dev lan" for ip in VISITOR_ADDRESSES + LONE_ADDRESSES))
         self._ip = lan.join(NODE, "edge=yes").ip
+        lan.join("b")
         lan.apply("edge", "edge", {"nodes": "edge=yes"})
 
     def _wrap_haproxy(self) -> None:

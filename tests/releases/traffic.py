@@ -38,7 +38,7 @@ class Request:
 
     @property
     def has_failed(self) -> bool:
-        return self.ending != "complete" or self.status >= 500
+        return self.ending != "complete" or self.status >= 400
 
 
 class Traffic:

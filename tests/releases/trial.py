@@ -10,9 +10,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from tests.releases.cases import Case, Harm
+from tests.releases.cases import BUSY, Case, Harm
 from tests.releases.edge import Edge
-from tests.releases.traffic import Traffic
+from tests.releases.traffic import Request, Traffic
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.cli_runs import CliResult
 from tests.support.http_serving import a_document
@@ -20,28 +20,31 @@ from tests.support.http_serving import a_document
 APP = Path(__file__).with_name("app.py")
 FIRST_PORT = 8000
 BASELINE_SECONDS = 60
-GUARD_SECONDS = 150
+APPLY_SECONDS = 300
 DRAIN_SECONDS = 30
 SETUP_TIMEOUT = "--timeout=300s"
-GUARDED_TAIL_SECONDS = 3
-UNGUARDED_TAIL_SECONDS = 30
+RECOVERY_SECONDS = 90
+RECOVERED_PAGES = 5
 EXIT_STALLED = 8
 
 
 class Options(NamedTuple):
     seed: int
-    is_guarded: bool
     recordings: Path | None
 
 
 @dataclass(frozen=True)
 class Result:
     case: Case
-    outcome: Literal["released", "undone", "halted", "error"]
-    """`halted`: the apply failed, and left the new version in place. `error`: the case could not be run."""
+    outcome: Literal["released", "fell back", "halted", "error"]
+    """`halted`: the apply failed, and the old version did not take over. `error`: the case could not be run."""
     verdict: str = ""
-    """The last `status.rollout.traffic` outcome of the release, as opposed to that of its undo."""
     seconds: float = 0
+    """Until the apply returned."""
+    recovery_seconds: float = 0
+    """Until the last page that failed was requested."""
+    reached: int = 0
+    """How many jobs have run the new version."""
     failed_pages: int = 0
     pages: int = 0
     output: str = ""
@@ -53,10 +56,12 @@ class Result:
             return "did not run"
         if harm is Harm.NONE:
             return None if self.outcome == "released" else "must be released"
-        if harm is Harm.MINOR or self.outcome == "undone":
+        if harm is Harm.MINOR:
             return None
-        if self.case.must_be_undone:
-            return "must be undone"
+        if self.outcome == "fell back":
+            return "must reach only one job" if self.reached > 1 and self.case.rate == BUSY else None
+        if self.case.must_fall_back:
+            return "must fall back"
         return "must not pass" if self.verdict == "Passed" else None
 
 
@@ -71,7 +76,6 @@ class Trial:
         self._member_events = edge.directory / f"{self._name}.events"
         self._traffic = Traffic(edge, self._host, f"{options.seed} {case.name}")
         self._rollouts: list[dict[str, Any]] = []
-        self._verdict = ""
 
     async def deploy(self) -> None:
         result = await self._apply("old", self._case.release.old_behaviour, SETUP_TIMEOUT)
@@ -86,45 +90,67 @@ class Trial:
             applied_at = time.time()
             applied = await self._apply_new_version()
             returned_at = time.time()
+            has_fallen_back = applied.code == EXIT_STALLED and await self._await_old_version()
             bundle = await self._edge.get(f"bundles/{self._name}")
             self._note_status(bundle)
-            is_undone = not specifies_new_version(bundle)
-            if is_undone:
-                await self._edge.rmctl("wait", f"bundle/{self._name}", "--timeout=60s")
-            await asyncio.sleep(GUARDED_TAIL_SECONDS if self._options.is_guarded else UNGUARDED_TAIL_SECONDS)
         finally:
             self._traffic.stop()
         await self._traffic.wait_for_visitors()
-        if applied.code == 0 and not is_undone:
+        if applied.code == 0:
             outcome = "released"
-        elif applied.code == EXIT_STALLED and is_undone:
-            outcome = "undone"
+        elif has_fallen_back and specifies_new_version(bundle):
+            outcome = "fell back"
         else:
             outcome = "halted"
-        pages = [each for each in self._traffic.requests if each.client == "page" and each.start >= applied_at]
-        failed = sum(page.has_failed for page in pages)
-        output = applied.out + applied.err
-        result = Result(self._case, outcome, self._verdict, returned_at - applied_at, failed, len(pages), output)
+        pages = self._list_pages(applied_at)
+        failed = [page for page in pages if page.has_failed]
+        result = Result(
+            self._case,
+            outcome,
+            verdict=bundle["status"]["rollout"].get("traffic", {}).get("web", {}).get("outcome", ""),
+            seconds=returned_at - applied_at,
+            recovery_seconds=max((page.start - applied_at for page in failed), default=0),
+            reached=len({job for _, job, version, _ in self._read_member_events() if version == "new"}),
+            failed_pages=len(failed),
+            pages=len(pages),
+            output=applied.out + applied.err,
+        )
         if self._options.recordings:
             await self._record(self._options.recordings, result, applied_at)
         return result
+
+    async def _await_old_version(self) -> bool:
+        """Return True once no job is running the new version, and visitors are getting the old one again."""
+        deadline = time.monotonic() + RECOVERY_SECONDS
+        while time.monotonic() < deadline:
+            latest = {job: (float(at), version) for at, job, version, _ in self._read_member_events()}
+            if all(version == "old" for _, version in latest.values()):
+                pages = self._list_pages(max(at for at, _ in latest.values()))
+                if sum(page.version == "old" and not page.has_failed for page in pages) >= RECOVERED_PAGES:
+                    return True
+            await asyncio.sleep(1)
+        return False
+
+    def _list_pages(self, since: float) -> list[Request]:
+        return [each for each in self._traffic.requests if each.client == "page" and each.start >= since]
+
+    def _read_member_events(self) -> list[list[str]]:
+        return [line.split() for line in self._member_events.read_text().splitlines()]
 
     async def delete(self) -> None:
         await self._edge.rmctl("delete", f"bundle/{self._name}")
 
     async def _apply_new_version(self) -> CliResult:
-        seconds = GUARD_SECONDS
+        seconds = APPLY_SECONDS
         if self._case.release.clients in ("polls", "streams"):
             seconds += DRAIN_SECONDS * (self._case.members - 1)  # each member waits for its long requests
-        flags = ("--undo-on-failure",) if self._options.is_guarded else ()
         async with asyncio.TaskGroup() as tasks:
             watch = tasks.create_task(self._watch_status())
-            result = await self._apply("new", self._case.release.behaviour, f"--timeout={seconds}s", *flags)
+            result = await self._apply("new", self._case.release.behaviour, f"--timeout={seconds}s")
             watch.cancel()
         return result
 
     async def _watch_status(self) -> None:
-        """An undo replaces the rollout's status, so the verdict that caused it is visible only for a moment."""
         while True:
             async for bundle in self._edge.watch_bundle(self._name):
                 self._note_status(bundle)
@@ -139,15 +165,13 @@ class Trial:
         if self._case.release.has_probe:
             job["readiness"] = {"http": "/healthz"}
         bundle = a_bundle(job, pool="default")
-        if version == "new" and not self._options.is_guarded:
-            bundle["update"] = {"haltOnErrors": False, "minReadySeconds": 30}
+        if self._case.has_backup:
+            bundle |= {"resiliencePolicy": {"sameNode": "forbid"}, "failover": {}}
         manifest = json.dumps(a_document("bundle", self._name, bundle))
         return await self._edge.rmctl("apply", "-f", "-", "--wait", *flags, stdin=manifest)
 
     def _note_status(self, bundle: Any) -> None:
         rollout = bundle["status"].get("rollout", {})
-        if specifies_new_version(bundle):
-            self._verdict = rollout.get("traffic", {}).get("web", {}).get("outcome", self._verdict)
         if not self._rollouts or self._rollouts[-1]["rollout"] != rollout:
             self._rollouts.append({"type": "status", "at": time.time(), "rollout": rollout})
 
@@ -161,7 +185,6 @@ class Trial:
             "members": self._case.members,
             "rate": self._case.rate,
             "seed": self._options.seed,
-            "is_guarded": self._options.is_guarded,
             "applied_at": applied_at,
             "returned_at": applied_at + result.seconds,
             "outcome": result.outcome,
@@ -169,8 +192,8 @@ class Trial:
             "output": result.output,
         }
         changes = [
-            {"type": "member", "at": float(at), "member": int(port), "version": version, "change": change}
-            for at, port, version, change in map(str.split, self._member_events.read_text().splitlines())
+            {"type": "member", "at": float(at), "member": job, "version": version, "change": change}
+            for at, job, version, change in self._read_member_events()
         ]
         requests = [{"type": "request", **asdict(request)} for request in self._traffic.requests]
         lines = (json.dumps(row) + "\n" for row in (summary, *changes, *self._rollouts, *requests))

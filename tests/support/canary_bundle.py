@@ -14,7 +14,7 @@ def entry(version, count=3, name="web", **fields):
 
 
 def site(*entries, **fields):
-    return a_bundle(*entries, **{"update": {"canary": 1}, **fields})
+    return a_bundle(*entries, **{"update": {"canary": 1, "minReadySeconds": 0}, **fields})
 
 
 def fail(user, name, spec, job=WEB):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
+from rmctl.agent.jobs.usage import URGENT_SECONDS
 from rmctl.resources.records.proxies import CONFIG
 from tests.support.api_user import ApiUser
 from tests.support.builders import a_bundle, a_job_entry
@@ -20,6 +21,7 @@ class Site:
     def __init__(self, fleet):
         self.fleet, self.user, self.traffic, self.random = fleet, ApiUser(fleet), EdgeTraffic(), Random(1)
         self.per_second, self.outage, self.edit_report = 10, lambda: 0.0, lambda report: report
+        self.config, self.loaded_at = "", 0.0
         self.bundle, self.entry, self.others, self.version, self.sampled_at = {}, {}, [], 0, 0.0
         self.route = {"host": "app.example.com", "tls": False}
         self.port = "8101+/tcp"
@@ -52,7 +54,8 @@ class Site:
         fleet = self.fleet
         for _ in range(seconds // STEP_SECONDS):
             self._send()
-            if (now := fleet.clock.time) >= self.sampled_at + SAMPLE_SECONDS:
+            now = fleet.clock.time
+            if now >= self.sampled_at + SAMPLE_SECONDS or now < self.loaded_at + URGENT_SECONDS:
                 self.sampled_at = now
                 if report := self.edit_report(self.traffic.report(now)):
                     fleet.facts.responses("a", report)
@@ -61,6 +64,8 @@ class Site:
     def _send(self):
         fleet = self.fleet
         config = self.loaded_config or fleet.files[fleet.get("job/rmctl-edge/primary/a").status.instance_id][CONFIG]
+        if config != self.config:
+            self.config, self.loaded_at = config, fleet.clock.time
         starts = [start for agent in fleet.agents.values() for start in agent.starts if "VERSION" in start.spec.env]
         shares = {start.job: float(start.spec.env.get("FAILING", 0)) for start in starts}
 
@@ -96,6 +101,10 @@ class Site:
     def outcome(self):
         verdict = self.rollout.traffic.get("web")
         return self.rollout.phase, verdict and verdict.outcome
+
+    def count_jobs_that_ran(self, version):
+        starts = (start for agent in self.fleet.agents.values() for start in agent.starts)
+        return len({start.job for start in starts if start.spec.env.get("VERSION") == str(version)})
 
     @property
     def versions(self):

@@ -201,7 +201,7 @@ def apply(
     warnings += [*merged.warnings, *store_warnings, *_warn_of_pause(tx, written)]
     if live is None or written.generation != live.generation:
         hooks = hooks_of(ref.kind)
-        warnings += [*hooks.advice(tx, written, lookups), *hooks.option_warnings(written, options)]
+        warnings += hooks.advice(tx, written, lookups)
     if live is None:
         return WriteResult(written, "created", tuple(warnings))
     if written.generation != live.generation:

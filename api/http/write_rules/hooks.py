@@ -9,7 +9,6 @@ from rmctl.api.http.failed_versions import warn_of_failing_probes
 from rmctl.api.http.presenters import remedies
 from rmctl.api.http.presenters.node_data import warn_of_abandoned_data
 from rmctl.api.http.presenters.node_selectors import warn_of_unselected_jobs
-from rmctl.api.http.queries import WriteOptions
 from rmctl.api.http.services import Caller, CrowdedFinder
 from rmctl.api.http.write_rules import (
     affected_jobs,
@@ -26,7 +25,6 @@ from rmctl.api.http.write_rules.interruptible_replicas import warn_of_interrupti
 from rmctl.api.http.write_rules.interruptible_volumes import check_durable_tier
 from rmctl.api.http.write_rules.outdated_instances import warn_of_instances
 from rmctl.api.http.write_rules.retry_exceptions import warn_of_retry_exceptions
-from rmctl.api.http.write_rules.unjudged_rollouts import warn_of_unjudged_rollout
 from rmctl.controllers.admission.alert import validate_alert
 from rmctl.controllers.admission.bundle import validate_bundle
 from rmctl.controllers.admission.drain import validate_drain
@@ -98,8 +96,6 @@ class Hooks(NamedTuple):
     """Adds the other stored fields that an apply keeps to a manifest's."""
     advice: Callable[[Tx, Any, Lookups], Iterable[str]] = lambda *_: ()
     """Describes the effect of an applied spec on resources that already exist."""
-    option_warnings: Callable[[Any, WriteOptions], Iterable[str]] = lambda *_: ()
-    """Warns of an applied spec whose effect depends on the request's options."""
     has_user: bool = False
     """Whether a new resource records its creator in `metadata.user`."""
 
@@ -158,7 +154,6 @@ HOOKS = {
             *warn_of_interruptible_replicas(*write),
             *warn_of_retry_exceptions(*write),
         ),
-        option_warnings=warn_of_unjudged_rollout,
         revivable=True,
         has_user=True,
     ),

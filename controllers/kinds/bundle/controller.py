@@ -224,7 +224,7 @@ def _roll_out(
     )
     images, documents = pin_bundle(bundle, expected, with_rewound_jobs(documents, rewound), jobs | rewound, view.change)
     standby = other_role(failover.role) if failover.is_automatic else "backup"
-    plan = _with_cause(bundle, view, plan_rollout(bundle, expected, documents, view, now, standby))
+    plan = _with_cause(bundle, view, plan_rollout(bundle, expected, documents, view, now, standby, broken=broken))
     documents |= {name: added_document(bundle, job, broken=broken(job.spec)) for name, job in plan.added.items()}
     return _Update(plan, documents, images)
 

@@ -9,9 +9,9 @@ from typing import Literal
 
 from rmctl.controllers.kinds.bundle.addresses import hold_reason
 from rmctl.controllers.kinds.bundle.backend_checks import as_seen_by_edge, describe_unreachable, is_edge_expected
-from rmctl.controllers.kinds.bundle.fallback import fall_back
+from rmctl.controllers.kinds.bundle.stranded_jobs import rescue_stranded_jobs
 from rmctl.controllers.kinds.bundle.surplus import RECHECK_SECONDS, Surplus, keep_surplus
-from rmctl.controllers.kinds.bundle.traffic_verdicts import judge_traffic, watches_requests, with_late_watch
+from rmctl.controllers.kinds.bundle.traffic_verdicts import judge_traffic, watches_requests
 from rmctl.controllers.kinds.bundle.view import BundleView, Peers
 from rmctl.controllers.kinds.bundle.wrong_ports import with_port_deadline
 from rmctl.controllers.messages import counted
@@ -19,6 +19,7 @@ from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
 from rmctl.controllers.workloads.expansion.members import PROBES
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.controllers.workloads.rollout.batches import Policy, RolloutBatch, RolloutMember, State, Version, next_batch
+from rmctl.controllers.workloads.rollout.fallback import HaltedRollout, describe_fallback, plan_fallback, with_fallback
 from rmctl.controllers.workloads.rollout.inputs import (
     describe_wait,
     is_exempt,
@@ -28,7 +29,12 @@ from rmctl.controllers.workloads.rollout.inputs import (
     spec_version,
     with_pending_change,
 )
-from rmctl.controllers.workloads.rollout.last_good import expand_good_version, expand_renamed_entries
+from rmctl.controllers.workloads.rollout.last_good import (
+    as_fallback,
+    expand_fallback,
+    expand_good_version,
+    expand_renamed_entries,
+)
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, fingerprint
 from rmctl.resources.commands import quoted
@@ -87,6 +93,8 @@ class _Draft:
     desired: Mapping[str, JobSpec]
     before: Rollout
     members: list[RolloutMember]
+    broken: Callable[[JobSpec], bool] = lambda _spec: False
+    """Whether the bundle's breakage keeps such a job from starting."""
     verdicts: dict[str, TrafficVerdict] = field(default_factory=dict)
     baselines: dict[str, TrafficBaseline] = field(default_factory=dict)
     ended: frozenset[str] = frozenset()
@@ -95,6 +103,8 @@ class _Draft:
     """The jobs that keep their spec, whatever the batch says."""
     good: Mapping[str, ExpectedJob] = field(default_factory=dict)
     """The last good version of the jobs that receive it if they are held."""
+    remark: str = ""
+    """Why jobs are not falling back."""
 
     @property
     def is_new(self) -> bool:
@@ -118,9 +128,11 @@ def plan_rollout(
     view: BundleView,
     now: float,
     standby: Role = "backup",
+    *,
+    broken: Callable[[JobSpec], bool] = lambda _spec: False,
 ) -> RolloutPlan:
     """A rollout begins with the replica `standby`, and keeps to that order even after a switch."""
-    draft = _begin(bundle, expected, documents, view, now, standby)
+    draft = changed(_begin(bundle, expected, documents, view, now, standby), broken=broken)
     for step in STEPS:
         draft = step(draft)
     return _conclude(draft, expected)
@@ -155,7 +167,7 @@ def _order_replicas(draft: _Draft) -> _Draft:
 def _await_edge(draft: _Draft) -> _Draft:
     if not draft.view.checks:
         return draft
-    is_watched = watches_requests(draft.bundle, draft.before, draft.policy, draft.view)
+    is_watched = watches_requests(draft.bundle, draft.policy)
     is_patient = is_watched and is_edge_expected(draft.view, draft.now)
     members = [
         as_seen_by_edge(member, draft.jobs.get(member.name), draft.view, draft.now, awaits_late_results=is_patient)
@@ -206,6 +218,16 @@ def _judge_traffic(draft: _Draft) -> _Draft:
     return changed(draft, members=members, verdicts=verdicts, baselines=baselines)
 
 
+def _reserve_standby(draft: _Draft) -> _Draft:
+    """After a switch to the updated replica, the other one keeps its old instances until the verdict."""
+    judged = {draft.desired[member.name].role for member in draft.members if member.awaits_verdict}
+    if not judged or draft.policy.all_at_once:
+        return draft
+    standby = {name for name, spec in draft.desired.items() if spec.role not in judged and is_service(spec)}
+    members = [changed(member, in_reserve=True) if member.name in standby else member for member in draft.members]
+    return changed(draft, members=members)
+
+
 def _mark_condemned_jobs(draft: _Draft) -> _Draft:
     if not (runs := condemned_runs(draft.bundle.status.versions)):
         return draft
@@ -223,11 +245,35 @@ def _excuse_ended_jobs(draft: _Draft) -> _Draft:
     return changed(draft, before=before, ended=ended)
 
 
-def _fall_back_if_halted(draft: _Draft) -> _Draft:
+def _rescue_stranded_jobs(draft: _Draft) -> _Draft:
     if draft.before.halt is None or draft.is_new:
         return draft
-    fallback = fall_back(draft.bundle, draft.members, draft.desired, draft.view)
-    return changed(draft, members=fallback.members, held=fallback.held, good=fallback.reverted)
+    rescue = rescue_stranded_jobs(draft.bundle, draft.members, draft.desired, draft.view)
+    return changed(draft, members=rescue.members, held=rescue.held, good=rescue.reverted)
+
+
+def _fall_back(draft: _Draft) -> _Draft:
+    """Ask what the batch would be, so that the jobs fall back in the same commit as the halt."""
+    view = draft.view
+    if not view.can_fall_back or view.good_version is None or draft.is_new:
+        return draft
+    progress = draft.batch_of(draft.members).progress
+    if progress.halt is None:
+        return draft
+    good = expand_fallback(draft.bundle, view.good_version)
+    specs = {name: job.spec for name, job in good.items() if name not in draft.good and not draft.broken(job.spec)}
+    halted = HaltedRollout(draft.bundle, progress, draft.members, draft.jobs, specs, draft.now, view.awaited_entries)
+    fallback = plan_fallback(halted)
+    if fallback.halt is None:
+        return changed(draft, remark=fallback.remark)
+    earlier = {name: as_fallback(good[name], draft.jobs[name], spec) for name, spec in fallback.specs.items()}
+    return changed(
+        draft,
+        before=with_fallback(draft.before, fallback),
+        members=[changed(m, state="outdated", gated=False) if m.name in earlier else m for m in draft.members],
+        good={**draft.good, **earlier},
+        remark=fallback.remark,
+    )
 
 
 def _spare_stopped_jobs(draft: _Draft) -> _Draft:
@@ -274,7 +320,7 @@ def _add_jobs_with_good_version(draft: _Draft) -> _Draft:
 
 def _limit_renamed_entries_to_canaries(draft: _Draft) -> _Draft:
     """All jobs of a renamed entry are missing. Those beyond its canaries start with the last good version."""
-    if draft.view.good_version is None or not draft.is_new:
+    if draft.view.good_version is None or not draft.is_new or not draft.bundle.spec.update.canary:
         return draft
     added = set(draft.version.groups).difference(draft.bundle.spec.entries_at_zero)
     added -= {member.group for member in draft.members if member.state != "missing" or member.exempt}
@@ -301,10 +347,12 @@ STEPS: tuple[Callable[[_Draft], _Draft], ...] = (
     # These two need to know which jobs really have the old spec. The steps below mark others as outdated too.
     _mark_split_gangs,
     _judge_traffic,
+    _reserve_standby,
     _mark_condemned_jobs,
     # Before the fallback, because it may lift the halt.
     _excuse_ended_jobs,
-    _fall_back_if_halted,
+    _rescue_stranded_jobs,
+    _fall_back,
     # After the fallback, whose jobs may have been stopped too. A job that splits a gang is never spared.
     _spare_stopped_jobs,
     _release_jobs_at_zero,
@@ -320,12 +368,14 @@ def _conclude(draft: _Draft, expected: Sequence[ExpectedJob]) -> RolloutPlan:
     rollout = _status_of(draft, batch)
     surplus = keep_surplus(draft.bundle, expected, draft.jobs, rollout, draft.view.obstacles)
     recheck_at = draft.now + RECHECK_SECONDS if surplus.jobs else None
+    if rollout.halt is not None and draft.before.halt is None and draft.view.good_version is None:
+        recheck_at = draft.now  # the stored halt makes the next reconcile read the version to fall back to
     held = batch.held | draft.held
     spared = draft.spared - draft.ended
     plan = RolloutPlan(
         rollout,
         held | spared,
-        earliest((batch.next_check, rollout.counted_until, recheck_at)),
+        earliest((batch.next_check, recheck_at)),
         spared=spared,
         surplus=surplus,
         is_stopped=rollout.is_in_doubt,
@@ -336,13 +386,15 @@ def _conclude(draft: _Draft, expected: Sequence[ExpectedJob]) -> RolloutPlan:
     if rollout.halt is None:
         progress = describe_wait(batch, policy, draft.bundle)
         return changed(plan, progress=progress) if progress else plan
-    unchanged = f"; {len(batch.held)} of {counted(len(members), 'job')} unchanged" if batch.held else ""
-    return changed(plan, failed=rollout.halt.message + unchanged)
+    versions = describe_fallback(draft.bundle, rollout, members, draft.jobs)
+    if batch.held and not versions:
+        versions = f"{len(batch.held)} of {counted(len(members), 'job')} unchanged"
+    return changed(plan, failed="; ".join(filter(None, (rollout.halt.message, versions, draft.remark))))
 
 
 def _status_of(draft: _Draft, batch: RolloutBatch) -> Rollout:
     members = draft.members
-    rollout = Rollout.of(
+    return Rollout.of(
         batch.progress,
         phase=_phase(batch, members, draft.policy, draft.first),
         updated=sum(member.state == "ready" or (member.exempt and member.state == "unready") for member in members),
@@ -350,11 +402,8 @@ def _status_of(draft: _Draft, batch: RolloutBatch) -> Rollout:
         first=draft.first if batch.progress.is_active else "backup",
         unreachable=describe_unreachable(batch.waiting_for, draft.view) or "",
         traffic=draft.verdicts,
-        baselines=draft.baselines,
+        baselines=draft.baselines if batch.progress.is_active else {},
     )
-    if draft.baselines and not rollout.is_active:
-        return with_late_watch(rollout, draft.before, draft.now)
-    return rollout
 
 
 def _with_changed_replicas(before: Rollout, expected: Sequence[ExpectedJob], version: Version) -> Rollout:
@@ -420,6 +469,8 @@ def _member(
     member = member_of(job, label, group, node, bundle.status.rollout, outdated=outdated, excused=excused)
     if outdated or (job.status.deferred is not None and bundle.status.rollout.groups):
         member = with_pending_change(member, job, desired, bundle, now, view.clock_jump)
+    if outdated and job.spec.is_cron and desired.is_cron:
+        member = changed(member, is_cron=True)
     if outdated and expected_job.references:
         member = changed(member, blocked=hold_reason(expected_job, job, neighbours) or "")
     only_scales_up = job.spec.scaled_to_zero and not outdated  # like any other count, that is no rollout

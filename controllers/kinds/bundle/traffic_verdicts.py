@@ -4,7 +4,8 @@ The versions are compared only over periods in which the route had the same inst
 weighs on both alike. Once no old instance is serving, the minute before the rollout stands in for it.
 
 Long polls and one client's repeated request look like failures, but come on top of the usual traffic. They therefore
-count only if the new version also gives fewer prompt answers than the routes used to get.
+count only if the new version also gives fewer prompt answers than the routes used to get. A scanner's 4xx
+responses come on top too, and count only once they have replaced nearly all answers.
 """
 
 from __future__ import annotations
@@ -27,14 +28,29 @@ from rmctl.resources.kinds.rollout import TrafficBaseline, TrafficOutcome, Traff
 from rmctl.resources.kinds.version_record import VersionRecord
 from rmctl.resources.model import updated
 from rmctl.resources.records.event import Event
-from rmctl.resources.records.responses import MIN_REQUESTS_FOR_MAJORITY, InstanceResponses, Period, Tally
+from rmctl.resources.records.responses import (
+    MIN_REQUESTS_FOR_MAJORITY,
+    PROMPT_SECONDS,
+    WARM_UP_SECONDS,
+    InstanceResponses,
+    Period,
+    Tally,
+)
 from rmctl.resources.status.traffic_verdict import describe_missing_verdict, describe_traffic
 from rmctl.resources.values import changed
 
 COUNT_LAG_SECONDS = 12.0
 """One sample at the default heartbeat interval, and its delivery."""
 LATE_COUNTS_SECONDS = 60.0
-"""How long a silent edge's counts are awaited after a watch, and counts are compared after a rollout without one."""
+"""How long a silent edge's counts are awaited after `minReadySeconds`."""
+SILENT_EDGE_SECONDS = 15.0
+"""The same after a watch, if some edge node has not reported at all lately."""
+WATCHED_REQUESTS = 10
+"""This many answers clear a version. An entry that had fewer in the minute before is not waited for."""
+WATCH_SECONDS, FAILING_WATCH_SECONDS, SUSPECT_WATCH_SECONDS = 20.0, 30.0, 60.0
+"""The longest wait for them, the longest while some requests are failing, and while answers are missing as well."""
+MISSING_ANSWERS_SHARE = 0.15
+NO_TRAFFIC = ("TooFewRequests", "NotRestarted", "SilentEdge")
 
 
 class Judgement(NamedTuple):
@@ -61,6 +77,11 @@ class _Comparison(NamedTuple):
     def is_alike(self) -> bool:
         """Whether the new version did about as well as the old one."""
         return self.new.requests >= MIN_REQUESTS_FOR_MAJORITY and not self.new.has_higher_rate_than(self.old)
+
+    def is_worse_with(self, refused: int) -> bool:
+        """Count this many 4xx responses as failures, unless the old version has stopped answering too."""
+        new = self.new._replace(errors=self.new.errors + min(refused, self.new.others)).certain
+        return bool(refused and self.old.answers) and new.is_clearly_worse_than(self.old.certain)
 
     @property
     def certain(self) -> _Comparison:
@@ -96,6 +117,11 @@ class _RoutedEntry:
         ready = (member for member in self.members if member.state == "ready" and self.is_updated(member))
         return {member.name for member in ready if now >= member.ready_since + policy.min_ready_seconds}
 
+    def list_serving(self, active: str, view: BundleView) -> list[RolloutMember]:
+        """Return the updated jobs that receive requests."""
+        ready = (member for member in self.members if member.state == "ready" and self.is_updated(member))
+        return [each for each in ready if self.desired[each.name].role == active and _was_reached(each, view)]
+
     @property
     def version(self) -> str:
         specs = (self.desired[member.name] for member in self.members)
@@ -111,6 +137,67 @@ class _RoutedEntry:
         return Tally.of(row for row in self.responses if row.instance in instances and lineup in (None, row.lineup))
 
 
+class _Evidence(NamedTuple):
+    """An entry's counts, sorted by version."""
+
+    entry: _RoutedEntry
+    new: set[str]
+    old: set[str]
+    concurrent: Sequence[_Comparison]
+    """One per lineup in which the new version has served."""
+    earlier: Tally
+    """The minute before the rollout."""
+    period: Period
+    """The new version's responses. Beside old instances, it has had only its share of the time."""
+    expected: Period
+    seconds: float
+    """How long the new version has been counted."""
+
+    @classmethod
+    def of(cls, entry: _RoutedEntry, baseline: TrafficBaseline, view: BundleView) -> _Evidence:
+        old = entry.old_instances() | set(baseline.instances)
+        new = entry.instances(entry.is_updated) - old
+        earlier = Tally(*(getattr(baseline, name) for name in Tally._fields))
+        usual = Period(*baseline.usual)
+        if earlier.requests < MIN_REQUESTS_FOR_MAJORITY and not earlier.failures:  # as just after an undo
+            earlier = max(earlier, usual.tally_of_a_minute)
+        lineups = sorted({row.lineup for row in entry.responses if row.instance in new})
+        concurrent = [_Comparison(entry.tally(new, each), entry.tally(old, each)) for each in lineups]
+        tally, total = entry.tally(new), sum(row.requests for row in entry.responses if row.lineup in lineups)
+        seconds = view.responses.covered_seconds(new)
+        period = tally.over(seconds * tally.requests / max(total, 1))
+        return cls(entry, new, old, concurrent, earlier, period, usual.at_most(earlier), seconds)
+
+    @property
+    def is_busy(self) -> bool:
+        """A scanner's 404s could not clear a version."""
+        return self.earlier.requests - self.earlier.others >= WATCHED_REQUESTS
+
+    @property
+    def has_lost_answers(self) -> bool:
+        """Old instances get the same mix of requests, which shows this far sooner than the rate of answers does."""
+        is_behind_peers = any(each.new.leaves_more_unanswered_than(each.old) for each in self.concurrent)
+        is_warm = self.seconds >= WARM_UP_SECONDS
+        return is_warm and (is_behind_peers or self.period.has_lost_answers_since(self.expected))
+
+    @property
+    def lacks_answers(self) -> bool:
+        """Whether a longer watch might show `has_lost_answers`."""
+        return self.period.prompt < (1 - MISSING_ANSWERS_SHARE) * self.expected.scaled_to(self.period.seconds).prompt
+
+    @property
+    def settled_share(self) -> float:
+        """A request that hangs is not counted for its first seconds, so the counts are complete only before those."""
+        return 1 - PROMPT_SECONDS / max(self.seconds, PROMPT_SECONDS)
+
+    @property
+    def clears_version(self) -> bool:
+        new = self.entry.tally(self.new)
+        settled = int(new.answers * self.settled_share)
+        hanging = Tally(settled + new.unanswered, unanswered=new.unanswered)
+        return settled >= WATCHED_REQUESTS and not hanging.has_higher_rate_than(self.earlier)
+
+
 def judge_traffic(
     bundle: Bundle,
     before: Rollout,
@@ -124,58 +211,50 @@ def judge_traffic(
 ) -> Judgement:
     is_same = before.target == version.target and bundle.status.observed_generation == bundle.generation
     if not before.is_active and all(member.state != "outdated" for member in members):
-        if is_same and before.baselines:
-            return _judge_late(before, members, desired, view)
         return Judgement(members, before.traffic if is_same else {}, {})
+    if not watches_requests(bundle, policy):
+        return Judgement(members, {}, {})
     if not before.is_active:
         before = updated(before, baselines={})
-    is_watched = watches_requests(bundle, before, policy, view)
+    active = view.peers.active.get(bundle.name, "primary")
     verdicts, baselines = {}, {}
     for name, entry in _routed_entries(before, members, desired, view).items():
         baseline, verdict = before.baselines.get(name), before.traffic.get(name, TrafficVerdict())
         uncounted: set[str] = set()
+        watched: set[str] = set()
         is_new = name not in before.groups or before.groups[name].version != version.groups.get(name)
         if is_new or (baseline is None and entry.former):
             baseline = None if view.change.undo else _begin(entry, baseline, verdict, now)
             verdict = TrafficVerdict()
         elif baseline is not None and verdict.outcome not in ("Worse", "Overruled") and before.counts_requests(now):
             baseline = _with_late_counts(baseline, entry, now)
-            verdict, baseline = _judge(entry, baseline, verdict, view, is_watched=is_watched)
-            if is_watched:
+            evidence = _Evidence.of(entry, baseline, view)
+            verdict, baseline = _judge(evidence, baseline, verdict, view)
+            if policy.watches_every_batch:
                 uncounted = {each.name for each in entry.members if _awaits_counts(each, policy, view, now)}
-                members = [changed(each, awaits_counts=True) if each.name in uncounted else each for each in members]
+            elif verdict.outcome in NO_TRAFFIC and not (evidence.is_busy or verdict.requests):
+                verdict = TrafficVerdict()
+            if policy.min_ready_seconds and evidence.is_busy and not baseline.is_watch_over:
+                serving = entry.list_serving(active, view)
+                baseline = _watch(evidence, serving, baseline, verdict, view, now)
+                watched = set() if baseline.is_watch_over else {member.name for member in serving}
+            members = [_with_waits(each, uncounted, watched) for each in members]
         if baseline is not None and (condemned := baseline.condemned) is not None and verdict.outcome != "Worse":
             if verdict.outcome == "Passed":
                 baseline = updated(baseline, condemned=None)
-            elif entry.list_watched_to_the_end(policy, now) - uncounted:
+            elif entry.list_watched_to_the_end(policy, now) - uncounted - watched:
                 verdict = condemned
         if baseline is not None:
             verdicts[name], baselines[name] = verdict, baseline
         if verdict.outcome == "Worse":
-            members = _with_culprit(members, entry, verdict)
+            members = _with_culprit(members, entry, verdict, before)
     return Judgement(members, verdicts, baselines)
 
 
-def _judge_late(
-    before: Rollout, members: list[RolloutMember], desired: Mapping[str, JobSpec], view: BundleView
-) -> Judgement:
-    entries = _routed_entries(before, members, desired, view)
-    verdicts = dict(before.traffic)
-    baselines = {}
-    for name, baseline in before.baselines.items():
-        verdicts[name], baselines[name] = _judge(entries[name], baseline, verdicts[name], view, is_watched=False)
-    return Judgement(members, verdicts, baselines)
-
-
-def with_late_watch(rollout: Rollout, before: Rollout, now: float) -> Rollout:
-    """Keep counting after a plain deploy, which usually ends before its first counts arrive."""
-    until = before.counted_until or now + LATE_COUNTS_SECONDS
-    baselines = {
-        name: baseline
-        for name, baseline in rollout.baselines.items()
-        if now < until and baseline.requests and rollout.traffic[name].outcome == "Unwatched"
-    }
-    return updated(rollout, baselines=baselines, counted_until=until if baselines else None)
+def _with_waits(member: RolloutMember, uncounted: set[str], watched: set[str]) -> RolloutMember:
+    if member.name not in uncounted and member.name not in watched:
+        return member
+    return changed(member, awaits_counts=member.name in uncounted, awaits_verdict=member.name in watched)
 
 
 def _routed_entries(
@@ -205,6 +284,8 @@ def _begin(
             instances=instances,
             is_final=True,
             is_obsolete=False,
+            watched_since=None,
+            is_watch_over=False,
             version=entry.version,
             condemned=condemned if entry.version == earlier.version else None,
         )
@@ -233,62 +314,78 @@ def _with_late_counts(baseline: TrafficBaseline, entry: _RoutedEntry, now: float
     return updated(baseline, **old._asdict())
 
 
-def watches_requests(bundle: Bundle, before: Rollout, policy: Policy, view: BundleView) -> bool:
-    """Return True if a clearly worse version halts the rollout. A canary pause is watched only on request."""
+def watches_requests(bundle: Bundle, policy: Policy) -> bool:
+    """Return True if a clearly worse version halts the rollout."""
     update = bundle.spec.update
-    if update.halt_on_errors and policy.canary and not before.promoted:
-        return True
-    is_enabled = update.halt_on_errors
-    if is_enabled is None:
-        is_enabled = view.change.undone_on_failure(update.on_failure)
-    return is_enabled and policy.min_ready_seconds > 0 and not before.is_paused
+    return update.halt_on_errors is not False and bool(policy.min_ready_seconds or update.canary)
+
+
+def _watch(
+    evidence: _Evidence,
+    serving: Sequence[RolloutMember],
+    baseline: TrafficBaseline,
+    verdict: TrafficVerdict,
+    view: BundleView,
+    now: float,
+) -> TrafficBaseline:
+    """End the wait once the requests have cleared the version, or enough time has been counted. `serving` gets them."""
+    if not serving:
+        return updated(baseline, watched_since=None)
+    since = min(baseline.watched_since or now, now)
+    tags = (instance_tag(evidence.entry.jobs[member.name]) for member in serving)
+    counted_seconds = max(map(view.responses.counted_seconds, tags))
+    seconds = WATCH_SECONDS
+    if verdict.outcome == "Inconclusive":
+        seconds = SUSPECT_WATCH_SECONDS if evidence.lacks_answers else FAILING_WATCH_SECONDS
+    late_seconds = SILENT_EDGE_SECONDS if verdict.outcome == "SilentEdge" else LATE_EVIDENCE_SECONDS
+    is_cleared = verdict.outcome in ("Passed", "SharedErrors") and evidence.clears_version
+    if is_cleared or counted_seconds >= seconds or now >= since + seconds + late_seconds:
+        return updated(baseline, watched_since=None, is_watch_over=True)
+    return updated(baseline, watched_since=since)
 
 
 def _awaits_counts(member: RolloutMember, policy: Policy, view: BundleView, now: float) -> bool:
-    """An agent that has reached the job is also new enough to say what its counts cover."""
     overdue_seconds = now - (member.ready_since + policy.min_ready_seconds)
-    was_reached = any(check.state == "Reached" for check in view.checks_of(member.label))
     limit_seconds = LATE_COUNTS_SECONDS if view.check_results is None else LATE_EVIDENCE_SECONDS
-    if member.state != "ready" or not was_reached or not 0 <= overdue_seconds < limit_seconds:
+    if member.state != "ready" or not _was_reached(member, view) or not 0 <= overdue_seconds < limit_seconds:
         return False
     tags = filter(None, (route.spec.instances.get(member.label) for route in view.routes))
     return any(view.responses.counted_seconds(tag) < policy.min_ready_seconds for tag in tags)
 
 
+def _was_reached(member: RolloutMember, view: BundleView) -> bool:
+    return any(check.state == "Reached" for check in view.checks_of(member.label))
+
+
 def _judge(
-    entry: _RoutedEntry, baseline: TrafficBaseline, previous: TrafficVerdict, view: BundleView, *, is_watched: bool
+    evidence: _Evidence, baseline: TrafficBaseline, previous: TrafficVerdict, view: BundleView
 ) -> tuple[TrafficVerdict, TrafficBaseline]:
-    old = entry.old_instances() | set(baseline.instances)
-    new = entry.instances(entry.is_updated) - old
-    earlier = Tally(*(getattr(baseline, name) for name in Tally._fields))
-    usual = Period(*baseline.usual)
-    if earlier.requests < MIN_REQUESTS_FOR_MAJORITY and not earlier.failures:  # as just after an undo
-        earlier = max(earlier, usual.tally_of_a_minute)
-    lineups = sorted({row.lineup for row in entry.responses if row.instance in new})
-    comparisons = [_Comparison(entry.tally(new, each), entry.tally(old, each)) for each in lineups]
-    has_lost_answers = _has_lost_answers(entry, new, lineups, usual.at_most(earlier), view)
+    entry, new, old = evidence.entry, evidence.new, evidence.old
+    comparisons = list(evidence.concurrent)
+    has_lost_answers = evidence.has_lost_answers
+    refused = evidence.period.count_refusals(evidence.expected, evidence.settled_share)
 
     def weighed(comparison: _Comparison) -> _Comparison:
         return comparison if has_lost_answers else comparison.certain
 
-    if any(weighed(_Comparison(each.old, earlier)).is_worse for each in comparisons):
+    if any(weighed(_Comparison(each.old, evidence.earlier)).is_worse for each in comparisons):
         baseline = updated(baseline, is_obsolete=True)
-    overall = _Comparison(entry.tally(new), earlier)
+    overall = _Comparison(entry.tally(new), evidence.earlier)
     if any(tag in old for route in view.routes for tag in route.spec.instances.values()):
         overall = overall._replace(old=entry.tally(old))
     elif not (baseline.is_obsolete or _suggests_an_outage(overall.new, comparisons)):
         comparisons.append(overall)
-    if not is_watched and (previous.outcome != "Unwatched" or previous.is_worse or not overall.new.requests):
-        return previous, baseline
     if worse := next((each for each in comparisons if weighed(each).is_worse), None):
-        return updated(worse.verdict("Worse" if is_watched else "Unwatched"), is_worse=True), baseline
-    if not is_watched:
-        return overall.verdict("Unwatched"), baseline
+        return updated(worse.verdict("Worse"), is_worse=True), baseline
+    if refusing := next((each for each in comparisons if each.is_worse_with(refused)), None):
+        return updated(refusing.verdict("Worse"), refused=min(refused, refusing.new.others), is_worse=True), baseline
     if gap := _find_gap(view.responses):
         return overall.verdict(*gap), baseline
     if baseline.is_obsolete or all(each.is_mostly_broken for each in overall):
         return overall.verdict("SharedErrors"), baseline
     if overall.new.failures and overall.old.requests and overall.new.has_higher_rate_than(overall.old):
+        return overall.verdict("Inconclusive"), baseline
+    if evidence.period.may_be_refusing(evidence.expected):
         return overall.verdict("Inconclusive"), baseline
     if any(each.certain.is_sufficient for each in comparisons):
         return overall.verdict("Passed"), baseline
@@ -304,15 +401,6 @@ def _suggests_an_outage(new: Tally, concurrent: Sequence[_Comparison]) -> bool:
     return any(each.is_alike for each in concurrent) and not new.is_mostly_bad
 
 
-def _has_lost_answers(
-    entry: _RoutedEntry, new: set[str], lineups: Sequence[str], usual: Period, view: BundleView
-) -> bool:
-    """Beside old instances, the new ones owe only their share of the usual answers."""
-    tally, total = entry.tally(new), sum(row.requests for row in entry.responses if row.lineup in lineups)
-    seconds = view.responses.covered_seconds(new) * tally.requests / max(total, 1)
-    return tally.over(seconds).has_lost_answers_since(usual)
-
-
 def _find_gap(responses: EdgeResponses) -> tuple[TrafficOutcome, str] | None:
     """Return why some responses are unknown, and on which node. The others can condemn a version, but not clear it."""
     for node, report in responses.reports.items():
@@ -323,11 +411,14 @@ def _find_gap(responses: EdgeResponses) -> tuple[TrafficOutcome, str] | None:
     return None if responses.reports else ("SilentEdge", "")
 
 
-def _with_culprit(members: list[RolloutMember], entry: _RoutedEntry, verdict: TrafficVerdict) -> list[RolloutMember]:
+def _with_culprit(
+    members: list[RolloutMember], entry: _RoutedEntry, verdict: TrafficVerdict, before: Rollout
+) -> list[RolloutMember]:
     def errors_of(member: RolloutMember) -> int:
         return entry.tally({instance_tag(entry.jobs[member.name])}).failures
 
-    culprit = max(filter(entry.is_updated, entry.members), key=errors_of, default=None)
+    suspects = (member for member in entry.members if entry.is_updated(member) or member.name in before.fallen_back)
+    culprit = max(suspects, key=errors_of, default=None)
     if culprit is None:
         return members
     message = describe_traffic(verdict.model_dump(by_alias=True)) or ""

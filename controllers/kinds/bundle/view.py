@@ -18,8 +18,9 @@ from rmctl.controllers.workloads.awaited_steps import read_awaited_in
 from rmctl.controllers.workloads.dependencies import awaits_dependencies, list_dependents
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint, template_names
 from rmctl.controllers.workloads.peers import restarting_peers
+from rmctl.controllers.workloads.rollout.fallback import is_fallback_enabled
 from rmctl.controllers.workloads.rollout.inputs import RolloutOrigin
-from rmctl.controllers.workloads.rollout.last_good import GoodVersion, read_good_version
+from rmctl.controllers.workloads.rollout.last_good import GoodVersion, is_startable, read_good_version
 from rmctl.resources import conditions
 from rmctl.resources.conditions import Condition
 from rmctl.resources.kinds.address import Address
@@ -77,7 +78,7 @@ class BundleView:
     is_awaited: bool = False
     """Whether a job in another bundle is waiting for this one. Read only with `deleteAfterSeconds`."""
     awaited_entries: frozenset[str] = frozenset()
-    """The entries that any bundle awaits as `completed`. Read only if a job has failed."""
+    """The entries that any bundle awaits as `completed`. Read only if a job has failed, or may fall back."""
     left_behind: Sequence[SavedResults] = ()
     """The incomplete copies of the jobs' results. Read only with `deleteAfterSeconds`."""
     data_nodes: Mapping[str, Node] = field(default_factory=dict)
@@ -107,7 +108,9 @@ class BundleView:
     epoch: int = 0
     clock_jump: ClockJump | None = None
     good_version: GoodVersion | None = None
-    """Read only if a job has to be created during a rollout, or is not listening on its routed port."""
+    """Read only if a job has to be created during a rollout, or may have to fall back."""
+    can_fall_back: bool = False
+    """Whether a fallback is enabled, and `good_version` could start."""
 
     def checks_of(self, job: str) -> list[BackendCheck]:
         return [checks[job] for checks in self.checks.values() if job in checks]
@@ -149,6 +152,9 @@ def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
         clock_jump=reader.clock_jump,
         good_version=read_good_version(bundle, jobs, reader),
     )
+    good = view.good_version
+    if good is not None and is_fallback_enabled(bundle) and is_startable(good, bundle.project, reader):
+        view = changed(view, can_fall_back=True, awaited_entries=read_awaited_in(bundle, reader))
     if (
         (routes := reader.owned(Route, bundle.uid))
         or any(job.spec.address for job in jobs)

@@ -71,6 +71,10 @@ class RolloutMember:
     """True if the job is outdated only because its owner has been restarted during the rollout."""
     exempt: bool = False
     """True if the rollout never waits for the job: it runs to completion, is stopped, or its node is lost."""
+    is_cron: bool = False
+    """A cron job cannot prove a version, so it receives one only after the services have."""
+    in_reserve: bool = False
+    """True for a standby that must keep its old instance, so that a fallback can switch to it."""
     stopped: bool = False
     """True for a service after `rmctl stop`. A stop proves nothing, so it lifts neither a halt nor a canary pause."""
     starts: bool = False
@@ -78,6 +82,8 @@ class RolloutMember:
     ready_since: float = 0.0
     awaits_counts: bool = False
     """True if the job has been ready for long enough, but the edge's counts do not cover that time yet."""
+    awaits_verdict: bool = False
+    """True if the job is among the first to receive requests with the version, and these have yet to clear it."""
     awaits_edge: bool = False
     """True if the job is `unready` only because the edge has yet to try to connect to it."""
     unheard_node: str = ""
@@ -106,13 +112,15 @@ class RolloutMember:
 
     @property
     def awaits_evidence(self) -> bool:
-        return self.awaits_counts or bool(self.unheard_node)
+        return self.awaits_counts or self.awaits_verdict or bool(self.unheard_node)
 
 
 @dataclass(frozen=True)
 class Policy:
     max_unavailable: int = 1
     min_ready_seconds: float = 0.0
+    watches_every_batch: bool = True
+    """If False, `min_ready_seconds` applies only until a group's first batch has passed."""
     canary: int = 0
     canary_groups: frozenset[str] | None = None
     """If set, only these groups pause after their canaries."""
@@ -162,6 +170,8 @@ def next_batch(
     release = [] if halt is not None or retrying else [member.name for member in rollout.choose()]
     release = release or [member.name for member in rollout.outdated() if member.splits_gang]
     release += [member.name for member in rollout.outdated() if member.skips_turn and member.name not in release]
+    if not retrying:
+        release += [member.name for member in rollout.due_cron_jobs() if member.name not in release]
     return rollout.after_release(release).batch(tuple(release), halt, retrying)
 
 
@@ -179,15 +189,21 @@ def promoted(progress: RolloutProgress) -> RolloutProgress:
     ignored = tuple(dict.fromkeys((*progress.ignored, *filter(None, stuck))))
     groups = {name: updated(group, retrial=None) for name, group in progress.groups.items()}
     progress = updated(progress, groups=groups)
+    if halt is not None:
+        progress = updated(progress, may_fall_back=False, fallen_back=())
     return updated(progress, promoted=True, halt=None, retrying="", ignored=ignored)
 
 
 def required_ready_seconds(member: RolloutMember, policy: Policy, groups: Mapping[str, GroupProgress]) -> float:
     """Return how long the job must stay ready in order to pass."""
-    retrial = groups[member.group].retrial if member.group in groups else None
-    if retrial is None or retrial.job != member.name:
+    group = groups.get(member.group)
+    if group is None:
         return policy.min_ready_seconds
-    return max(policy.min_ready_seconds, retrial.ready_seconds)
+    if group.retrial is not None and group.retrial.job == member.name:
+        return max(policy.min_ready_seconds, group.retrial.ready_seconds)
+    if group.proven and not policy.watches_every_batch and member.failure is None:
+        return 0.0
+    return policy.min_ready_seconds
 
 
 @dataclass(frozen=True)
@@ -297,8 +313,9 @@ class _Rollout:
     def choose(self) -> Iterable[RolloutMember]:
         watched, lagging = self.watched(), self.lagging_backups()
         outdated = sorted(self.outdated(), key=self.position)
-        outdated = [member for member in outdated if not self.awaits_retrial(member)]
-        yield from (member for member in outdated if member.exempt and not self.awaits_promotion(member))
+        outdated = [member for member in outdated if not (self.awaits_retrial(member) or member.in_reserve)]
+        exempt = (member for member in outdated if member.exempt and not member.is_cron)
+        yield from (member for member in exempt if not self.awaits_promotion(member))
         for group in self.groups:
             group_members = [member for member in watched if member.group == group]
             waiting = [member for member in outdated if member.group == group and not member.exempt]
@@ -318,6 +335,13 @@ class _Rollout:
             yield from serving[
                 : self.free_slots(group, group_members, sum(not self.is_skipped(member) for member in down))
             ]
+
+    def due_cron_jobs(self) -> list[RolloutMember]:
+        """Return the outdated cron jobs once every changed service has passed, which also ends a crash's halt."""
+        outdated = self.outdated()
+        if not all(member.exempt for member in outdated) or any(member.server_errors for member in self.members):
+            return []
+        return [member for member in outdated if member.is_cron] if all(map(self.has_passed, self.watched())) else []
 
     def position(self, member: RolloutMember) -> tuple[bool, bool, bool]:
         """A restart does not take the turn from a job that is trying the new version, even if it has to wait."""
@@ -355,7 +379,12 @@ class _Rollout:
         return self.canaries_left(group, watched) != 0 and (self.policy.all_at_once or not in_doubt)
 
     def is_on_trial(self, group: str, watched: Sequence[RolloutMember]) -> bool:
-        """Return True if the group's first batch has been released but has not yet been ready for `minReadySeconds`."""
+        """Return True if the group's first batch has been released but has not yet been ready for `minReadySeconds`.
+
+        A backup that gets no requests cannot settle the verdict, so the first batch that does is on trial too.
+        """
+        if any(member.awaits_verdict for member in watched):
+            return True
         has_begun = self.policy.min_ready_seconds > 0 and self.changed_count(group, watched) > 0
         return has_begun and not self.is_proven(group, watched)
 
@@ -409,6 +438,7 @@ class _Rollout:
             excused=dict(self.excused),
             halt=halt,
             retrying=retrying,
+            fallen_back=() if halt is None else tuple(sorted(held.intersection(self.progress.fallen_back))),
         )
         checks = list(map(self.passes_at, settling))
         checks += [self.now + EVIDENCE_POLL_SECONDS for member in unready if member.awaits_edge]
@@ -531,7 +561,7 @@ def _find_postponed(members: Sequence[RolloutMember], policy: Policy, previous: 
     untried = [member for member in members if member.untried and member.state != "missing"]
     if policy.all_at_once or not untried:
         return frozenset()
-    postponed = {member.name for member in untried if member.name in previous.postponed}
+    postponed = {member.name for member in untried if member.name in previous.postponed or member.in_reserve}
     peers = (changed(m, state="outdated") if m.name in postponed else m for m in members)
     contested = {member.group for member in peers if _could_go_now(member)}
     contested -= {name for name, group in previous.groups.items() if group.retrial is not None}
@@ -571,11 +601,20 @@ def _retargeted(
     members: Sequence[RolloutMember],
     unchanged: Mapping[str, GroupProgress],
 ) -> RolloutProgress:
-    """Reset the progress for a new target. A halt is preserved if the group that caused it has not changed."""
+    """Reset the progress for a new target. A halt is preserved if the group that caused it has not changed.
+
+    That protects the jobs which have never had the failed version. If there are none, the change may be the fix.
+    """
     halt = previous.halt
     failed = None if halt is None else next((m.group for m in members if m.name == halt.job), halt.group)
-    protects = failed in unchanged and any(m.group == failed and (m.state == "outdated" or m.untried) for m in members)
-    return RolloutProgress(target=version.target, halt=halt if protects else None)
+    spared = (m for m in members if m.group == failed and m.name not in previous.fallen_back)
+    protects = failed in unchanged and any(member.state == "outdated" or member.untried for member in spared)
+    return RolloutProgress(
+        target=version.target,
+        halt=halt if protects else None,
+        may_fall_back=previous.may_fall_back or not protects,
+        fallen_back=previous.fallen_back if failed in unchanged else (),
+    )
 
 
 def _with_blocked_releases(

@@ -33,8 +33,9 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, LastExit
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import NodeService
-from rmctl.resources.kinds.rollout import GUARDED_MIN_READY_SECONDS, RolloutCause, RolloutProgress
+from rmctl.resources.kinds.rollout import FIRST_BATCH_SECONDS, GUARDED_MIN_READY_SECONDS, RolloutCause, RolloutProgress
 from rmctl.resources.model import updated
+from rmctl.resources.names import job_display_name
 from rmctl.resources.reasons import PROTECTED, UNHEARD, meaning_of
 from rmctl.resources.records.clock_jump import ClockJump
 from rmctl.resources.records.event import Event
@@ -76,11 +77,11 @@ def policy_of(owner: Bundle | NodeService, change: RolloutOrigin, specs: Iterabl
     `specs` holds the current and desired spec of each outdated job.
     """
     update = owner.spec.update
-    default_min_ready = GUARDED_MIN_READY_SECONDS if change.undone_on_failure(update.on_failure) else 0.0
     has_canary = update.canary > 0 and not change.is_rollback and _has_changes_left(owner.status.rollout, specs)
     return Policy(
         max_unavailable=update.max_unavailable,
-        min_ready_seconds=default_min_ready if update.min_ready_seconds is None else update.min_ready_seconds,
+        min_ready_seconds=_min_ready_seconds(owner, change),
+        watches_every_batch=update.min_ready_seconds is not None or change.undone_on_failure(update.on_failure),
         canary=update.canary if has_canary else 0,
         canary_groups=change.unproven if change.undo else None,
         timeout_seconds=update.ready_timeout_seconds,
@@ -89,6 +90,19 @@ def policy_of(owner: Bundle | NodeService, change: RolloutOrigin, specs: Iterabl
         watches_new_groups=isinstance(owner, NodeService) or bool(owner.status.rollout.target),
         has_surplus=isinstance(owner, Bundle) and bool(owner.status.surplus),
     )
+
+
+def _min_ready_seconds(owner: Bundle | NodeService, change: RolloutOrigin) -> float:
+    update = owner.spec.update
+    if update.min_ready_seconds is not None:
+        return update.min_ready_seconds
+    if change.undone_on_failure(update.on_failure):
+        return GUARDED_MIN_READY_SECONDS
+    if isinstance(owner, NodeService):  # its first deploy is a rollout too, and so is each change to the edge's routes
+        is_first_deploy = owner.generation == 1 and change.trail is None
+        if is_first_deploy or owner.spec.proxy is not None:
+            return 0.0
+    return 0.0 if change.undo else FIRST_BATCH_SECONDS
 
 
 def _has_changes_left(rollout: RolloutProgress, specs: Iterable[tuple[JobSpec, JobSpec]]) -> bool:
@@ -254,7 +268,7 @@ def describe_wait(batch: RolloutBatch, policy: Policy, owner: Bundle | NodeServi
         return ""
     if member.unheard_node and member.state == "ready":  # otherwise the edge has more to say
         return f"waiting for node {member.unheard_node} to report on its updated job"
-    if member.awaits_counts:
+    if member.awaits_counts or member.awaits_verdict:
         return f"waiting for the edge to count the requests to {member.label}"
     if member.state == "ready":
         seconds = required_ready_seconds(member, policy, batch.progress.groups)
@@ -303,11 +317,14 @@ def mention_secrets(owner: Bundle | NodeService) -> str:
 
 
 def rollout_events(before: RolloutProgress, after: RolloutProgress) -> tuple[Event, ...]:
+    events = []
     if after.halt is not None and (before.halt is None or before.target != after.target):
-        return (Event("RolloutFailed", after.halt.message, "Warning"),)
-    if after.is_paused and not before.is_paused:
-        return (Event("RolloutPaused", "the canary has passed; waiting for `rmctl promote`"),)
-    return ()
+        events.append(Event("RolloutFailed", after.halt.message, "Warning"))
+    elif after.is_paused and not before.is_paused:
+        events.append(Event("RolloutPaused", "the canary has passed; waiting for `rmctl promote`"))
+    if added := [job_display_name(name) for name in after.fallen_back if name not in before.fallen_back]:
+        events.append(Event("FellBack", f"gave {abridged(added, MAX_NAMED)} the last good version", "Warning"))
+    return tuple(events)
 
 
 @dataclass(frozen=True)
@@ -331,6 +348,6 @@ class RolloutOrigin:
     def is_rollback(self) -> bool:
         return self.undo and not self.unproven
 
-    def undone_on_failure(self, on_failure: str) -> bool:
+    def undone_on_failure(self, on_failure: str | None) -> bool:
         """Return True if a failed rollout would be undone automatically. If so, `minReadySeconds` defaults to 30."""
         return not self.is_rollback and (self.guarded or on_failure == "undo")

@@ -18,15 +18,17 @@ from rmctl.controllers.workloads.rollout.image_pins import with_digest
 from rmctl.controllers.workloads.rollout.spec_fields import KEPT_IN_ROLLOUT_FIELDS, entries, with_current_values
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_entry import JobEntry
 from rmctl.resources.kinds.job_fields.dependencies import EntryKey
 from rmctl.resources.kinds.node_service import PROJECT, NodeService, NodeServiceSpec
+from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.kinds.rollout import LastGood
 from rmctl.resources.kinds.template import Template, TemplateSpec
 from rmctl.resources.model import updated
 from rmctl.resources.owners import account_of
 from rmctl.resources.records.image_pin import ImagePin
+from rmctl.resources.secret_references import secret_references, whole_secrets
 from rmctl.resources.validation import Invalid, parse
 
 
@@ -44,11 +46,25 @@ def read_good_version(bundle: Bundle, jobs: Collection[Job], reader: Reader) -> 
     rollout = bundle.status.rollout
     if rollout.cause is None:
         return _read_before_rename(bundle, jobs, reader)
-    may_fall_back = rollout.halt is not None and any(job.spec.after for job in jobs)
-    may_have_wrong_port = any(job.status.listeners for job in jobs)
-    return (
-        find_good_version(bundle, reader) if may_fall_back or may_have_wrong_port or _lacks_jobs(bundle, jobs) else None
-    )
+    is_needed = rollout.baselines or rollout.unreachable or may_halt(bundle, jobs) or _lacks_jobs(bundle, jobs)
+    return find_good_version(bundle, reader) if is_needed else None
+
+
+def may_halt(owner: Bundle | NodeService, jobs: Iterable[Job]) -> bool:
+    """Return True if the rollout has halted, or a job's status may halt it now, so that jobs may have to fall back."""
+    statuses = (job.status for job in jobs)
+    is_suspect = any(status.consecutive_failures or status.listeners or status.startup for status in statuses)
+    return is_suspect or owner.status.rollout.halt is not None
+
+
+def is_startable(good: GoodVersion, project: str, reader: Reader) -> bool:
+    """Return False if the version needs a secret or a pool that has been deleted since."""
+    documents = [good.document, *good.templates.values()]
+    keys = [(reference["secret"], reference["key"]) for reference in secret_references(documents)]
+    keys += [(name, None) for name in whole_secrets(documents)]
+    pools = filter(None, (good.document.get("pool"), (good.document.get("resiliencePolicy") or {}).get("pool")))
+    has_pools = all(reader.by_name(Pool, name) is not None for name in pools)
+    return has_pools and all(reader.has_secret(project, name, key) for name, key in keys)
 
 
 def find_good_version(owner: Bundle | NodeService, reader: Reader) -> GoodVersion | None:
@@ -92,7 +108,19 @@ def expand_good_version(bundle: Bundle, good: GoodVersion) -> dict[str, Expected
 
     The jobs of a renamed entry are included under both names.
     """
-    return _expand(bundle, good) | expand_renamed_entries(bundle, good)
+    return _expand(bundle, good) | (expand_renamed_entries(bundle, good) if bundle.spec.update.canary else {})
+
+
+def expand_fallback(bundle: Bundle, good: GoodVersion) -> dict[str, ExpectedJob]:
+    """Like `expand_good_version`, without the jobs that need a sibling or a volume that the spec no longer has."""
+    names = {name for entry in bundle.spec.jobs for name in (entry.job_name, *entry.members)}
+    volumes = {volume.name for volume in bundle.spec.volumes}
+    jobs = {
+        name: job
+        for name, job in _expand(bundle, good).items()
+        if _has_siblings_among(job, names) and volumes.issuperset(job.spec.bundle_volumes)
+    }
+    return jobs | expand_renamed_entries(bundle, good)
 
 
 def expand_renamed_entries(bundle: Bundle, good: GoodVersion) -> dict[str, ExpectedJob]:
@@ -113,9 +141,9 @@ def expand_renamed_entries(bundle: Bundle, good: GoodVersion) -> dict[str, Expec
 
 
 def find_renames(bundle: Bundle, good: GoodVersion) -> dict[str, str]:
-    """Map each added entry to the removed one that it replaces, if that is unambiguous. Only a canary needs this."""
+    """Map each added entry to the removed one that it replaces, if that is unambiguous."""
     before, names = entries(bundle.name, good.document), {entry.job_name for entry in bundle.spec.jobs}
-    if not bundle.spec.update.canary or before.keys() <= names:
+    if before.keys() <= names:
         return {}
     try:
         removed = [old for old in parse(BundleSpec, good.document).jobs if old.job_name not in names]
@@ -134,11 +162,15 @@ def _is_renamed(old: JobEntry, new: JobEntry) -> bool:
 
 def _can_run_among(job: ExpectedJob, names: set[str]) -> bool:
     """Return False if the job needs a sibling, or perhaps a bundle volume, that the current spec no longer has."""
+    return not job.spec.shares_replica and _has_siblings_among(job, names)
+
+
+def _has_siblings_among(job: ExpectedJob, names: set[str]) -> bool:
     spec = job.spec
     awaited = (EntryKey.parse(name, spec.bundle) for name in spec.after)
     used = {reference.job for reference in job.references if reference.bundle in ("", spec.bundle)}
     used |= {key.entry for key in awaited if key.bundle == spec.bundle}
-    return not spec.shares_replica and names.issuperset((*used, *spec.co_locate_with))
+    return names.issuperset((*used, *spec.co_locate_with))
 
 
 def _expand(bundle: Bundle, good: GoodVersion) -> dict[str, ExpectedJob]:
@@ -149,6 +181,14 @@ def _expand(bundle: Bundle, good: GoodVersion) -> dict[str, ExpectedJob]:
         return {}
     pins = {pin.entry: pin for pin in good.images}
     return {job.key.wire: _with_digest(job, pins.get(job.spec.entry)) for job in jobs}
+
+
+def as_fallback(good: ExpectedJob, job: Job, spec: JobSpec) -> ExpectedJob:
+    """Rule out the image's tag if it has moved to the version that has failed."""
+    has_moved = spec.image == job.spec.image and spec.image_digest not in (None, job.status.image_digest)
+    if not has_moved or job.status.image_digest is None:
+        return replace(good, spec=spec)
+    return replace(good, document=good.document | {"exactImage": True}, spec=updated(spec, exact_image=True))
 
 
 def expand_good_service(service: NodeService, good: GoodVersion) -> ExpectedJob | None:

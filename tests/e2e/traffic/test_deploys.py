@@ -41,10 +41,10 @@ class Site:
         self.bundle, self.stop_signal = {}, "SIGTERM"
         self.directory.mkdir()
         self.directory.chmod(0o777)
-        flags = dict.fromkeys("ab", ())
+        flags, self.engines = dict.fromkeys("ab", ()), {}
         for name in engines:
             machine = lan.add_machine(name)
-            engine = stack.enter_context(a_container_node(machine.ip, enter=machine.enter))
+            engine = self.engines[name] = stack.enter_context(a_container_node(machine.ip, enter=machine.enter))
             engine.podman("load", stdin=database_site.image_archive())
             flags[name] = ("--engine", f"unix:{engine.socket}", "--share=/usr", f"--share={self.directory}")
         if engines:
@@ -58,9 +58,9 @@ class Site:
         if wait:
             self.lan.wait(ROUTE, "Serving")
 
-    def try_release(self, env, **entry):
+    def try_release(self, env, flags=("--undo-on-failure", *WAIT), **entry):
         manifest = json.dumps(a_document("bundle", "shop", self._bundle(env, entry)))
-        return self.lan.rmctl("apply", "-f", "-", "--undo-on-failure", *WAIT, stdin=manifest)
+        return self.lan.rmctl("apply", "-f", "-", *flags, stdin=manifest)
 
     def _bundle(self, env, entry):
         fields = {"command": ["/usr/bin/python3", "-Sc", APP, "8101", str(self.directory)], "routes": [OWN]}
@@ -198,6 +198,43 @@ def test_three_handovers_fail_no_request():
         with closing(lan.connect(site.edges[0], HOST, TIMEOUT_SECONDS)) as connection:
             connection.request("GET", "/")
             assert int(connection.getresponse().read()) == len(results) + 1
+
+
+@pytest.mark.night
+def test_a_plain_release_that_fails_requests_falls_back_until_it_is_promoted():
+    with a_site("") as site:
+        lan = site.lan
+        site.deploy(1)
+        with steady_clients(site, "/", method="GET", pause_seconds=0.2) as results:
+            until(lambda: len(results) >= 150)
+            result = site.try_release({"FAILING": "1"}, WAIT)
+            assert result.code == 8, result
+            assert "shop/primary/web is falling back to generation 1, while generation 2 is wanted" in result.err
+            until(lambda: list(results.values())[-10:], lambda latest: latest == [200] * 10)
+            assert lan.get("bundle/shop")["spec"]["jobs"][0]["env"] == {"FAILING": "1"}
+            lan.ok("promote", "shop", *WAIT)
+            until(lambda: list(results.values())[-10:], lambda latest: latest == [500] * 10)
+
+
+@pytest.mark.night
+@pytest.mark.needs(*NETWORK_PROGRAMS, "postgres")
+def test_a_container_that_listens_elsewhere_falls_back_unless_a_new_image_has_opened_its_data():
+    with a_site("a") as site:
+        lan, flags = site.lan, ("--wait", "--timeout=150s")
+        fields = {"readiness": None, "container": {"volumes": {"/usr": "/usr:ro", "/app": "data"}, "init": True}}
+        site.deploy(1, **fields)
+        until(lambda: [check["state"] for check in lan.get(ROUTE)["spec"]["checks"].values()] == ["Reached"])
+        result = site.try_release({"PORT": "3000"}, flags, **fields)
+        assert result.code == 8, result
+        assert "it is listening only on 0.0.0.0:3000; shop/primary/web is falling back" in result.err
+        lan.wait(ROUTE, "Serving")
+        assert lan.fetch(site.edges[0], HOST)[0] == 200
+
+        site.engines["a"].podman("tag", database_site.IMAGE, "localhost/newer:2")
+        assert site.try_release({}, flags, **fields, image="localhost/newer:2", command=["/usr/bin/false"]).code == 8
+        until(lambda: lan.get(WEB)["status"].get("consecutiveFailures", 0) >= 3)
+        assert lan.get(WEB)["spec"]["image"] == "localhost/newer:2"
+        assert "will not fall back, because the new version may have converted" in lan.ready("bundle/shop")["message"]
 
 
 @pytest.mark.night

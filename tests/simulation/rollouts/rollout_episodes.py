@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -50,6 +51,61 @@ def late_crash(mix: EverythingMix) -> None:
             world.counts["undos past a late crash"] += 1
             world.client.write(undo)
         stories.write(world, partial(stories.delete, blog))
+
+    mix.openings.append(opening)
+
+
+def fallback(mix: EverythingMix) -> None:
+    """A second owner's release keeps crashing, and a fault strikes at about the time that it should fall back."""
+    world, layout = mix.world, mix.pick("members", "backup", "node service")
+    owner = Ref("node-service", "relay") if layout == "node service" else Ref("bundle", "relay", "default")
+    starts: defaultdict[str, dict[str, int]] = defaultdict(dict)
+    """The version of each instance, by job and in order."""
+
+    def release(version: int, **script: float) -> None:
+        job = {"parameters": {"version": version, **script}, "requirements": {"requiredCapacity": 0.05}}
+        if layout == "node service":
+            mix.apply_manifest(owner, {"pool": "local", "job": {"command": ["run"], **job}})
+            return
+        job["requirements"] |= {"essential": False}
+        replicas = {"resiliencePolicy": {"sameNode": "allow"}, "failover": {}} if layout == "backup" else {}
+        mix.apply_manifest(owner, a_bundle(a_job_entry("hop", count=1 if replicas else 2, **job), **replicas))
+
+    def watch(seconds: float) -> None:
+        for _ in range(int(2 * seconds)):
+            world.scheduler.sleep(0.5)
+            for process in (each for each in world.processes() if each.command.spec.bundle == owner.name):
+                starts[process.command.job][process.facts.id] = process.command.spec.parameters["version"]
+
+    def strike() -> None:
+        server, nodes = world.pick_server(), [each.facts.node for each in world.processes()]
+        if mix.pick(True, False) and server is not None and not world.healing:
+            world.kill_server(server)
+            world.scheduler.sleep(mix.pick(0.0, 5.0))
+            world.boot()
+        elif nodes:
+            crashing = (each.facts.node for each in world.processes() if each.command.spec.bundle == owner.name)
+            mix.cut_off(next(crashing, nodes[0]), world.silent_seconds + 4, lambda: None)
+
+    def opening() -> None:
+        release(1)
+        watch(8)
+        release(2, exits=2.0)
+        mix.later(strike, mix.pick(1.0, 3.0, 5.0, 8.0))
+        watch(70)
+        status = world.watcher.latest_owner(owner).status
+        has_good_version = status.rollout.cause and not any(
+            r.is_marked and not r.current for r in status.versions or ()
+        )
+        for job, instances in starts.items():
+            versions = "".join(map(str, instances.values()))
+            if has_good_version and "2222" in versions and job not in status.rollout.ignored:
+                world.fail(f"{job} keeps starting a release that crashes: {versions}")
+            if "221" in versions:
+                world.counts[f"fallbacks of {layout}"] += 1
+                if "2" in versions.partition("221")[2]:
+                    world.fail(f"{job} has returned to the release from which it fell back: {versions}")
+        stories.write(world, partial(stories.delete, owner))
 
     mix.openings.append(opening)
 

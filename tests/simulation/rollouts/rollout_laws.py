@@ -96,6 +96,9 @@ class RolloutLaws:
             return
         if job.spec.is_over(self._world.scheduler.now + ROUNDING_SECONDS):
             return  # the version never runs, which EndTimeLaws checks
+        if owner.status.rollout.is_active and self._is_fallback(owner, job):
+            self._fell_back(before, job)
+            return
         is_stranded = bool(before.spec.after) and not before.status.dependencies_met
         falls_back = is_stranded and _group_version(job, version) in self._replaced
         self._replaced.add(_group_version(before, version_of(before.spec)))
@@ -114,10 +117,27 @@ class RolloutLaws:
                 version, _ports_of(owner, job), owner.generation, self._world.scheduler.now
             )
 
+    def _is_fallback(self, owner: Owner, job: Job) -> bool:
+        """The owner's status is written after its jobs."""
+        with self._world.committed() as tx:
+            latest = resources.by_uid(tx, owner.uid)
+        return isinstance(latest, Bundle | NodeService) and job.name in latest.status.rollout.fallen_back
+
+    def _fell_back(self, before: Job, job: Job) -> None:
+        self._world.counts["fallbacks"] += 1
+        self._releases.pop(job.uid, None)
+        self._ready.discard(job.uid)
+        if before.status.verdict is not None and not before.spec.after:
+            self._world.fail(f"{job.ref} falls back, although it has failed for good")
+        if before.spec.keeps_data and before.spec.image != job.spec.image and before.status.deferred is None:
+            self._world.fail(f"{job.ref} falls back to an older image, which would open the newer one's data")
+
     def _check_superseded(self, owner: Owner, before: Job, job: Job) -> None:
         """A ready job is not stopped for a version that its bundle has already replaced."""
         permit = job.status.disruption
         if permit is None or permit == before.status.disruption or permit.cause != "update":
+            return
+        if job.name in owner.status.rollout.fallen_back:
             return
         begins_run = before.status.run_fingerprint != job.status.run_fingerprint
         is_held = job_display_name(job.name) in _held(owner) and _is_service(job) and job.spec.gang_size is None

@@ -56,5 +56,6 @@ EPISODES = (
     Feature(storage_episodes.shared_repository, 0.5, requires=("backups",)),
     Feature(storage_episodes.unmounted_backups, 0.5, requires=("backups",)),
     Feature(disruption_episodes.scale_to_zero, 0.2, excludes=("gang",)),
+    Feature(rollout_episodes.fallback, 0.2, excludes=("node_selector",)),
 )
 """A run applies its episodes in this order."""

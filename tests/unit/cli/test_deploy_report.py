@@ -16,7 +16,7 @@ from tests.support.cli_runs import CliResult, Rmctl
 from tests.support.fake_api import FakeApi, Request, Response
 
 READY = ("True", "AllRunning", "1 of 1 job running")
-COUNTED = " (a sample: at most a minute of the rollout, counted up to 15s late)"
+COUNTED = " (a sample: at most a minute of the rollout)"
 PASSED = {"outcome": "Passed", "requests": 212, "errors": 0, "oldRequests": 600, "oldErrors": 1}
 CAUSE = {"changes": [{"kind": "bundle", "name": "shop", "restores": 1}]}
 LOG = "GET jobs/shop.primary.web/log"
@@ -80,18 +80,6 @@ def test_it_ends_with_routes_and_requests(api: FakeApi, apply: Apply, outcome: s
         "Open: https://a.test/ (route/a has no certificate)",
         "      http://b.test:8080/api",
         *(f"Requests to shop/web: {text}" for text in ending),
-    ]
-
-
-def test_a_plain_deploy_that_is_clearly_worse_succeeds_with_a_warning_and_the_undo(apply: Apply) -> None:
-    record = {"entry": "web", "current": True, "requestFailure": "all 500", "deployedBy": {"bundle/shop": 2}}
-    result = apply(
-        an_object("bundle", "shop", READY, versions=[record], rollout={"traffic": {"web": {"isWorse": True}}})
-    )
-    assert result.code == 0
-    assert result.err.splitlines()[1:] == [
-        "rmctl: warning: shop/web fails clearly more requests than its previous version",
-        "To undo the change: rmctl undo bundle/shop",
     ]
 
 

@@ -497,6 +497,8 @@ def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool
 
 
 def _with_rollout(job: Job, view: JobView, owner: Bundle | NodeService, reader: FleetReader) -> JobView:
+    if job.name in owner.status.rollout.fallen_back:  # the halt must not hold back its own remedy
+        return view
     is_postponed = job.name in owner.status.rollout.postponed
     held = (*owner.status.held, *owner.status.surplus) if isinstance(owner, Bundle) else ()
     return changed(

@@ -163,7 +163,7 @@ def test_a_node_without_the_job_is_named_with_the_reason():
 
 @pytest.mark.parametrize("limit", [1, 2])
 def test_rollout_updates_max_unavailable_nodes_at_a_time(limit):
-    stage = Stage.of("a", "b", "c", "d").change("new", update={"maxUnavailable": limit})
+    stage = Stage.of("a", "b", "c", "d").change("new", update={"maxUnavailable": limit, "minReadySeconds": 0})
     decision = stage.run()
     assert decision.events == (Event("RolloutStarted", f"rolling out a new version to 4 nodes, {limit} at a time"),)
     updated = ["a", "b", "c", "d"][:limit]

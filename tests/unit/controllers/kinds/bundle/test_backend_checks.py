@@ -29,10 +29,10 @@ def test_an_unreachable_release_halts_at_its_first_job_and_so_does_an_unreachabl
     for version in (2, 3):
         site.release(0)
         site.finish()
-        assert site.versions == [version, 1, 1]
-        assert site.rollout.halt.reason == "TimedOut"
+        assert (site.count_jobs_that_ran(version), site.versions) == (1, [1, 1, 1])
         assert ":8101; check that it listens on that port" in site.rollout.halt.message
         assert [place.port for place in site.fleet.list("route")[0].spec.backends] == [8102, 8103]
+        site.run(4)
 
 
 def test_the_hold_ends_and_the_watch_begins_once_the_job_listens(site):
@@ -110,7 +110,7 @@ def test_a_watched_rollout_waits_for_a_slow_edge_and_then_halts_an_unreachable_r
     site.run(16)
     assert site.rollout.halt is None, "the job still has its own timeout"
     site.finish()
-    assert (site.rollout.halt.reason, site.versions) == ("TimedOut", [2, 1, 1][:count])
+    assert (site.count_jobs_that_ran(2), site.versions) == (1, [1] * count)
 
 
 def test_a_slow_edge_delays_a_healthy_release_by_two_minutes_at_most_and_never_undoes_it(site):
@@ -132,8 +132,8 @@ def test_a_slow_edge_delays_a_healthy_release_by_two_minutes_at_most_and_never_u
 
 
 def test_a_late_failure_to_connect_counts_in_an_unwatched_rollout_too(site):
-    release_behind_a_slow_edge(site, 2, {"minReadySeconds": 60, "readyTimeoutSeconds": 20})
+    release_behind_a_slow_edge(site, 2, {"haltOnErrors": False, "minReadySeconds": 60, "readyTimeoutSeconds": 20})
     site.run(40)
     site.listens = lambda version: version == 1
     site.finish()
-    assert (site.rollout.halt.reason, site.versions) == ("TimedOut", [2, 1])
+    assert (site.count_jobs_that_ran(2), site.versions) == (1, [1, 1])

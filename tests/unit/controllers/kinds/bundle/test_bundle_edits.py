@@ -114,6 +114,7 @@ def test_a_lower_count_during_a_rollout_waits_for_it(fleet: ArrayFleet) -> None:
     apply(fleet, a_job_entry(**V2))
     assert serving(fleet) == ["web-2", "web-3"]
     set_ready(fleet, WEB)
+    fleet.advance(5)
     assert (serving(fleet), starts(fleet)) == (["web"], 4)
 
 

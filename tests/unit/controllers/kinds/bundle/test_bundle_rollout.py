@@ -242,7 +242,7 @@ def test_a_job_that_is_waiting_for_a_permit_suspends_the_rollout() -> None:
 @pytest.mark.parametrize(
     ("update", "change", "expected"),
     [
-        ({"canary": 1}, RolloutOrigin(), (0, 1)),
+        ({"canary": 1}, RolloutOrigin(), (5, 1)),
         ({"canary": 1}, RolloutOrigin(guarded=True), (30, 1)),
         ({"canary": 1, "onFailure": "undo"}, RolloutOrigin(), (30, 1)),
         ({"canary": 1, "onFailure": "undo"}, RolloutOrigin(undo=True), (0, 0)),

@@ -244,7 +244,7 @@ def test_a_node_service_reports_the_stall_of_a_job_until_its_spec_changes(fleet)
         "b: no on b",
     )
     fleet.apply(name, {"job": {"command": ["present"], "requirements": {"requiredCapacity": 0.1}}})
-    fleet.advance(4, step=2)
+    fleet.advance(8, step=2)
     assert verdict(fleet, name) == ("AllRunning", "healthy")
 
 

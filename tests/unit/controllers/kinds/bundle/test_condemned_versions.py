@@ -41,7 +41,7 @@ def condemn(site):
     site.start(2, WATCH)
     site.release(1)
     site.finish()
-    assert (site.outcome, site.versions) == (("stopped", "Worse"), [2, 1])
+    assert (site.outcome, site.count_jobs_that_ran(2), site.versions) == (("stopped", "Worse"), 1, [1, 1])
 
 
 def test_a_verdict_that_arrives_while_the_watch_is_waiting_for_counts_halts_the_rollout(site):
@@ -53,7 +53,7 @@ def test_a_verdict_that_arrives_while_the_watch_is_waiting_for_counts_halts_the_
     site.run(20)
     site.edit_report = lambda _report: early
     site.run(70)
-    assert (site.outcome, site.versions) == (("stopped", "Worse"), [2, 1])
+    assert (site.outcome, site.count_jobs_that_ran(2), site.versions) == (("stopped", "Worse"), 1, [1, 1])
 
 
 @pytest.mark.parametrize("change", [restart, change_probe])
@@ -63,7 +63,7 @@ def test_a_change_that_keeps_the_version_does_not_clear_it_on_a_quiet_site(site,
     site.run(70)
     change(site)
     site.run(40)
-    assert (site.outcome, site.versions) == (("stopped", "Worse"), [2, 1])
+    assert (site.outcome, site.count_jobs_that_ran(2), site.versions) == (("stopped", "Worse"), 1, [1, 1])
     site.user.promote(SHOP)
     site.finish()
     assert (site.outcome, site.versions) == (("idle", "Overruled"), [2, 2])
@@ -126,11 +126,11 @@ def test_no_condemned_version_spreads_however_the_reports_arrive(site, seed):
     if site.outcome[1] != "Worse":
         assert not site.rollout.traffic["web"].is_worse
         return
-    updated = site.versions.count(2)
+    updated = site.count_jobs_that_ran(2)
     for _ in range(3):
         site.per_second = random.choice((0, 0, 3))
         site.run(random.choice((4, 20, 40)))
         random.choice((restart, change_probe, add_member, lambda site: site.fleet.restart_server()))(site)
-        assert site.versions.count(2) == updated
+        assert site.count_jobs_that_ran(2) == updated
     site.run(100)
-    assert (site.outcome, site.versions.count(2)) == (("stopped", "Worse"), updated)
+    assert (site.outcome, site.count_jobs_that_ran(2), set(site.versions)) == (("stopped", "Worse"), updated, {1})

@@ -115,7 +115,7 @@ def test_a_release_that_follows_an_undo_immediately_is_judged_by_the_routes_past
     assert site.outcome == ("stopped", "Worse")
 
 
-@pytest.mark.parametrize(("failing", "listens", "halt"), [(0, True, None), (1, True, "Failed"), (0, False, "TimedOut")])
+@pytest.mark.parametrize(("failing", "listens", "halt"), [(0, True, None), (1, True, "Failed"), (0, False, "Failed")])
 def test_a_renamed_entry_is_judged_against_the_one_whose_route_it_takes(site, failing, listens, halt):
     site.start(1, {**WATCH, "readyTimeoutSeconds": 40})
     site.listens = lambda version: listens or version == 1

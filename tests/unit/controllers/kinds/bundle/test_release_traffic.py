@@ -10,10 +10,11 @@ import pytest
 
 from rmctl.resources.status.health import health_of
 from tests.support.edge_traffic import Response
-from tests.support.routed_site import ROUTE, SHOP, STEP_SECONDS, UNDO, WATCH, Site
+from tests.support.routed_site import ROUTE, SHOP, STEP_SECONDS, Site
 from tests.support.traffic_fleet import traffic_fleet
 
 pytestmark = pytest.mark.slow
+MISSING = Response(404)
 ERROR, BROKEN, HANG, LATE = Response(500), Response(state="SD"), Response(200, 600), Response(200, 10)
 POLL_SECONDS, COLD_SECONDS = 25, 12
 EXTRAS = {
@@ -88,7 +89,7 @@ def site(tmp_path, clouds):
 
 def release(site, count, **traffic):
     Visitors(site, Random(1), **traffic)
-    site.start(count, UNDO)
+    site.start(count, {})
     site.run(50)
     site.release(0)
     site.finish()
@@ -106,6 +107,11 @@ def at_night(*values):
         (3, 3, (0.4, BROKEN), ()),
         (1, 3, (1, HANG), ("polls",)),
         (1, 0.4, (1, LATE), ()),
+        (1, 3, (1, MISSING), ()),
+        (3, 3, (0.4, HANG), ()),
+        at_night(3, 3, (1, MISSING), ()),
+        at_night(1, 3, (1, MISSING), ("scanner",)),
+        at_night(1, 3, (0.4, HANG), ()),
         at_night(1, 3, (0.4, ERROR), ("repeater",)),
         at_night(3, 3, (1, HANG), ("polls",)),
         at_night(3, 0.4, (1, HANG), ()),
@@ -114,7 +120,9 @@ def at_night(*values):
 )
 def test_a_broken_release_halts(site, count, per_second, fault, kinds):
     release(site, count, per_second=per_second, fault=fault, kinds=frozenset(kinds))
-    assert site.outcome == ("stopped", "Worse")
+    assert (site.outcome, site.versions) == (("stopped", "Worse"), [1] * count)
+    assert per_second < 3 or site.count_jobs_that_ran(2) == 1
+    assert ("with 4xx" in site.rollout.halt.message) == (fault[1] == MISSING)
 
 
 @pytest.mark.parametrize(
@@ -164,7 +172,7 @@ def test_a_route_with_mostly_late_answers_stays_green_unless_they_have_replaced_
 def test_at_most_two_of_five_hundred_healthy_rollouts_halt(site):
     random, halts, outcomes = Random(3), [], Counter()
     visitors = Visitors(site, random)
-    site.start(1, WATCH)
+    site.start(1, {})
     for number in range(500):
         if number % 50 == 0:
             visitors.per_second = (0.4, 3)[number // 50 % 2]

@@ -150,6 +150,7 @@ def test_an_edit_applies_when_it_is_scaled_up(shop: Shop, steps: list[tuple[int,
     for count, version in steps:
         shop.deploy(count=count, version=version, spec=spec)
         assert count or (shop.running, shop.ready) == ([], AT_ZERO)
+    shop.fleet.advance(5)
     assert (shop.versions, shop.ready[1]) == (["2"] * before, "AllRunning")
     assert shop.started == ["1"] * before + ["2"] * before
 

@@ -33,7 +33,7 @@ def test_a_failing_release_halts_at_its_first_job_and_is_undone(site, failing, u
     site.start(3, update)
     site.release(failing, undo_within=undo_within)
     assert site.finish() < 30
-    assert (site.outcome, site.versions) == (("stopped", "Worse"), [2, 1, 1])
+    assert (site.outcome, site.count_jobs_that_ran(2)) == (("stopped", "Worse"), 1)
     assert site.rollout.halt.message.startswith("shop/primary/web: the new version answered ")
     site.user.settle_guards()
     site.finish()
@@ -57,8 +57,9 @@ def test_a_healthy_release_is_no_slower_for_being_judged(site):
     ("update", "failing", "outcome"),
     [
         (UNDO, 0.3, ("stopped", "Worse")),
-        (UNDO | {"haltOnErrors": False}, 1, ("idle", "Unwatched")),
-        ({"minReadySeconds": 30}, 1, ("idle", "Unwatched")),
+        (UNDO | {"haltOnErrors": False}, 1, ("idle", None)),
+        ({"minReadySeconds": 0}, 1, ("idle", None)),
+        ({"minReadySeconds": 30}, 1, ("stopped", "Worse")),
     ],
 )
 def test_a_lone_job_halts_only_if_it_is_watched(site, update, failing, outcome):
@@ -66,7 +67,6 @@ def test_a_lone_job_halts_only_if_it_is_watched(site, update, failing, outcome):
     site.release(failing)
     site.finish()
     assert site.outcome == outcome
-    assert site.rollout.traffic["web"].errors > 20
 
 
 @pytest.mark.parametrize(("outage", "outcome"), [(0.3, ("idle", "Inconclusive")), (1, ("stopped", "Worse"))])
@@ -105,7 +105,7 @@ def test_a_halt_outlasts_the_watch_a_restart_and_other_changes_until_it_is_promo
     assert site.outcome == ("idle", "Overruled")
 
 
-@pytest.mark.parametrize(("failing", "versions"), [(0, [3, 3]), (1, [3, 1])])
+@pytest.mark.parametrize(("failing", "versions"), [(0, [3, 3]), (1, [1, 1])])
 @pytest.mark.night
 def test_a_fix_is_judged_by_its_own_responses_against_the_good_version(site, failing, versions):
     site.start(2, WATCH)
@@ -118,9 +118,9 @@ def test_a_fix_is_judged_by_its_own_responses_against_the_good_version(site, fai
 
 @pytest.mark.parametrize(
     ("update", "quiet_seconds", "phase"),
-    [({"haltOnErrors": True}, 150, "stopped"), ({"haltOnErrors": True}, 190, "primary"), (UNDO, 0, "primary")],
+    [({}, 150, "stopped"), ({}, 190, "primary"), ({"haltOnErrors": False}, 0, "primary")],
 )
-def test_a_canary_is_watched_for_three_minutes_on_request(site, update, quiet_seconds, phase):
+def test_a_canary_is_watched_for_three_minutes(site, update, quiet_seconds, phase):
     site.start(2, update | {"canary": 1})
     site.per_second = 0
     site.release(1)
@@ -225,7 +225,7 @@ def test_a_route_that_fails_most_requests_is_a_problem_but_stays_ready(site, end
     site.start(1, {})
     health = health_of(fleet.get(ROUTE))
     assert (health.reason, health.needs_attention(0), fleet.condition(ROUTE)[0]) == ("ServerErrors", True, "Serving")
-    assert health.message == "is serving, but answered 120 of 120 requests with 5xx or cut off in the last minute"
+    assert health.message == "is serving, but answered 200 of 200 requests with 5xx or cut off in the last minute"
     assert first_alert(fleet, ROUTE) == ("ServerErrors", 1)
     with fleet.store.read() as tx:
         assert diagnose(tx)["trafficProblems"] == [f"{ROUTE} {health.message}"]
@@ -240,7 +240,7 @@ def test_a_route_that_fails_most_requests_is_a_problem_but_stays_ready(site, end
 
 
 def test_a_route_reports_its_errors_only_after_the_rollout(site):
-    site.start(1, {"minReadySeconds": 30})
+    site.start(1, {"minReadySeconds": 30, "haltOnErrors": False})
     site.release(1)
     site.run(26)
     assert health_of(site.fleet.get(ROUTE)).reason == "Serving"
@@ -254,7 +254,7 @@ def test_a_release_whose_pages_hang_halts_at_its_first_job(site, count):
     site.start(count, UNDO)
     site.release(0)
     site.finish()
-    assert (site.outcome, site.versions) == (("stopped", "Worse"), [2, 1, 1][:count])
+    assert (site.outcome, site.count_jobs_that_ran(2)) == (("stopped", "Worse"), 1)
     assert "requests unanswered for 5s, and the old one 0 of " in site.rollout.halt.message
 
 
@@ -292,7 +292,7 @@ def test_a_route_that_answers_nothing_is_an_outage_of_its_bundle(site):
     fleet = site.fleet
     site.seconds_for = lambda _version: 300
     site.start(1, {})
-    message = "is serving, but left 60 of 60 requests unanswered for 5s in the last minute"
+    message = "is serving, but left 140 of 140 requests unanswered for 5s in the last minute"
     assert health_of(fleet.get(ROUTE)).message == message
     assert health_of(fleet.get(SHOP)).message == f"1 of 1 job running, but {ROUTE} is failing most requests"
     assert fleet.condition(SHOP)[0] == "AllRunning"
@@ -312,7 +312,7 @@ def test_a_watch_waits_for_counts_that_cover_it(site, lateness):
     assert "waiting for the edge to count the requests to shop/primary/web" in site.fleet.condition(SHOP)[1]
     site.edit_report = lambda report: report
     site.finish()
-    assert (site.outcome, site.versions) == (("stopped", "Worse"), [2, 1, 1])
+    assert (site.outcome, site.count_jobs_that_ran(2)) == (("stopped", "Worse"), 1)
 
 
 def test_a_watch_waits_two_minutes_for_the_counts_of_a_connected_edge(site):
@@ -365,7 +365,7 @@ def test_counts_that_arrive_between_two_watches_are_judged(site):
     site.run(30)
     site.edit_report = lambda report: report
     site.run(12)
-    assert (site.outcome, site.versions) == (("stopped", "Worse"), [2, 2, 1])
+    assert (site.outcome, site.count_jobs_that_ran(2)) == (("stopped", "Worse"), 2)
 
 
 def failed_deploys(site, ref):
@@ -373,12 +373,14 @@ def failed_deploys(site, ref):
         return list(list_failed_deploys(tx, site.fleet.get(ref)))
 
 
-def test_no_automatic_undo_returns_to_a_plain_deploy_that_failed_its_requests(site):
-    site.start(1, {})
+def test_no_automatic_undo_returns_to_a_promoted_deploy_that_failed_its_requests(site):
+    site.start(1, {"onFailure": "halt"})
     site.others = [a_job_entry("worker")]
     site.release(1)
     site.run(20)
-    assert site.outcome == ("idle", "Unwatched")
+    site.user.promote(SHOP)
+    site.finish()
+    assert site.outcome == ("idle", "Overruled")
     for ref in (SHOP, ROUTE):
         (deploy,) = failed_deploys(site, ref)
         assert deploy.change.startswith("generation 2 of bundle/shop")
@@ -395,9 +397,10 @@ def test_no_automatic_undo_returns_to_a_plain_deploy_that_failed_its_requests(si
 def test_a_version_is_marked_only_until_it_serves_well(site):
     site.start(1, {})
     site.release(0)
-    site.run(4)
     site.outage = lambda: 1
-    site.run(70)
+    site.run(10)
+    site.user.promote(SHOP)
+    site.run(60)
     assert failed_deploys(site, SHOP)
     site.outage = lambda: 0
     site.run(70)

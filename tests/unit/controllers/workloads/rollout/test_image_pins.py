@@ -27,6 +27,7 @@ from rmctl.controllers.runtime.decision import Facts
 from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.node import NodeStatus
+from rmctl.resources.kinds.rollout import FIRST_BATCH_SECONDS
 from rmctl.resources.names import Ref
 from rmctl.store import resources
 from rmctl.store.db import meta
@@ -165,7 +166,9 @@ def test_only_a_restart_of_the_whole_entry_resolves_the_tag_again(site: Site) ->
 def test_an_undo_keeps_the_digest_of_the_jobs_that_it_leaves_running(site: Site) -> None:
     restarted = {"restartedAt": LATER}
     site.apply(BUNDLE, bundle(2)).ready("web", V1).ready("web-2", V1)
-    site.apply(BUNDLE, bundle(2, restarted)).ready("web", V2).ready("web-2", V2).ready("web", V2)
+    site.apply(BUNDLE, bundle(2, restarted)).ready("web", V2).ready("web-2", V2)
+    site.clock.time += FIRST_BATCH_SECONDS
+    site.ready("web", V2)
     site.apply(BUNDLE, bundle(2, {**restarted, "update": {"canary": 1}}, env={"A": "1"}))
     assert site.undo(BUNDLE, 1).requested() == {"web": V2, "web-2": V2}
 

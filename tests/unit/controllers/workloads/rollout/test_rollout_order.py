@@ -40,6 +40,7 @@ def test_the_jobs_on_other_nodes_go_first(fleet):
     fleet.apply(BUNDLE, site("old", count=3, canary=1))
     silence(fleet, "a")
     fleet.apply(BUNDLE, site("new", count=3, canary=1))
+    fleet.advance(5)
     assert (versions(fleet), fleet.get(BUNDLE).status.rollout.is_paused) == (["old", "new", "old"], True)
 
 

@@ -49,7 +49,7 @@ def test_a_job_that_stays_protected_lets_its_peer_go_first(fleet, protected, pee
     assert running(fleet, protected, peer) == ["1", "2"]
     assert fleet.condition(BUNDLE)[0] == "Protected"
     protect(fleet, protected, None)
-    fleet.advance(2, step=1)
+    fleet.advance(5, step=1)
     assert running(fleet, protected, peer) == ["2", "2"]
 
 
@@ -75,7 +75,7 @@ def test_a_job_that_gave_up_its_turn_is_no_second_canary(fleet):
     release(fleet, "2")
     narrow_protection(fleet, FIRST)
     protect(fleet, FIRST, None)
-    fleet.advance(2, step=1)
+    fleet.advance(5, step=1)
     assert running(fleet, FIRST, SECOND) == ["1", "2"]
     assert fleet.get(BUNDLE).status.rollout.is_paused
     ApiUser(fleet).promote(BUNDLE)
@@ -100,6 +100,7 @@ def test_a_protected_job_of_a_node_service_gives_up_its_turn_too(fleet):
     set_protection(jobs[2], {})
     assert [has_stop(fleet, job) for job in jobs] == [False, False, True]
     set_protection(jobs[0], {})
+    fleet.advance(5, step=1)
     assert [has_stop(fleet, job) for job in jobs] == [True, False, True]
 
 

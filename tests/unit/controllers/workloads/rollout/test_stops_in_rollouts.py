@@ -88,6 +88,7 @@ def test_a_fix_reaches_the_stopped_jobs_of_a_halted_rollout(fleet):
 )
 def test_a_canary_pause_outlasts_a_stop(fleet, names, now):
     apply(fleet, a_job_entry(count=3, **V2), update={"canary": 1})
+    fleet.advance(5)
     stop(fleet, names, now=now)
     assert (updated(fleet), rollout(fleet).is_paused) == (["web"], True)
     start(fleet, names)

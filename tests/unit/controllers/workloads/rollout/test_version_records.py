@@ -148,6 +148,7 @@ def test_a_template_is_blamed_for_its_own_change(fleet):
     user.apply(template, {"command": ["serve", "1"]})
     deploy(fleet, {"jobName": "web"})
     user.apply(template, {"command": ["serve", "2"]})
+    fleet.advance(5)
     crash_twice(fleet)
     assert (failures(fleet), failures(fleet, template)) == ({}, {2: FAILURE})
     assert fleet.why(SHOP).steps[0].startswith("rmctl undo template/web ")

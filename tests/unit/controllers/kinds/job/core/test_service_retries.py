@@ -15,6 +15,7 @@ from tests.support.elastic_fleet import a_tier, ref_of
 pytestmark = pytest.mark.slow
 SHOP, WEB, DB = "bundle/shop", "job/shop/primary/web", "job/shop/primary/db"
 RETRY_SECONDS = 300
+NO_FALLBACK = {"onFailure": "halt"}
 
 
 def service(name="web", **fields):
@@ -164,7 +165,7 @@ def test_a_restart_keeps_the_version_but_an_update_does_not(fleet):
     fleet.apply(SHOP, {"restartedAt": rfc3339(fleet.clock.time)})
     crash_until_marked(fleet)
     assert not fleet.get(WEB).status.retry.unproven
-    deploy(fleet, service(env={"V": "2"}))
+    deploy(fleet, service(env={"V": "2"}), update=NO_FALLBACK)
     crash_until_marked(fleet)
     assert fleet.get(WEB).status.retry.unproven
 
@@ -255,7 +256,7 @@ def test_only_known_unreadiness_interrupts_the_minute_of_proof(fleet, seconds_be
 
 def crash_without_capacity(fleet, version):
     deploy(fleet, service(env={"V": "1"}))
-    deploy(fleet, service(env={"V": version}), seconds=1)
+    deploy(fleet, service(env={"V": version}), seconds=1, update=NO_FALLBACK)
     crash_until_marked(fleet)
     fleet.apply("bundle/big", a_bundle(service("big", requirements={"requiredCapacity": 4})))
     fleet.apply("pool/local", {"tiers": [*fleet.get("pool/local").document["tiers"], a_tier()]})

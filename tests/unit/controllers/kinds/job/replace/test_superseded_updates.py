@@ -89,9 +89,10 @@ def test_a_halt_holds_a_job_that_was_waiting_to_restart(fleet, user, fault, reme
 
 
 def test_a_job_that_a_halt_is_holding_notices_that_it_has_become_the_last_ready_one(fleet, user):
-    user.apply(BUNDLE, site(entry("good", 2), update={"maxUnavailable": 2, "minReadySeconds": 60}))
+    update = {"maxUnavailable": 2, "minReadySeconds": 60, "onFailure": "halt"}
+    user.apply(BUNDLE, site(entry("good", 2), update=update))
     protect(fleet, "job/ca.primary.web-2")
-    user.apply(BUNDLE, site(entry("bad", 2), update={"maxUnavailable": 2, "minReadySeconds": 60}))
+    user.apply(BUNDLE, site(entry("bad", 2), update=update))
     fleet.exit(WEB, 1)
     fleet.advance(10)
     protect(fleet, "job/ca.primary.web-2", None)

@@ -24,7 +24,7 @@ from rmctl.resources.names import job_display_name
 from rmctl.resources.values import changed
 
 
-class Fallback(NamedTuple):
+class Rescue(NamedTuple):
     members: list[RolloutMember]
     reverted: Mapping[str, ExpectedJob]
     """The jobs that receive the last good version now."""
@@ -32,14 +32,14 @@ class Fallback(NamedTuple):
     """The jobs that keep that version. The rollout still sees them as stuck, so that its halt lasts."""
 
 
-def fall_back(
+def rescue_stranded_jobs(
     bundle: Bundle, members: Sequence[RolloutMember], desired: Mapping[str, JobSpec], view: BundleView
-) -> Fallback:
+) -> Rescue:
     """Call this only while the rollout of the desired version is halted."""
     dropped = [job for job in view.jobs if progress_of(job) == "dropped"]
     failures = {member.name: _find_failure(desired[member.name], dropped) for member in members}
     if not any(failures.values()):
-        return Fallback(list(members), {}, frozenset())
+        return Rescue(list(members), {}, frozenset())
     jobs = {job.name: job for job in view.jobs}
     good = {} if view.good_version is None else expand_good_version(bundle, view.good_version)
     released = {job.name for job in bundle.status.rollout.awaited if job.since is not None}
@@ -56,7 +56,7 @@ def fall_back(
             result.append(changed(member, state="outdated", gated=False))
         else:
             result.append(member)
-    return Fallback(result, reverted, frozenset(held))
+    return Rescue(result, reverted, frozenset(held))
 
 
 def _find_failure(spec: JobSpec, dropped: Sequence[Job]) -> str | None:
