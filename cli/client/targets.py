@@ -106,8 +106,10 @@ def _parse_kind_and_name(word: str, find: KindResolver) -> Target:
         key = _primary_job_key(word)
         if key is None and not error.near and (similar := _similar_job_name(word)):
             error.hint = f"if you meant a job, use {similar}"
-        if key is None or (error.near and not kind_word[-1].isdigit()):  # `job-1` is no misspelling of `job`
+        if key is None:
             raise
+        if error.near and not kind_word[-1].isdigit():  # `job-1` is no misspelling of `job`
+            find(f"{kind_word}/{key.wire}")  # raises the same error, unless the job exists
         if isinstance(error, MisnamedKind):  # a bundle of that name may exist, so this is no error
             warn(error.hint)
         return Target(JOB, key.wire)
