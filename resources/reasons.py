@@ -229,7 +229,7 @@ DrainReason = (
     Annotated[Literal["Scheduled", "Migrating", "Terminating"], WAITING]
     | Annotated[Literal["Waiting"], BLOCKED]
     | Annotated[Literal["Partial", "TerminateFailed", "Overrun"], NEEDS_OPERATOR]  # not ended: the node is cordoned
-    | Annotated[Literal["Done", "Cancelled"], ENDED]
+    | Annotated[Literal["Done", "Cancelled", "Missed"], ENDED]
 )
 MigrationReason = (
     Annotated[Literal["Pending", "Placing", "Preparing", "StartingTarget", "AwaitingTarget"], WAITING]

@@ -29,7 +29,7 @@ from rmctl.agent.start_request import (
 )
 from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.slots import batch_from_wire
-from rmctl.resources.records.exits import MAX_WARNED_STOP_SECONDS
+from rmctl.resources.records.exits import MAX_WARNED_STOP_SECONDS, MIN_WARNED_STOP_SECONDS
 from rmctl.resources.records.task_report import TaskBatch
 
 BATCH = "batch"
@@ -121,7 +121,7 @@ async def stop_instance(supervisor: Supervisor, stop: wire.Stop | wire.SlotComma
     """Stop an instance or slot. The shim gives a warned job the time that exceeds its own grace period."""
     grace, instance = stop.grace_seconds if stop.HasField("grace_seconds") else None, supervisor.find(stop.instance_id)
     if stop.warn and instance is not None:
-        grace = instance.request.stop_grace_seconds + min(instance.request.warning_seconds, MAX_WARNED_STOP_SECONDS)
+        grace = instance.request.stop_grace_seconds + _warned_seconds(stop, instance.request)
     drain = None
     if isinstance(stop, wire.Stop) and stop.drain_seconds > 0 and instance is not None:
         seconds = stop.drain_seconds
@@ -130,6 +130,12 @@ async def stop_instance(supervisor: Supervisor, stop: wire.Stop | wire.SlotComma
             seconds += CLOSE_SECONDS
         drain = await instance.locate_drain(seconds, stop.drain_ports)
     return await supervisor.stop(stop.instance_id, STOPPED, grace, drain)
+
+
+def _warned_seconds(stop: wire.Stop | wire.SlotCommand, request: StartRequest) -> float:
+    if request.warning_signal and stop.HasField("warn_seconds"):
+        return max(stop.warn_seconds, MIN_WARNED_STOP_SECONDS)
+    return min(request.warning_seconds, MAX_WARNED_STOP_SECONDS)
 
 
 def image_request(request: StartRequest, container: wire.Container, caller: str) -> ImageRequest | None:

@@ -317,8 +317,9 @@ def command_to_wire(command: Command) -> wire.Command:  # noqa: C901 - one case 
             message.run_tasks.slots.extend(map(_slot_command, slots))
         case StartPrepared(instance=instance):
             message.start_prepared.instance_id = instance
-        case StopJob(instance=instance, grace_seconds=grace, warn=warn, drain=drain):
-            message.stop.CopyFrom(wire.Stop(instance_id=instance, grace_seconds=grace, warn=warn))
+        case StopJob(instance=instance, grace_seconds=grace, warn_seconds=seconds, drain=drain):
+            warn = seconds is not None
+            message.stop.CopyFrom(wire.Stop(instance_id=instance, grace_seconds=grace, warn=warn, warn_seconds=seconds))
             if drain is not None:
                 message.stop.drain_seconds = drain.seconds
                 message.stop.drain_ports.extend(drain.ports)
@@ -448,9 +449,8 @@ def _slot(slot: SlotCommand) -> wire.Slot:
 
 def _slot_command(slot: SlotCommand) -> wire.SlotCommand:
     if slot.batch is None:
-        return wire.SlotCommand(
-            instance_id=slot.instance, stop=True, grace_seconds=0 if slot.kill else None, warn=slot.warn
-        )
+        seconds = slot.warn_seconds
+        return wire.SlotCommand(instance_id=slot.instance, stop=True, warn=seconds is not None, warn_seconds=seconds)
     return wire.SlotCommand(instance_id=slot.instance, batch=batch_to_wire(slot.batch))
 
 

@@ -2336,17 +2336,20 @@ class Stop(_message.Message):
     DRAIN_SECONDS_FIELD_NUMBER: _builtins.int
     DRAIN_PORTS_FIELD_NUMBER: _builtins.int
     RESTARTS_FIELD_NUMBER: _builtins.int
+    WARN_SECONDS_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     grace_seconds: _builtins.float
     """If absent, the instance's own grace period applies."""
     warn: _builtins.bool
-    """Send the instance's warning now, if it has one, and SIGTERM after `warning_seconds`, but within 120 seconds."""
+    """Send the instance's warning now, if it has one, and SIGTERM after `warn_seconds`."""
     drain_seconds: _builtins.float
     """Delay SIGTERM until the TCP host ports in `drain_ports` have no open connection, for at most this long. A later
     Stop can only shorten the wait. An older shim does not wait.
     """
     restarts: _builtins.bool
     """For a proxy that drains: another instance follows, so new connections keep waiting after the exit."""
+    warn_seconds: _builtins.float
+    """If absent, and on an older agent, the instance's `warning_seconds` applies, but at most 120 seconds."""
     @_builtins.property
     def drain_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
@@ -2358,14 +2361,20 @@ class Stop(_message.Message):
         drain_seconds: _builtins.float = ...,
         drain_ports: _abc.Iterable[_builtins.int] | None = ...,
         restarts: _builtins.bool = ...,
+        warn_seconds: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "grace_seconds", b"grace_seconds"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "_warn_seconds", b"_warn_seconds", "grace_seconds", b"grace_seconds", "warn_seconds", b"warn_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "drain_ports", b"drain_ports", "drain_seconds", b"drain_seconds", "grace_seconds", b"grace_seconds", "instance_id", b"instance_id", "restarts", b"restarts", "warn", b"warn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "_warn_seconds", b"_warn_seconds", "drain_ports", b"drain_ports", "drain_seconds", b"drain_seconds", "grace_seconds", b"grace_seconds", "instance_id", b"instance_id", "restarts", b"restarts", "warn", b"warn", "warn_seconds", b"warn_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_seconds: _TypeAlias = _typing.Literal["grace_seconds"]  # noqa: Y015
     _WhichOneofArgType__grace_seconds: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds"]  # noqa: Y015
+    _WhichOneofReturnType__warn_seconds: _TypeAlias = _typing.Literal["warn_seconds"]  # noqa: Y015
+    _WhichOneofArgType__warn_seconds: _TypeAlias = _typing.Literal["_warn_seconds", b"_warn_seconds"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__grace_seconds) -> _WhichOneofReturnType__grace_seconds | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__warn_seconds) -> _WhichOneofReturnType__warn_seconds | None: ...
 
 Global___Stop: _TypeAlias = Stop  # noqa: Y015
 
@@ -2916,11 +2925,13 @@ class SlotCommand(_message.Message):
     STOP_FIELD_NUMBER: _builtins.int
     GRACE_SECONDS_FIELD_NUMBER: _builtins.int
     WARN_FIELD_NUMBER: _builtins.int
+    WARN_SECONDS_FIELD_NUMBER: _builtins.int
     instance_id: _builtins.str
     stop: _builtins.bool
     """Stop the slot as Stop does, instead of giving it a batch."""
     grace_seconds: _builtins.float
     warn: _builtins.bool
+    warn_seconds: _builtins.float
     @_builtins.property
     def batch(self) -> Global___TaskBatch: ...
     def __init__(
@@ -2931,14 +2942,20 @@ class SlotCommand(_message.Message):
         stop: _builtins.bool = ...,
         grace_seconds: _builtins.float | None = ...,
         warn: _builtins.bool = ...,
+        warn_seconds: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "batch", b"batch", "grace_seconds", b"grace_seconds"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "_warn_seconds", b"_warn_seconds", "batch", b"batch", "grace_seconds", b"grace_seconds", "warn_seconds", b"warn_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "batch", b"batch", "grace_seconds", b"grace_seconds", "instance_id", b"instance_id", "stop", b"stop", "warn", b"warn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds", "_warn_seconds", b"_warn_seconds", "batch", b"batch", "grace_seconds", b"grace_seconds", "instance_id", b"instance_id", "stop", b"stop", "warn", b"warn", "warn_seconds", b"warn_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_seconds: _TypeAlias = _typing.Literal["grace_seconds"]  # noqa: Y015
     _WhichOneofArgType__grace_seconds: _TypeAlias = _typing.Literal["_grace_seconds", b"_grace_seconds"]  # noqa: Y015
+    _WhichOneofReturnType__warn_seconds: _TypeAlias = _typing.Literal["warn_seconds"]  # noqa: Y015
+    _WhichOneofArgType__warn_seconds: _TypeAlias = _typing.Literal["_warn_seconds", b"_warn_seconds"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__grace_seconds) -> _WhichOneofReturnType__grace_seconds | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__warn_seconds) -> _WhichOneofReturnType__warn_seconds | None: ...
 
 Global___SlotCommand: _TypeAlias = SlotCommand  # noqa: Y015
 

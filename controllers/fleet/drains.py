@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal, NamedTuple
 
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.instants import instant
 from rmctl.resources.kinds.drain import DRAIN_TIMEOUT_MS, Drain
 from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.model import updated
@@ -54,10 +55,15 @@ def _tighten(tx: Tx, drain: Drain, document: Document) -> Drain:
     ends_at = drain.status.ends_at
     current_end = started + drain.spec.timeout_ms / 1000 if ends_at is None else ends_at
     changes: Document = {}
+    is_precautionary = bool(document.get("precautionary"))
+    if is_precautionary and drain.spec.force and not drain.spec.precautionary:
+        return drain  # an earlier deadline would evict the jobs that a precaution spares
     if tx.now + timeout / 1000 < current_end:
         changes["timeoutMs"] = max(int((tx.now - started) * 1000) + timeout, 0)
-    if document.get("force") and not drain.spec.force:
+    if document.get("force") and (not drain.spec.force or (drain.spec.precautionary and not is_precautionary)):
         changes |= {"force": True, "reason": document.get("reason", "")}
+        if is_precautionary != drain.spec.precautionary:
+            changes["precautionary"] = is_precautionary
     if document.get("moveVolumes"):
         changes["moveVolumes"] = True
     if "endAt" in document:
@@ -97,6 +103,20 @@ def reopen(tx: Tx, node: str, reason: str) -> None:
         queue.enqueue(tx, Ref("drain", node))
 
 
+def is_spent(tx: Tx, drain: Drain, document: Document) -> bool:
+    """Return True if applying `document` should create another drain, as it would once this one's record has expired.
+
+    A scheduled drain takes place once, so only another `startAt` repeats it.
+    """
+    is_cordoned = any(row.reason == DRAINING for row in ledger.block_rows(tx, drain.spec.node))
+    if drain.is_active or drain.scheduled_at is not None or is_cordoned or document.get("cancel") is not None:
+        return False
+    try:
+        return document.get("startAt") is None or instant(document["startAt"]) != drain.spec.start_at
+    except ValueError:  # the write reports it
+        return False
+
+
 def lift_own_block(tx: Tx, drain: Drain) -> None:
     """A drain with `targets` leaves no cordon behind, even if it is deleted."""
     if drain.spec.targets is not None:
@@ -105,7 +125,7 @@ def lift_own_block(tx: Tx, drain: Drain) -> None:
 
 def sync_block(tx: Tx, drain: Drain) -> None:
     """Cordon the drained node, or lift the cordon if the drain was cancelled, without waiting for a reconcile."""
-    if drain.scheduled_at is not None:
+    if drain.scheduled_at is not None or drain.is_missed:
         return
     change = ledger.block if drain.spec.cancel is None else ledger.unblock
     change(tx, drain.spec.node, DRAINING, str(drain.ref))

@@ -274,6 +274,9 @@ def _ready(node: Node, status: InterruptionStatus, rule: Rule) -> Condition:
     if rule == "cordon":
         message = f"{node.name} is cordoned; pool {node.spec.pool} does not drain on rebalance recommendations"
         return condition("Ready", True, "Cordoned", message)
+    if status.jobs and status.kind == "rebalance" and status.drain is not None and status.drain.phase == "partial":
+        message = f"{counted(len(status.jobs), 'job')} left running on {node.name}, since it may never be reclaimed"
+        return condition("Ready", False, "Draining", ", ".join([message, *parts]))
     if status.jobs:
         remaining = f"{counted(len(status.jobs), 'job')} left on {node.name}"
         return condition("Ready", False, "Draining", ", ".join([remaining, *parts]))
@@ -293,6 +296,8 @@ def _drain_spec(resource: Interruption, view: InterruptionView, status: Interrup
         "reason": resource.spec.event().message,
         "whenEmpty": "terminate" if terminates else "keep",
     }
+    if resource.spec.kind == "rebalance":
+        document["precautionary"] = True
     strategies = resource.spec.strategies
     return {**document, "strategies": dict(strategies)} if strategies else document
 

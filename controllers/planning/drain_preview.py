@@ -22,7 +22,6 @@ from rmctl.controllers.kinds.drain.obstacles import (
 from rmctl.controllers.kinds.drain.targets import MoveTarget
 from rmctl.controllers.kinds.drain.view import is_in_the_way, observe_jobs
 from rmctl.controllers.kinds.drain.volumes import read_volume_moves
-from rmctl.controllers.kinds.job.stop.stopping import KILL_GRACE_SECONDS
 from rmctl.controllers.planning.sandbox import Reconcile, Sandbox
 from rmctl.controllers.planning.traffic_preview import EdgeDrainPreview
 from rmctl.controllers.scheduling.placement_requests import owner_of
@@ -34,11 +33,9 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import latest, rfc3339
-from rmctl.resources.kinds.cloud_traits import traits_of
 from rmctl.resources.kinds.drain import DrainSpec, DrainStatus, ObstacleReason, StayingAddress
 from rmctl.resources.kinds.edge import SERVICE
 from rmctl.resources.kinds.job import Job, JobStatus
-from rmctl.resources.kinds.job_entry import DEFAULT_STOP_GRACE_SECONDS
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import PROJECT, job_name_on
 from rmctl.resources.kinds.pool import Pool
@@ -248,24 +245,12 @@ def _with_warnings(planned: _Planned, victims: Mapping[str, str]) -> DrainedJobP
         warnings.append(f"has an address whose change will restart {name}, which is protected until {until}")
     if planned.terms.forced and planned.start_problem:
         warnings.append(f"would stay down once it is evicted, because {planned.start_problem}")
-    if job is not None and _cuts_grace_short(planned, job):
-        kill, grace = format_duration(KILL_GRACE_SECONDS), format_duration(job.spec.stop_grace_seconds)
-        warnings.append(f"would be killed {kill} after its eviction, although its stopGraceSeconds is {grace}")
     follows_volume = planned.preview.obstacle is None and planned.terms.volume_move_of(planned.seen.ref) is not None
     if job is not None and not job.deleting and (planned.preview.target or planned.terms.forced or follows_volume):
         warnings.append(planned.seen.left_behind)
     if victims:
         warnings.append(f"would preempt {name_victims(victims)}")
     return replace(planned.preview, warning=", and ".join(filter(None, warnings)))
-
-
-def _cuts_grace_short(planned: _Planned, job: Job) -> bool:
-    """Return True if a forced drain would evict a job that has asked for more than the default time to stop."""
-    is_evicted = planned.terms.forced and planned.preview.obstacle is not None
-    node = planned.terms.node
-    if node is not None and traits_of(node.spec.provider).cuts_power:
-        return False
-    return is_evicted and job.spec.stop_grace_seconds > DEFAULT_STOP_GRACE_SECONDS
 
 
 def _is_restarting(job: Job) -> bool:

@@ -1,7 +1,7 @@
 """The commands sent to agents, and their construction from effect requests.
 
 StartJob, PrepareJob and CheckProgram requests are a `StartRequest`. A StartPreparedJob request contains `instance`. A
-StopJob request contains `instance`, plus `graceSeconds` if it overrides the job's grace period, or `warn`, or
+StopJob request contains `instance`, plus `graceSeconds` if it overrides the job's grace period, or `warnSeconds`, or
 `drainSeconds` and `drainPorts`.
 A SignalJob request contains `instance`, the `signal` name and `task`. A SetTimeLimit request has `seconds` instead.
 A TryProbes request contains `instance`, and `readiness`, `liveness` or both.
@@ -199,7 +199,8 @@ class StopJob:
     fingerprint: str
     instance: str
     grace_seconds: float | None = None
-    warn: bool = False
+    warn_seconds: float | None = None
+    """Set if the stop begins with the instance's warning: the time until SIGTERM."""
     drain: ConnectionDrain | None = None
 
 
@@ -428,7 +429,8 @@ def start_prepared_command(effect: EffectRecord) -> StartPrepared:
 def stop_command(effect: EffectRecord) -> StopJob:
     request = effect.request
     grace = request.get("graceSeconds")
-    return StopJob(effect.id, effect.fingerprint, request["instance"], grace, "warn" in request, drain_of(effect))
+    warn_seconds = request.get("warnSeconds")
+    return StopJob(effect.id, effect.fingerprint, request["instance"], grace, warn_seconds, drain_of(effect))
 
 
 def drain_of(stop: EffectRecord) -> ConnectionDrain | None:

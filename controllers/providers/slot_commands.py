@@ -20,13 +20,13 @@ class SlotCommand:
 
     instance: str
     batch: TaskBatch | None = None
-    kill: bool = False
-    """Stop without a grace period."""
+    ends_warning: bool = False
+    """Set on a second stop, which sends SIGTERM before the warning's time is over."""
     devices: tuple[str, ...] = ()
     gpu_index: int | None = None
     """Like `devices`, this is set only when the slot is started."""
-    warn: bool = False
-    """Send the running task its warning before it is stopped."""
+    warn_seconds: float | None = None
+    """Set if the stop begins with the running task's warning: the time until SIGTERM."""
 
     @property
     def number(self) -> int:
@@ -36,18 +36,21 @@ class SlotCommand:
     def key(self) -> str:
         """The key of an effect that begins with this command. No slot receives the same command twice."""
         if self.batch is None:
-            return f"{'kill' if self.kill else 'stop'}/{self.number}"
+            return f"{'term' if self.ends_warning else 'stop'}/{self.number}"
         return f"tasks/{self.number}/{self.batch.number}"
 
     def to_document(self) -> Document:
-        document: Document = {"instance": self.instance, "kill": self.kill, "devices": list(self.devices)}
-        document["warn"] = self.warn
+        document: Document = {
+            "instance": self.instance,
+            "endsWarning": self.ends_warning,
+            "devices": list(self.devices),
+        }
         if (batch := self.batch) is not None:
             tasks = [[task.index, task.attempt, task.parameters] for task in batch.tasks]
             document |= {"batch": batch.number, "tasks": tasks, "last": batch.last, "outputs": batch.send_outputs}
-        return {name: value for name, value in document.items() if value} | (
-            {} if self.gpu_index is None else {"gpuIndex": self.gpu_index}
-        )
+        document = {name: value for name, value in document.items() if value}
+        numbers = {"gpuIndex": self.gpu_index, "warnSeconds": self.warn_seconds}
+        return document | {name: value for name, value in numbers.items() if value is not None}
 
     @classmethod
     def from_document(cls, document: Document) -> SlotCommand:
@@ -56,9 +59,8 @@ class SlotCommand:
             tasks = tuple(Task(*task) for task in document.get("tasks", ()))
             batch = TaskBatch(document["batch"], tasks, last="last" in document, send_outputs="outputs" in document)
         devices = tuple(document.get("devices", ()))
-        return cls(
-            document["instance"], batch, "kill" in document, devices, document.get("gpuIndex"), "warn" in document
-        )
+        gpu_index, warn_seconds = document.get("gpuIndex"), document.get("warnSeconds")
+        return cls(document["instance"], batch, "endsWarning" in document, devices, gpu_index, warn_seconds)
 
 
 def slot_number(instance: str) -> int:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from rmctl.controllers.scheduling.turn import Turn
+from rmctl.controllers.workloads.disruption.stop_time import warning_seconds
 from rmctl.placement import Claim, FleetView, PoolPolicy, Request, claim_for
 from rmctl.placement.gang import place_all
 from rmctl.placement.loans import find_lender
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.records.allocation import Allocation, names_projects
-from rmctl.resources.records.exits import MAX_WARNED_STOP_SECONDS
 
 STOP_MARGIN_SECONDS = 5.0
 """The time for a stop command to arrive, and for the exit to be reported."""
@@ -38,8 +38,7 @@ def is_loan_due(spec: JobSpec, allocation: Allocation, now: float) -> bool:
 
 
 def notice_seconds(spec: JobSpec) -> float:
-    warning = 0.0 if spec.warning is None else min(spec.warning.seconds, MAX_WARNED_STOP_SECONDS)
-    return warning + spec.stop_grace_seconds + STOP_MARGIN_SECONDS
+    return warning_seconds(spec) + spec.stop_grace_seconds + STOP_MARGIN_SECONDS
 
 
 def list_loans(bookings: Iterable[Claim], fleet: FleetView) -> list[Claim]:

@@ -10,9 +10,10 @@ from pydantic import Field, model_validator
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.instants import is_new, rfc3339
 from rmctl.resources.kinds.migration import JobName, Strategy
-from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Text, Timestamp
+from rmctl.resources.model import Bool, BrokenRule, Count, Frozen, Instant, Text, Timestamp, updated
 from rmctl.resources.names import Ref, job_ref
 from rmctl.resources.resource import ManagedResource, Spec, Status
+from rmctl.resources.values import changed
 
 DRAIN_TIMEOUT_MS = 600_000
 DrainPhase = Literal["scheduled", "migrating", "waiting", "terminating", "done", "partial", "failed"]
@@ -62,7 +63,8 @@ class DrainSpec(Spec):
     node: Annotated[Text, Field(min_length=1)]
     """The node to drain. Must equal `metadata.name`, so a node has at most one drain."""
     start_at: Timestamp | None = None
-    """When to begin. Until then, the node takes no reservation or run-to-completion job that would last beyond it."""
+    """When to begin. Until then, the node takes no reservation or run-to-completion job that would last beyond it.
+    A drain that is created after `endAt`, or else after `startAt` plus its timeout, is `Missed`, and does nothing."""
     end_at: Timestamp | None = None
     """When the maintenance should be over, so that later reservations may use the node. The node stays cordoned
     until someone uncordons it. Requires `whenEmpty: keep`."""
@@ -71,6 +73,9 @@ class DrainSpec(Spec):
     drain ends as `partial`."""
     force: Bool = False
     """At the timeout, stop the remaining jobs and proceed as if the node were empty. Requires `reason`."""
+    precautionary: Bool = False
+    """Exempt runs, protected jobs and jobs with volumes from `force`. Any that remain keep running, and keep the
+    instance. Set by a rebalance recommendation."""
     reason: Text = ""
     """Why the node is being drained. Recorded in the audit log."""
     strategy: Strategy | None = None
@@ -107,6 +112,13 @@ class DrainSpec(Spec):
         """Return True if the maintenance should be over by this time."""
         return self.end_at is not None and start is not None and self.end_at <= start
 
+    @property
+    def window_end(self) -> float | None:
+        """When it is too late to begin: `endAt`, or else the timeout after `startAt`."""
+        if self.end_at is not None or self.start_at is None:
+            return self.end_at
+        return self.start_at + self.timeout_ms / 1000
+
     def strategy_of(self, job: str) -> Strategy | None:
         return self.strategies.get(job, self.strategy)
 
@@ -132,6 +144,8 @@ class DrainedJob(Frozen):
     """Whether the node is only the target of the job's move. The entry is removed if the job never arrives."""
     requeued: bool = False
     """Whether the job returns to the queue, because it is preemptible and fits on no other node."""
+    spared: bool = False
+    """Whether the job is still on the node, and exempt from `force` because the drain is `precautionary`."""
     would_fit: str | None = None
     """For `NoFit`, a suggested change that would let the job move. Also included in `reason`."""
     obstacle: ObstacleReason | None = None
@@ -225,9 +239,13 @@ class DrainStatus(Status):
     counts: DrainCounts = DrainCounts()
     """Job totals."""
     cancelled: bool = False
-    """Whether the drain was cancelled."""
+    """Whether the drain was cancelled or missed."""
     terminating_since: Instant | None = None
     """When the `terminating` phase began."""
+
+    @property
+    def spares_jobs(self) -> bool:
+        return any(job.spared for job in self.jobs)
 
     @property
     def is_finished(self) -> bool:
@@ -238,9 +256,19 @@ class Drain(ManagedResource[DrainSpec, DrainStatus]):
     """A drain resource."""
 
     @property
+    def is_missed(self) -> bool:
+        """Whether the drain's time was over when it was created, as with an old manifest."""
+        end = self.spec.window_end
+        return end is not None and end <= self.created_at and self.status.started is None
+
+    @property
+    def is_called_off(self) -> bool:
+        return self.spec.cancel is not None or self.is_missed
+
+    @property
     def scheduled_at(self) -> float | None:
         """`startAt`, until the drain has begun or is called off."""
-        if self.deleting or self.spec.cancel is not None or not is_new(self.spec.start_at, self.status.started):
+        if self.deleting or self.is_called_off or not is_new(self.spec.start_at, self.status.started):
             return None
         return self.spec.start_at
 
@@ -252,9 +280,13 @@ class Drain(ManagedResource[DrainSpec, DrainStatus]):
     @property
     def is_active(self) -> bool:
         """Whether the drain still has work to do. A finished drain becomes active again when its spec changes."""
-        if self.deleting or self.spec.cancel is not None or self.scheduled_at is not None:
+        if self.deleting or self.is_called_off or self.scheduled_at is not None:
             return False
         return not self.status.is_finished or self.generation > self.status.observed_generation
+
+    def unforced(self) -> Drain:
+        """Return the drain as it applies to a job that it spares."""
+        return changed(self, spec=updated(self.spec, force=False), status=updated(self.status, force=False))
 
     def should_stop_jobs(self, now: float) -> bool:
         """Return True if a forced drain has timed out, so its remaining jobs must be stopped and rescheduled."""

@@ -754,7 +754,7 @@ class EntryFields(Declared):
     """Whether the job does finite work. Drains, updates and restarts let a running instance finish, as they do for a
     cron job. Cannot be combined with `restartOn: always`."""
     warning: Annotated[StopWarning | None, Use("nextStart", "revert", to_agent=True)] = None
-    """A signal that lets the job save a checkpoint before its time limit, or before it is preempted."""
+    """A signal that lets the job save a checkpoint before its time limit, an eviction or another planned stop."""
     requeue: Annotated[Bool, Use("live", "revert")] = False
     """Run the job again after an eviction or the loss of its node, but not after an error, unless `onRuntimeFailure`
     is set."""

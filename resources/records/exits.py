@@ -37,7 +37,9 @@ REQUEUE_CAUSES: frozenset[ExitCause] = frozenset(
 )
 """The exit causes after which a job with `requeue` runs again."""
 MAX_WARNED_STOP_SECONDS = 120.0
-"""The longest time between the warning and SIGTERM when a job is preempted."""
+"""The longest time between the warning and SIGTERM, unless the stop begins ahead of a deadline."""
+MIN_WARNED_STOP_SECONDS = 0.5
+"""A container gets its warning through a helper process, which SIGTERM must not overtake."""
 ENGINE_RESTARTED = "container engine restarted"
 NODE_SHUTDOWN = "node shut down"
 SUPERSEDED = "this instance is no longer needed"

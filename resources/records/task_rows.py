@@ -20,8 +20,9 @@ SlotState = Literal["placed", "open", "closing", "stopping", "evicting", "killin
 """The state of a slot.
 
 A `placed` slot has an allocation, but has not been started. An `open` slot accepts batches, and a `closing` slot has
-been told that no more will follow. `stopping` interrupts the running task on an operator's request, and `evicting` and
-`killing` because the slot has lost its capacity. An `ended` slot is waiting for its allocation to be released.
+been told that no more will follow. `stopping` interrupts the running task on an operator's request, and `evicting`
+because the slot has lost its capacity, as does `killing`, which no longer waits after the task's warning.
+An `ended` slot is waiting for its allocation to be released.
 """
 LOST_CAUSES: frozenset[ExitCause] = frozenset({"shimLost", "nodeLost", "fenced"})
 NAMED_CAUSES: dict[str, str] = {

@@ -56,6 +56,9 @@ class Laws:
     def timing_out(self, process: Process, seconds: float) -> None:
         """Called when a process or its task is stopped at its time limit, after running for `seconds`."""
 
+    def stopping(self, process: Process) -> None:
+        """Called when the server's stop command first reaches a running process, after any warning."""
+
     def explains(self, job: Job) -> bool:
         """Return True if the job may stay in its current state forever, although the final checks would object."""
         return False

@@ -203,7 +203,7 @@ class JobStage:
             supply=Supply(launch_backoffs=tuple(self.launch_backoffs), spent=self.spent),
             urgent=self.urgent,
             abandoned=self.abandoned,
-            evicting=dict(self.ending),
+            evicting=frozenset(self.ending),
         )
 
     def migrate(self, name: str = "3f9c1e2a", **spec: Any) -> JobStage:

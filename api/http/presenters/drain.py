@@ -49,6 +49,8 @@ class DrainPresenter(Presenter[Drain]):
     def facts(self) -> Iterable[Fact]:
         spec, status = self.resource.spec, self.resource.status
         forced = "; any remaining jobs are then evicted" if status.force else ""
+        if status.spares_jobs:
+            forced += ", except runs, protected jobs and jobs with volumes"
         yield Fact("Node", spec.node, Ref("node", spec.node))
         yield Fact("Phase", status.phase)
         yield Fact("Moved", f"{status.counts.moved} of {status.counts.total}")

@@ -38,7 +38,7 @@ POLL_INTERVAL_SECONDS = 2.0
 OBSTACLE_POLL_SECONDS = 30.0
 """A drain that has timed out still says how to remove each obstacle, so it has to notice when they change."""
 TERMINATION_TIMEOUT_SECONDS = 600.0
-"""Timeout for the `terminating` phase."""
+"""Timeout for the `terminating` phase, in addition to the longest grace period."""
 DEBOUNCE_SECONDS_PER_JOB = 0.005
 
 
@@ -99,7 +99,7 @@ class DrainController:
         now = facts.now
         if resource.deleting:
             return Decision()
-        if resource.spec.cancel is not None:
+        if resource.is_called_off:
             return _cancelled(resource, view)
         if (start := resource.scheduled_at) is not None:
             return _await_start(resource, start, now)
@@ -262,7 +262,9 @@ def _entries(context: _ReconcileContext) -> tuple[tuple[DrainedJob, ...], tuple[
             migrations.append(result)
             result = jobs.entry(observed, "migrating", "is waiting for its turn", result.ref.name)
         entries.append(updated(result, incoming=True) if observed.is_incoming(node) else result)
-    return tuple(entries), tuple(migrations)
+    pairs = zip(entries, context.view.jobs, strict=True)
+    marked = (each if each.spared == job.is_spared else updated(each, spared=job.is_spared) for each, job in pairs)
+    return tuple(marked), tuple(migrations)
 
 
 def _has_target(observed: ObservedJob, targets: Mapping[Ref, MoveTarget]) -> bool:
@@ -294,7 +296,8 @@ def _remaining_job(
     node, job, move = context.drain.spec.node, observed.job, observed.active_migration
     if job is None or job.deleting:
         return jobs.entry(observed, "stuck", f"is being deleted and is stopping on {node}")
-    if context.ends_jobs and not (move is not None and is_irreversible(move.status)):
+    is_due = context.ends_jobs and not observed.is_spared and not (move is not None and is_irreversible(move.status))
+    if is_due or observed.is_being_evicted(node, context.status.started or context.now):
         return jobs.evicted_job(observed, previous, context.view.node)
     if move is not None and observed.arrives_at(node):
         return jobs.entry(
@@ -344,6 +347,8 @@ class DrainState(NamedTuple):
     timed_out: bool = False
     """The drain has timed out."""
     forced: bool = False
+    only_spared: bool = False
+    """Jobs remain, but `force` applies to none of them."""
     keep_machine: bool = False
     """The machine is left running after the drain."""
     termination_requested: bool = False
@@ -366,7 +371,7 @@ def next_phase(phase: DrainPhase, state: DrainState) -> DrainPhase:
     if not state.occupied:
         return "done" if state.keep_machine else "terminating"
     if state.timed_out:
-        return "terminating" if state.forced else "partial"
+        return "terminating" if state.forced and not state.only_spared else "partial"
     return "migrating" if state.moving else "waiting"
 
 
@@ -375,6 +380,8 @@ def _while_terminating(state: DrainState) -> DrainPhase:
         return "failed"
     if state.termination_requested or (state.keep_machine and not state.occupied):
         return "done"
+    if state.only_spared and state.timed_out:
+        return "partial"
     if state.overdue:
         return "failed"
     if state.occupied and not (state.timed_out and state.forced):
@@ -386,11 +393,13 @@ def _observe_state(context: _ReconcileContext, entries: tuple[DrainedJob, ...]) 
     view, status = context.view, context.status
     node = view.node
     keep_machine = keeps_machine(context.drain, view)
-    occupied = any(observed.on_node for observed in view.jobs)
+    remaining = [observed for observed in view.jobs if observed.on_node]
+    occupied = bool(remaining)
     is_returning = any(observed.returns_to(context.drain.spec.node) for observed in view.jobs)
     occupied |= bool(view.volume_moves or status.address or is_returning) and not (context.late and status.force)
     is_unproven = context.drain.spec.targets is not None and any(observed.active_migration for observed in view.jobs)
     since = status.terminating_since
+    grace_seconds = max((each.job.spec.stop_grace_seconds for each in remaining if each.job), default=0.0)
     leaving = [
         entry
         for entry, observed in zip(entries, view.jobs, strict=True)
@@ -402,10 +411,11 @@ def _observe_state(context: _ReconcileContext, entries: tuple[DrainedJob, ...]) 
         moving=bool(leaving) or is_unproven or is_address_moving or any(not move.problem for move in view.volume_moves),
         timed_out=context.late,
         forced=status.force,
+        only_spared=bool(remaining) and all(observed.is_spared for observed in remaining),
         keep_machine=keep_machine,
         termination_requested=node is not None and node.status.terminate is not None,
         termination_rejected=bool(view.termination_error),
-        overdue=since is not None and context.now >= since + TERMINATION_TIMEOUT_SECONDS,
+        overdue=since is not None and context.now >= since + grace_seconds + TERMINATION_TIMEOUT_SECONDS,
     )
 
 

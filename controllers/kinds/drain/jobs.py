@@ -46,6 +46,8 @@ class ObservedJob:
     """A secret key that the job needs in order to start, but that does not exist."""
     left_behind: str = ""
     """The data that a move would not take along, in words that follow the job's name."""
+    is_spared: bool = False
+    """The job is on the node, and the drain's `force` does not apply to it."""
 
     @property
     def restarts_itself(self) -> bool:
@@ -84,6 +86,13 @@ class ObservedJob:
     def is_preempted(self) -> bool:
         terms = None if self.job is None else self.job.status.preemption
         return terms is not None and terms.preempted_for is not None
+
+    def is_being_evicted(self, node: str, since: float) -> bool:
+        """Return True if the job's eviction has begun, which can be before the drain times out."""
+        status = None if self.job is None else self.job.status
+        if status is None or status.phase != "stopping" or (last := status.last_exit) is None:
+            return False
+        return last.cause in ("evicted", "reclaimed") and last.node == node and last.at >= since
 
     @property
     def is_dropped_by_eviction(self) -> bool:
@@ -225,7 +234,7 @@ def migration_for(drain: Drain, observed: ObservedJob) -> Apply:
         hashlib.sha256(f"{drain.uid} {job.uid} {n}".encode()).hexdigest()[:8] for n in range(1, len(names) + 2)
     )
     strategy = spec.strategy_of(name)
-    forced = {"force": True} if spec.force or drain.status.force else {}
+    forced = {"force": True} if (spec.force or drain.status.force) and not observed.is_spared else {}
     target = {"targetNodeId": node} if (node := spec.target_of(job.ref)) else {}
     reason = str(drain.ref)  # the job's project can read this, and the drain's own reason may concern other projects
     return Apply(

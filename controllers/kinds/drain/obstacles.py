@@ -6,7 +6,7 @@ Shared by drains and their dry runs.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from rmctl.controllers.kinds.drain.jobs import ObservedJob
@@ -59,6 +59,9 @@ class DrainContext:
     volume_moves: Sequence[VolumeMove] = ()
     started_at: float | None = None
     """When a user asked for the drain."""
+
+    def for_job(self, observed: ObservedJob) -> DrainContext:
+        return replace(self, forced=False) if observed.is_spared else self
 
     def volume_move_of(self, job: Ref) -> VolumeMove | None:
         """Return the move that takes this job along."""
@@ -122,7 +125,7 @@ def _is_expendable(job: Job, obstacle: Obstacle | None) -> bool:
 
 def check_disruption(observed: ObservedJob, job: Job, terms: DrainContext) -> Proceed | Wait:
     """Return the disruption check's result for moving or stopping the job."""
-    move = observed.active_migration
+    move, terms = observed.active_migration, terms.for_job(observed)
     if job.spec.active:
         forced = terms.forced or (move is not None and move.spec.force)
         request = disruption.move_request(
@@ -155,6 +158,7 @@ def _pause(job: Job) -> Obstacle | None:
 
 
 def _obstacle(observed: ObservedJob, job: Job, terms: DrainContext) -> Obstacle | None:
+    terms = terms.for_job(observed)
     if (pause := _pause(job)) is not None:
         return pause
     if job.spec.tasks is not None:

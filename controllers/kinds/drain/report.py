@@ -69,6 +69,9 @@ def with_conditions(drain: Drain, status: DrainStatus, view: DrainView, problem:
 
 def _ready(drain: Drain, status: DrainStatus, view: DrainView, problem: str) -> Condition:
     node = drain.spec.node
+    if drain.is_missed:
+        assert drain.spec.window_end is not None
+        return condition("Ready", True, "Missed", f"did nothing: its time ended at {rfc3339(drain.spec.window_end)}")
     if status.cancelled:
         why = problem if drain.spec.cancel is None else drain.spec.cancel.reason
         return condition("Ready", True, "Cancelled", "was cancelled" + (why and f": {why}"))
@@ -195,6 +198,8 @@ def events(drain: Drain, status: DrainStatus) -> tuple[Event, ...]:
     if not changed and not begun and (status.phase, status.cancelled) == (drain.status.phase, drain.status.cancelled):
         return ()
     phase = "drain was cancelled" if status.cancelled else _PHASE_MESSAGES[status.phase]
+    if drain.is_missed:
+        phase = "drain was missed"
     message = f"{phase}: {join_names(changed)}" if changed else phase
     failed = status.phase in ("partial", "failed") and not status.cancelled
     payload = {"phase": status.phase, "counts": status.counts.model_dump(mode="json")}

@@ -14,7 +14,7 @@ from rmctl.controllers.kinds.drain.volumes import VolumeMove, read_volume_moves
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.turn import Turn
 from rmctl.controllers.workloads.address_users import read_budget
-from rmctl.controllers.workloads.disruption.policy import Budget
+from rmctl.controllers.workloads.disruption.policy import Budget, is_spared
 from rmctl.placement import FleetView
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.bundle import Bundle
@@ -27,6 +27,7 @@ from rmctl.resources.labels import HAS_DEPENDENCIES, USES_OTHERS
 from rmctl.resources.names import ROLES, Ref, job_key, job_ref
 from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.records.effect_kinds import TERMINATE_MACHINE
+from rmctl.resources.values import changed
 
 
 @dataclass(frozen=True)
@@ -58,7 +59,7 @@ class DrainView:
 def keeps_machine(drain: Drain, view: DrainView) -> bool:
     """Return True if the machine is left running after the drain: by request, or because it must not be terminated."""
     is_needed = view.node is None or view.node.spec.provider == "agent" or view.has_persistent_data
-    return drain.spec.when_empty == "keep" or is_needed
+    return drain.spec.when_empty == "keep" or is_needed or any(observed.is_spared for observed in view.jobs)
 
 
 def is_in_the_way(allocation: Allocation, spec: DrainSpec, now: float) -> bool:
@@ -76,6 +77,8 @@ def observe(drain: Drain, reader: FleetReader) -> DrainView:
     on_node = {ref for ref in owners if ref.kind == "job"}
     recorded = {job_ref(entry.job_id, entry.project) for entry in drain.status.jobs}
     jobs = observe_jobs(on_node, recorded, reader)
+    if drain.spec.precautionary:
+        jobs = tuple(_with_exemption(observed, reader.now) for observed in jobs)
     moves = read_volume_moves(drain.spec.node, drain.spec, drain.status.started, reader)
     reservations = [reader.find(ref) for ref in sorted(owners) if ref.kind == "reservation"]
     pools = sorted({observed.job.spec.pool for observed in jobs if observed.job is not None and observed.on_node})
@@ -95,6 +98,13 @@ def observe(drain: Drain, reader: FleetReader) -> DrainView:
         has_node_services=any(allocation.service for allocation in allocations),
         cordoned=any(row.reason == DRAINING for row in reader.blocks(drain.spec.node)),
     )
+
+
+def _with_exemption(observed: ObservedJob, now: float) -> ObservedJob:
+    job = observed.job
+    if job is None or job.deleting or not observed.on_node:
+        return observed
+    return changed(observed, is_spared=is_spared(job, observed.siblings, observed.budget, now))
 
 
 def observe_jobs(here: Collection[Ref], left: Collection[Ref], reader: FleetReader) -> tuple[ObservedJob, ...]:

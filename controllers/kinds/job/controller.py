@@ -43,7 +43,7 @@ from rmctl.controllers.kinds.job.start import (
     undeclared_data,
     volumes,
 )
-from rmctl.controllers.kinds.job.stop import delisting, open_requests, request_hold, stop_order
+from rmctl.controllers.kinds.job.stop import delisting, open_requests, request_hold, stop_order, warning
 from rmctl.controllers.kinds.job.watches import HOOKS, WATCHES
 from rmctl.controllers.runtime.decision import Decision, Facts
 from rmctl.resources.kinds.job import Job
@@ -141,7 +141,7 @@ RUN: Stage = (
     # These five need the allocation and the phase that `run_wanted` has recorded.
     member_turns.watch_new_allocation,
     time_limit.send_change,
-    eviction.warn_of_reservation_end,
+    eviction.warn_of_end,
     gang.start_together,
     gang.cancel_obsolete_starts,
     # After the evictions, since an evicted job needs the instance that its move was waiting for.
@@ -161,6 +161,7 @@ REPORT: Stage = (
     updates.report,
     delisting.report,
     open_requests.report,
+    warning.track,
     causes.report,
 )
 """Adds what each feature knows to the conditions."""

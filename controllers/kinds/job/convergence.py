@@ -10,7 +10,7 @@ from rmctl.controllers.kinds.job.gang import placement as gang_placement
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.moves import progress as moves
 from rmctl.controllers.kinds.job.place import lost_instance, placement
-from rmctl.controllers.kinds.job.replace import cron, eviction
+from rmctl.controllers.kinds.job.replace import cron
 from rmctl.controllers.kinds.job.start import running
 from rmctl.controllers.kinds.job.stop import stopping
 from rmctl.controllers.workloads.disruption.policy import Request
@@ -26,7 +26,7 @@ def end_if_deleted(builder: DecisionBuilder) -> DecisionBuilder:
 
 
 def stop_unwanted(builder: DecisionBuilder) -> DecisionBuilder:
-    return stopping.request_stops(builder, kill=moves.killed_instances(builder) | eviction.killed_instances(builder))
+    return stopping.request_stops(builder, kill=moves.killed_instances(builder))
 
 
 def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:

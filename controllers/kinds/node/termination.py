@@ -52,6 +52,8 @@ def after_drain(node: Node, drain: Drain | None, allocations: Sequence[Allocatio
     """Request termination once a drain is ready for it. Self-registered machines are never terminated."""
     if node.spec.provider == "agent" or drain is None or not drain.is_active or drain.spec.when_empty == "keep":
         return None
+    if drain.status.spares_jobs:
+        return None
     if drain.status.phase != "terminating" or (allocations and not drain.should_stop_jobs(now)):
         return None
     return Terminate(issued_at=now, reason=f"drained: {drain.spec.reason}" if drain.spec.reason else "drained")

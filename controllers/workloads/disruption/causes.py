@@ -57,6 +57,8 @@ class CauseTerms(NamedTuple):
     """Whether SIGTERM waits for open requests. Any other cause also ends a wait that is in progress."""
     is_ordered: bool = True
     """Whether the stop waits for the replica's jobs that depend on this one, if they are stopping too."""
+    warns: bool = True
+    """Whether the stop begins with the job's `warning`."""
 
 
 class CircumstanceTerms(NamedTuple):
@@ -100,10 +102,14 @@ CAUSES: Mapping[Cause, CauseTerms] = {
     "scaleToZero": CauseTerms(
         "stop", PEER_RULES | {"UpdateBlocked"}, "`count: 0`, for the entry's first job", drains=True
     ),
-    "stop": CauseTerms("stop", ALL_RULES, "`rmctl stop --now`, a cancellation, a requeue, `rmctl restart --all`"),
+    "stop": CauseTerms(
+        "stop", ALL_RULES, "`rmctl stop --now`, a cancellation, a requeue, `rmctl restart --all`", warns=False
+    ),
     "endTime": CauseTerms("stop", ALL_RULES, "`endDateTime`", is_ordered=False),
-    "scaleDown": CauseTerms("deletion", ALL_RULES, "a lower `count`, the removal of an entry", drains=True),
-    "deletion": CauseTerms("deletion", ALL_RULES, "a deletion"),
+    "scaleDown": CauseTerms(
+        "deletion", ALL_RULES, "a lower `count`, the removal of an entry, after any protection", drains=True
+    ),
+    "deletion": CauseTerms("deletion", ALL_RULES, "a deletion", warns=False),
     "eviction": CauseTerms(
         "eviction",
         ALL_RULES,
@@ -111,13 +117,14 @@ CAUSES: Mapping[Cause, CauseTerms] = {
         is_ordered=False,
     ),
     "nextRun": CauseTerms("schedule", ALL_RULES, "a cron job's next run, with `overlap: replace`", is_ordered=False),
-    "gang": CauseTerms("restart", ALL_RULES, "a restart of the job's gang", is_ordered=False),
+    "gang": CauseTerms("restart", ALL_RULES, "a restart of the job's gang", is_ordered=False, warns=False),
     # The switch has passed the gate or could not wait, and clients cannot reconnect until the job has closed.
     "demotion": CauseTerms(
         "restart",
         ALL_RULES - {"UpdateBlocked"},
         "`onDemotion: restart`, once the bundle has switched",
         is_ordered=False,
+        warns=False,
     ),
     "volumeData": CauseTerms(
         "restart", ALL_RULES, "a volume's restore, import, reset or adoption, an unclaimed copy", drains=True
@@ -127,6 +134,7 @@ CAUSES: Mapping[Cause, CauseTerms] = {
         ALL_RULES,
         "giving up an instance that has not started, has exited, or has rejected its tasks",
         is_ordered=False,
+        warns=False,
     ),
 }
 
@@ -154,6 +162,8 @@ CIRCUMSTANCES: Mapping[Circumstance, CircumstanceTerms] = {
     "committed": CircumstanceTerms(ALL_RULES, "the move was already allowed, or a co-located job has already left"),
 }
 
+ABRUPT: frozenset[Cause] = frozenset({"stop", "deletion"})
+"""The causes that also end the wait after a warning that another cause has sent."""
 NEW_VERSION: frozenset[Cause] = frozenset({"update", "ownerRestart", "reload"})
 """The causes that apply a released version, and that a halt therefore holds."""
 ROLLED_OUT: frozenset[Cause] = frozenset({"update", "ownerRestart", "reload", "addresses"})

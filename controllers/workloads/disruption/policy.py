@@ -87,6 +87,10 @@ class Request:
         return CAUSES[self.cause].is_ordered
 
     @property
+    def warns(self) -> bool:
+        return CAUSES[self.cause].warns
+
+    @property
     def is_unconditional(self) -> bool:
         return self.committed or CAUSES[self.cause].waives == ALL_RULES
 
@@ -400,7 +404,11 @@ def _evaluate(subject: Subject, others: Sequence[Job], request: Request, budget:
 
 def is_protected(job: Job) -> bool:
     """Like `Subject.is_protected_from`, for a job's owner, which sees only a summary of the status."""
-    return job.status.protection is not None and (is_serving(job) or is_unheard(job) or job.status.flap is not None)
+    return job.status.protection is not None and may_be_ready(job)
+
+
+def may_be_ready(job: Job) -> bool:
+    return is_serving(job) or is_unheard(job) or job.status.flap is not None
 
 
 def pending_change_of(job: Job, *, is_observed: bool) -> PendingChange:
@@ -571,6 +579,20 @@ def co_located(job: Job, siblings: Sequence[Job]) -> list[Job]:
 def is_forced(drain: Drain) -> bool:
     """An interruption counts as a forced drain."""
     return drain.is_active and (drain.spec.force or drain.status.force)
+
+
+def is_spared(job: Job, siblings: Sequence[Job], budget: Budget, now: float) -> bool:
+    """Return True if a precautionary drain must not force the job, since that would cost work, data or a protection."""
+
+    def has_stake(member: Job) -> bool:
+        if is_finite(member.spec, budget.awaited_entries):
+            return True
+        if member.data_node is not None or member.spec.data_node is not None or member.spec.volumes:
+            return True
+        is_address_needed = job_display_name(member.name) in budget.protected_users
+        return is_address_needed or bool(member.status.protection or protection_in_force(member, budget, now, None))
+
+    return any(map(has_stake, (job, *co_located(job, siblings))))
 
 
 def drain_escalates_at(drain: Drain) -> float | None:

@@ -9,8 +9,9 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from rmctl.controllers.workloads.disruption.stop_chain import StopChain
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_entry import DEFAULT_STOP_GRACE_SECONDS
+from rmctl.resources.records.exits import MAX_WARNED_STOP_SECONDS
 
 
 class StopTime(NamedTuple):
@@ -34,7 +35,13 @@ class StopTime(NamedTuple):
 def longest_stop(job: Job, together: Sequence[Job] = ()) -> StopTime:
     """Return how long the job can take to stop for an update, a restart or a move, if `together` stop with it."""
     dependents = dependents_seconds(job, StopChain.of(job, together)) if together else 0.0
-    return StopTime(job.spec.max_drain_seconds, job.spec.stop_grace_seconds, dependents)
+    wait_seconds = max(job.spec.max_drain_seconds, warning_seconds(job.spec))
+    return StopTime(wait_seconds, job.spec.stop_grace_seconds, dependents)
+
+
+def warning_seconds(spec: JobSpec) -> float:
+    """Return how long SIGTERM waits after the warning, if the stop could not begin ahead of time."""
+    return 0.0 if spec.warning is None else min(spec.warning.seconds, MAX_WARNED_STOP_SECONDS)
 
 
 def dependents_seconds(job: Job, chain: StopChain, margin_seconds: float = 0.0) -> float:

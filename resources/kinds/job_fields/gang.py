@@ -23,6 +23,8 @@ class GangProgress(Frozen):
     stage: GangStage = "waiting"
     """`joined`: its earlier instances have ended, and it can be placed. `placed`: it has an allocation. `prepared`: its
     node has its image and files. The processes start once every member is prepared."""
+    sigterm_at: Instant | None = None
+    """When the member gets SIGTERM, if it has had its `warning`. The other members then get theirs too."""
 
 
 def gang_variables(rank: int, size: int, leader_address: str, leader_port: int | None) -> dict[str, str]:

@@ -11,9 +11,9 @@ from rmctl.resources.model import Frozen, Number
 
 
 class StopWarning(Frozen):
-    """A signal that precedes the time limit or a preemption."""
+    """A signal that precedes SIGTERM in a planned stop."""
 
     signal: StopSignal
     """The signal for the job's main process, such as `USR1`."""
     seconds: Annotated[Number, Field(gt=0, le=65535)] = 60
-    """How long before the time limit the signal is sent. Must be less than `timeLimitSeconds`."""
+    """How long before SIGTERM the signal is sent. Must be less than `timeLimitSeconds`."""

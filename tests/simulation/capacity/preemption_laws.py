@@ -77,7 +77,8 @@ class PreemptionLaws(Laws):
     def command_issued(self, command: EffectRecord) -> None:
         job = self.world.watcher.jobs.get(command.uid)
         for slot in command.request.get("slots", ()):
-            if job is not None and slot.get("warn"):
+            is_drained = job is not None and self.world.watcher.drains.evicts(job, command.target)
+            if job is not None and "warnSeconds" in slot and not (is_drained or job.status.ended):
                 self._check_victim(job, slot["instance"])
 
     def _record_exemption(self, job: Job) -> None:

@@ -101,7 +101,7 @@ class DisruptionLaws:
         if owner is None:
             return
         node = self._node_of(permit.instance) or before.status.node
-        if self._ignores_budget(before, permit, owner) or self._world.watcher.drains.evicts(node):
+        if self._ignores_budget(before, permit, owner) or self._world.watcher.drains.evicts(before, node):
             return
         is_moving = permit.cause == "move" or self._world.data_laws.follows_a_move(job)
         co_located = job.spec.co_locate_with if is_moving else ()
@@ -132,7 +132,7 @@ class DisruptionLaws:
         """Whether the disruption is exempt from the budget, or forced."""
         node, drains = self._node_of(permit.instance) or job.status.node, self._world.watcher.drains
         is_forced = drains.forced_share_elapsed(node) >= 0 or (permit.cause == "move" and job.uid in self._forced_jobs)
-        return is_forced or drains.evicts(node) or self._ignores_budget(job, permit, owner)
+        return is_forced or drains.evicts(job, node) or self._ignores_budget(job, permit, owner)
 
     def _ignores_budget(self, job: Job, permit: Permit, owner: Bundle | NodeService) -> bool:
         all_at_once = isinstance(owner, Bundle) and owner.spec.update.strategy == "allAtOnce"
@@ -173,7 +173,7 @@ class DisruptionLaws:
             or any(request.action == "requeue" for request in status.requests)
             or self._world.data_laws.is_data_replaced(job)
             or self._follows_gang(job)
-            or self._world.watcher.drains.evicts(status.node)
+            or self._world.watcher.drains.evicts(job, status.node)
         )
 
     def _is_victim(self, job: Job) -> bool:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from rmctl.api.http import uncordoning
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.interruption import Interruption
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.resource import ManagedResource
@@ -98,9 +99,18 @@ class DrainLaws:
             return 0.0
         return max(self._world.scheduler.now - started, 0.0) / (ends_at - started) if ends_at > started else 1.0
 
-    def evicts(self, node: str | None) -> bool:
-        """Whether a forced drain of the node has timed out, or its machine is being terminated."""
-        return node in self._terminated or self.forced_share_elapsed(node) >= 1 - ROUNDING_SECONDS
+    def evicts(self, job: Job, node: str | None) -> bool:
+        """Whether the node's machine is being terminated, or its forced drain has no more time than the job's warning.
+
+        A rebalance recommendation evicts no run.
+        """
+        if node in self._terminated:
+            return True
+        drain, share = self._drains.get(node or ""), self.forced_share_elapsed(node)
+        if drain is None or share < 0 or (drain.spec.precautionary and job.spec.runs_to_completion):
+            return False
+        remaining = (drain.status.ends_at or math.inf) - self._world.scheduler.now - ROUNDING_SECONDS
+        return share >= 1 - ROUNDING_SECONDS or (job.spec.warning is not None and remaining <= job.spec.warning.seconds)
 
     def _check_times(self, drain: Drain) -> None:
         """A drain's start time never changes, and its deadline is never extended."""

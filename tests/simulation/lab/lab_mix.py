@@ -25,6 +25,7 @@ from tests.simulation.batch.gang_laws import GangLaws
 from tests.simulation.batch.queue_laws import QueueLaws
 from tests.simulation.batch.time_limit_laws import TimeLimitLaws
 from tests.simulation.capacity.preemption_laws import PreemptionLaws
+from tests.simulation.disruptions.warning_laws import WarningLaws
 from tests.simulation.lab.attempt_laws import AttemptLaws
 from tests.simulation.lab.control_laws import CancelLaws, RequeueLaws
 from tests.simulation.lab.id_laws import IdLaws
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
 
 LAB_LAWS: tuple[type[Laws], ...] = (
     OwnerLaws, IdLaws, CancelLaws, RequeueLaws, PreemptionLaws, TimeLimitLaws,
-    DependencyLaws, GangLaws, ArrayLaws, QueueLaws, AttemptLaws,
+    DependencyLaws, GangLaws, ArrayLaws, QueueLaws, AttemptLaws, WarningLaws,
 )  # fmt: skip
 TRAITS: list[Feature] = []
 ACTIONS = [action for action in features.ACTIONS if action.name in ("drain", "interrupt", "lost_node", "crash")]

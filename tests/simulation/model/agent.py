@@ -600,8 +600,8 @@ class SimAgent:
     def _handle_stop(self, command: Command) -> ApplyResult:
         assert isinstance(command, StopJob)
         seconds = self.environment.random().choice(self.world.profile.stops)
-        if command.warn and (process := self.machine.processes.get(command.instance)) is not None:
-            seconds += self.machine.warn(process)
+        if (process := self.machine.processes.get(command.instance)) is not None:
+            seconds += self.machine.warn(process, command.warn_seconds)
         if command.drain is not None:
             seconds += min(self.world.request_seconds, command.drain.seconds)
         self._stop(command.instance, seconds if command.grace_seconds is None else command.grace_seconds)

@@ -67,6 +67,7 @@ class Process:
     timer: object = None
     """Identifies the latest deadline, which replaces the earlier ones."""
     warned_of: float = 0.0
+    was_signalled: bool = False
     timed_out: bool = False
     output: Output = field(init=False)
 
@@ -179,7 +180,7 @@ class Machine:
         def warn() -> None:
             if process.timer is timer and limit > process.warned_of:
                 process.warned_of = limit
-                self.warn(process)
+                self.signal(process)
 
         def enforce() -> None:
             if process.timer is timer and process.facts.state != "stopping":
@@ -199,17 +200,17 @@ class Machine:
         process.timed_out = True
         self._clock.later(process.command.spec.stop_grace_seconds, lambda: self._terminate(process, "timeLimit"))
 
-    def warn(self, process: Process) -> float:
-        """Send the job's warning, if it has one, and return the time that it gets to act on it."""
-        warning = process.command.spec.warning
-        if warning is None:
+    def warn(self, process: Process, seconds: float | None) -> float:
+        """Begin a stop with the job's warning, unless `seconds` is None. Return the time that it gets to act on it."""
+        if seconds is None or process.command.spec.warning is None:
             return 0.0
         self.signal(process)
-        return warning.seconds
+        return seconds
 
     def signal(self, process: Process, task: int | None = None) -> None:
         slot = process.slot
         if process.running and (slot is None or (slot.task is not None and task in (None, slot.task.index))):
+            process.was_signalled = True
             self.world.signalled(process)
 
     def read_config(self, process: Process) -> None:
@@ -227,6 +228,8 @@ class Machine:
         if not process.running:
             return
         if process.facts.state != "stopping":
+            for laws in self.world.feature_laws if cause == "stopped" else ():
+                laws.stopping(process)
             self.become(process, state="stopping")
         self._clock.later(seconds, lambda: self._terminate(process, cause))
 

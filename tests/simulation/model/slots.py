@@ -102,8 +102,7 @@ def obey(agent: SimAgent, command: StartSlots | RunTasks, stopped: set[str]) -> 
         elif order.batch is None:
             stopped.add(order.instance)
             if process is not None:
-                seconds = 1.0 + (agent.machine.warn(process) if order.warn else 0.0)
-                agent.machine.stop_gracefully(process, 0.0 if order.kill else seconds, "stopped")
+                agent.machine.stop_gracefully(process, 1.0 + agent.machine.warn(process, order.warn_seconds), "stopped")
         elif process is not None and process.slot is not None:
             process.slot.accept(order.batch)
 

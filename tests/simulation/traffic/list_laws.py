@@ -54,9 +54,10 @@ class ListLaws:
         process = self._world.find_process(command.target, instance)
         if process is None or process.facts.state != "ready" or not process.facts.ports:
             return
-        is_preempted = command.request.get("warn", False)
+        is_preempted = job.status.preemption is not None and job.status.preemption.preempted_for is not None
         if is_preempted or self._world.watcher.disruptions.is_demoted(job, instance):
             return
+        is_evicted = self._world.watcher.drains.evicts(job, command.target)
         if job.spec.address:
             self._check_address_has_left(job, process)
         for user, listed in (*self._lists(), *self._tables()):
@@ -68,7 +69,7 @@ class ListLaws:
                 self._world.counts["stops after a reload timeout"] += 1
             elif instance not in self._ever_ready:
                 self._world.counts["stops of an instance in a fallback list"] += 1
-            elif self._ready_addresses(user, known_to=job) and not self._world.watcher.drains.evicts(command.target):
+            elif self._ready_addresses(user, known_to=job) and not is_evicted:
                 self._world.fail(f"{job.ref} issues {command.description}, but {user.ref} still lists it: {listed}")
 
     def _check_address_has_left(self, job: Job, process: Process) -> None:
@@ -78,7 +79,7 @@ class ListLaws:
         others = (each for each in watcher.jobs.values() if each.spec.address and each.spec.role == role)
         has_successor = any(ready_instance(each) and each.status.node != node.name for each in others)
         is_excused = now - self._withdrawn_at.get(process.facts.id, now) >= RELOAD_TIMEOUT_SECONDS
-        is_excused |= watcher.drains.evicts(node.name) or node.connected_for() < 1 or not node.link.open
+        is_excused |= watcher.drains.evicts(job, node.name) or node.connected_for() < 1 or not node.link.open
         if has_successor and node.ranks.held and process.facts.id in node.ranks.granted.instances and not is_excused:
             self._world.fail(f"{process.facts.id} of {job.ref} is stopped while {node.name} still holds its address")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 
 from rmctl.controllers.fleet.changes import Release
@@ -12,8 +13,8 @@ from rmctl.controllers.kinds.job.core import restart_policy
 from rmctl.controllers.kinds.job.core.decision import is_draining_node
 from rmctl.controllers.kinds.job.core.restart_policy import RESTART_BACKOFF_SECONDS, SlotRefusal
 from rmctl.controllers.kinds.job.place import launches, member_turns
-from rmctl.controllers.kinds.job.replace import preemption
-from rmctl.controllers.kinds.job.stop.stopping import kill_time
+from rmctl.controllers.kinds.job.replace import eviction, preemption
+from rmctl.controllers.kinds.job.stop import warning
 from rmctl.controllers.messages import counted
 from rmctl.controllers.providers.slot_commands import instances_of, is_stop, slot_number
 from rmctl.controllers.runtime.decision import ForgetEffects
@@ -100,25 +101,28 @@ def interrupt_slots(array: ArrayState) -> None:
     """Stop the slots that may not finish their current task."""
     job = array.job
     now = array.builder.now
-    evicting = array.view.job.evicting
+    view = array.view.job
     stop_now = not job.spec.active and job.spec.restarted_at not in (None, job.status.restarted_at)
-    stop_now = stop_now or array.builder.status.cancellation is not None or array.builder.status.ended
-    reservation_ends = {
-        allocation.id: allocation.reserved_until for allocation in array.allocations.values() if allocation.inside
-    }
-    if not (stop_now or array.is_discarding or evicting or reservation_ends):
+    is_abrupt = stop_now or array.builder.status.cancellation is not None or array.is_discarding
+    has_ended = array.builder.status.ended
+    reservation_ends = {each.id: each.reserved_until for each in array.allocations.values() if each.inside}
+    if not (is_abrupt or has_ended or view.evicting or view.drains or reservation_ends):
         return
-    stop = Request("deletion" if job.deleting else "stop")
+    undelivered = {name for effect in array.view.effects if not effect.final for name in instances_of(effect)}
     for slot in list(array.slots.values()):
-        evicted_at = evicting.get(slot.node, reservation_ends.get(slot.instance))
-        is_evicted = evicted_at is not None and (slot.node in evicting or evicted_at <= now)
-        kill_at = kill_time(array.view.job, slot.node)
-        if slot.state in ("open", "closing") and (is_evicted or stop_now or array.is_discarding):
-            gate.end_slot(array, slot, Request("eviction") if is_evicted else stop)
-        elif slot.state in ("stopping", "evicting") and kill_at is not None and kill_at <= now:
-            gate.end_slot(array, slot, Request("eviction"))
-        if array.slots[slot.number].state not in ("killing", "ended", "placed"):
-            array.builder = array.builder.requeue_at(kill_at if is_evicted else evicted_at)
+        due = math.inf
+        if slot.state in ("open", "closing"):
+            due = min(eviction.begins_at(array.builder, slot.node), reservation_ends.get(slot.instance) or math.inf)
+            if is_abrupt:
+                gate.end_slot(array, slot, Request("deletion" if job.deleting else "stop"))
+            elif due <= now or has_ended:
+                gate.end_slot(array, slot, Request("eviction" if due <= now else "endTime"))
+        elif slot.state == "evicting" and job.spec.warning is not None:
+            due = warning.deadline(array.builder, slot.node)
+            if is_abrupt or (due <= now and slot.instance not in undelivered):
+                gate.end_warning(array, slot)
+        if now < due < math.inf:
+            array.builder = array.builder.requeue_at(due)
 
 
 def preempt_slots(array: ArrayState) -> None:

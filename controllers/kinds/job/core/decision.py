@@ -87,6 +87,10 @@ class DecisionBuilder(Builder[JobStatus]):
     """True if this reconcile has ended an instance for any other cause."""
     ordered: frozenset[str] = frozenset()
     """The instances that this reconcile has ended for a cause that waits for their dependents."""
+    announced: frozenset[str] = frozenset()
+    """The instances that this reconcile has ended for a cause that begins with the job's warning."""
+    is_abrupt: bool = False
+    """True if this reconcile has ended an instance for a cause that never waits for a warning."""
     stored: DecisionBuilder | None = None
     """While `job` and `view` stand for the kept spec, the builder that has the stored ones."""
     has_unusable_kept_spec: bool = False

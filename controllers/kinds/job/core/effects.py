@@ -119,20 +119,20 @@ def stop(
     *,
     previous_stops: int = 0,
     kill: bool = False,
-    warn: bool = False,
+    warn_seconds: float | None = None,
     drain: ConnectionDrain | None = None,
 ) -> Effect:
     """Build a StopJob effect. `previous_stops` counts the instance's earlier stops. `kill` skips the grace period.
 
-    With `warn`, a job that has a `warning` gets it first, and SIGTERM only after the warning's time. With `drain`,
-    SIGTERM waits for open connections.
+    With `warn_seconds`, the job gets its `warning` first, and SIGTERM that much later. Otherwise, with `drain`, SIGTERM
+    waits for open connections.
     """
     key = f"{instance.stop_key}/{previous_stops + 1}" if previous_stops else instance.stop_key
     request = _instance_fields(job, str(instance))
     if kill:
         request["graceSeconds"] = 0
-    elif warn:
-        request["warn"] = True
+    elif warn_seconds is not None:
+        request["warnSeconds"] = warn_seconds
     elif drain is not None:
         request |= {"drainSeconds": drain.seconds, "drainPorts": list(drain.ports)}
         if drain.restarts:
@@ -147,12 +147,15 @@ def signal(job: Job, instance: str, node: str, control: Control) -> Effect:
     return Effect(SIGNAL_JOB, key, PROVIDER, request, target=node)
 
 
-def warning(job: Job, allocation: Allocation) -> Effect:
-    """Build the job's warning signal for the end of its reservation. A later end gets another one."""
+def warning(job: Job, allocation: Allocation, end: float) -> Effect:
+    """Build the job's warning signal for its end time, or the end of its reservation. A later end gets another one."""
     assert job.spec.warning is not None
-    key = f"warning/{allocation.instance.partition('.')[2]}/{int(allocation.ends_at or 0)}"
     request = _instance_fields(job, allocation.instance) | {"signal": job.spec.warning.signal, "task": None}
-    return Effect(SIGNAL_JOB, key, PROVIDER, request, target=allocation.node)
+    return Effect(SIGNAL_JOB, warning_key(allocation.instance, end), PROVIDER, request, target=allocation.node)
+
+
+def warning_key(instance: str, end: float) -> str:
+    return f"warning/{instance.partition('.')[2]}/{int(end)}"
 
 
 def set_time_limit(job: Job, instance: str, node: str) -> Effect:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -29,7 +30,15 @@ from rmctl.controllers.workloads.dependencies import (
     read_dependencies,
     replica_dependencies,
 )
-from rmctl.controllers.workloads.disruption.policy import Budget, co_located, is_protected, is_same_group, is_serving
+from rmctl.controllers.workloads.disruption.policy import (
+    Budget,
+    co_located,
+    is_forced,
+    is_protected,
+    is_same_group,
+    is_serving,
+    is_spared,
+)
 from rmctl.controllers.workloads.predecessors import find_predecessor
 from rmctl.controllers.workloads.retry_rules import Proof, explain_final_limit, find_proof
 from rmctl.controllers.workloads.rollout.inputs import latest_restart
@@ -40,7 +49,6 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import earliest
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.bundle import Bundle
-from rmctl.resources.kinds.cloud_traits import traits_of
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain
 from rmctl.resources.kinds.interruption import Interruption
 from rmctl.resources.kinds.job import Job, LastExit, Move
@@ -96,8 +104,6 @@ class NodeState:
     """Why the cloud instance failed to start, or did not start in time."""
     terminating_since: float | None = None
     """When termination of the machine was requested."""
-    cuts_power: bool = False
-    """No orderly shutdown follows an eviction, so the eviction itself gives a job its whole grace period."""
     reclaimed: bool = False
     """The provider is terminating the machine, or has done so, without a request from rmctl."""
     is_ending: bool = False
@@ -225,9 +231,10 @@ class JobView:
     """The interrupted nodes that are certain to be reclaimed. Their jobs do not wait for other moves."""
     abandoned: frozenset[str] = frozenset()
     """The job's migrations whose drains have ended. Any such migration that has not started is aborted."""
-    evicting: Mapping[str, float] = field(default_factory=dict)
-    """Nodes whose forced drain has timed out or whose machine is being terminated, mapped to the Unix time at which
-    that began. Jobs that remain on them are evicted."""
+    reclaim_times: Mapping[str, float] = field(default_factory=dict)
+    """When the provider will reclaim each of the urgent nodes, if its notice says so."""
+    evicting: frozenset[str] = frozenset()
+    """Nodes whose forced drain has timed out or whose machine is being terminated. Their jobs are evicted."""
     lost_nodes: Mapping[str, Node] = field(default_factory=dict)
     """The lost nodes of the job's pool. Read only while the job may have to be placed after a refused start."""
     waiting_jobs: int = 0
@@ -288,6 +295,15 @@ class JobView:
 
     def node(self, name: str) -> NodeState:
         return self.nodes.get(name) or NodeState(name, silent=True, lost=True, abandoned=True, connected=False)
+
+    def eviction_time(self, node: str, grace_seconds: float) -> float:
+        """Return when a job that stays on the node gets SIGTERM, so that its grace period ends before the machine."""
+        if node in self.evicting:
+            return -math.inf
+        drain = self.drains.get(node)
+        if drain is None or not is_forced(drain) or drain.status.ends_at is None:
+            return math.inf
+        return min(drain.status.ends_at, self.reclaim_times.get(node, math.inf) - grace_seconds)
 
     def image_of_new_instance(self, name: str, now: float) -> str:
         """Return the machine image of a recently launched cloud instance, or "" for any other node.
@@ -550,7 +566,7 @@ def _observe_instances(job: Job, reader: FleetReader) -> JobView:
         view = changed(view, proof=find_proof(job, reader))
     draining = [name for name in names if _is_draining(name, reader)]
     if draining or any(node.reclaimed or node.terminating_since is not None for node in nodes.values()):
-        return _with_departures(view, draining, reader)
+        return _with_departures(job, view, draining, reader)
     return view
 
 
@@ -559,22 +575,29 @@ def _may_reach_limit(job: Job) -> bool:
     return bool(job.status.restarts.at or job.status.retry) or job.spec.states_retry
 
 
-def _with_departures(view: JobView, draining: Sequence[str], reader: FleetReader) -> JobView:
+def _with_departures(job: Job, view: JobView, draining: Sequence[str], reader: FleetReader) -> JobView:
     """Add the nodes that are being drained, reclaimed or terminated."""
     interruptions = _interruptions(draining, reader)
     drains = _read_drains(draining, reader)
+    if any(drain.spec.precautionary for drain in drains.values()) and _is_spared(job, reader):
+        drains = {name: drain.unforced() if drain.spec.precautionary else drain for name, drain in drains.items()}
     nodes = view.nodes
-    ending = {
-        name: drain.status.ends_at or reader.now for name, drain in drains.items() if drain.should_stop_jobs(reader.now)
-    }
-    terminating = {name: node.terminating_since for name, node in nodes.items() if node.terminating_since is not None}
+    ending = (name for name, drain in drains.items() if drain.should_stop_jobs(reader.now))
+    terminating = (name for name, node in nodes.items() if node.terminating_since is not None)
+    urgent = {name: notice.spec for name, notice in interruptions.items() if notice.spec.kind == "spot-interruption"}
     return changed(
         view,
         interrupted=frozenset(interruptions).union(name for name, node in nodes.items() if node.reclaimed),
-        urgent=frozenset(name for name, notice in interruptions.items() if notice.spec.kind == "spot-interruption"),
+        urgent=frozenset(urgent),
+        reclaim_times={name: notice.deadline for name, notice in urgent.items() if notice.deadline is not None},
         drains=drains,
-        evicting=terminating | ending,
+        evicting=frozenset((*terminating, *ending)),
     )
+
+
+def _is_spared(job: Job, reader: FleetReader) -> bool:
+    budget = read_budget(reader.by_name(Bundle, job.spec.bundle, job.project), reader)
+    return is_spared(job, _siblings(job, reader), budget, reader.now)
 
 
 def _node_names(
@@ -629,7 +652,7 @@ def essentials(siblings: Iterable[Job]) -> list[Job]:
 
 def _vacated_nodes(job: Job, view: JobView) -> set[str]:
     """Return the nodes that were lost, or that the job was forced to leave. Ordinary exits are not included."""
-    nodes = {name for name, node in view.nodes.items() if node.lost} | view.evicting.keys()
+    nodes = {name for name, node in view.nodes.items() if node.lost} | view.evicting
     if any(row.alive and row.node not in nodes for row in view.instances):
         return set()
     exits = [*map(LastExit.of, view.instances), job.status.last_exit]
@@ -733,7 +756,6 @@ def node_state(node: Node, facts: NodeFacts | None, *, just_started: bool = Fals
         machine=_describe_instance(node) if facts is None else "",
         failed_machine="" if facts is not None or status.machine is None else status.machine.problem,
         terminating_since=None if status.terminate is None else status.terminate.issued_at,
-        cuts_power=traits_of(node.spec.provider).cuts_power,
         reclaimed=status.reclaimed,
         is_ending=status.is_shutting_down,
         may_reconnect=just_started and not silent,

@@ -145,6 +145,8 @@ def take_allocation(builder: DecisionBuilder, allocation: Allocation) -> Decisio
     node = builder.view.fleet.node(allocation.node)
     builder = launches.record_node(launches.charge(builder), allocation.node, is_new=node is None or not node.booted)
     tier = None if node is None else node.tier
+    assert builder.status.gang is not None
+    builder = builder.with_status(gang=updated(builder.status.gang, sigterm_at=None))
     return with_placement(with_stage(builder, "placed"), allocation, tier, reservation_around(builder, allocation))
 
 

@@ -15,6 +15,7 @@ from rmctl.controllers.kinds.job.core.instances import InstanceId, Running, star
 from rmctl.controllers.kinds.job.core.restart_policy import InstanceEnd
 from rmctl.controllers.kinds.job.gate import permits
 from rmctl.controllers.kinds.job.gate.permits import Deferred
+from rmctl.controllers.workloads.disruption.causes import ABRUPT
 from rmctl.controllers.workloads.disruption.policy import Request
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
@@ -55,6 +56,10 @@ def end_instance(
         builder = changed(builder, is_urgent=True)
     if request.is_ordered:
         builder = changed(builder, ordered=builder.ordered | {builder.wanted})
+    if request.warns:
+        builder = changed(builder, announced=builder.announced | {builder.wanted})
+    elif request.cause in ABRUPT:
+        builder = changed(builder, is_abrupt=True)
     if request.stored_as == "deletion":  # a job that is being deleted desires no instance
         return Ended(builder)
     match successor:

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import math
+
 from rmctl.controllers.kinds.job.core import effects, exits
 from rmctl.controllers.kinds.job.core.conversions import deadline_of
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder, is_draining_node
 from rmctl.controllers.kinds.job.core.instances import NotStarted, Running, StartSent, StartUnknown
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.place import tenure
-from rmctl.controllers.kinds.job.stop.stopping import kill_time
+from rmctl.controllers.kinds.job.stop.warning import has_warning
 from rmctl.controllers.workloads.disruption.policy import Request
+from rmctl.resources.names import job_ref
 from rmctl.resources.records.allocation import OLD_AGENT, Allocation
 from rmctl.resources.records.event import Event
-from rmctl.resources.values import changed
 
 
 def leave_ended_reservation(builder: DecisionBuilder) -> DecisionBuilder:
@@ -28,24 +30,29 @@ def leave_ended_reservation(builder: DecisionBuilder) -> DecisionBuilder:
     return gate.end_instance(builder, Request("eviction"), successor=preempted).builder
 
 
-def warn_of_reservation_end(builder: DecisionBuilder) -> DecisionBuilder:
-    """Send the warning signal ahead of a reservation's end that will stop the job, as ahead of a time limit."""
+def warn_of_end(builder: DecisionBuilder) -> DecisionBuilder:
+    """Send the warning signal ahead of the job's end time or its reservation's end, as ahead of a time limit."""
     warning = builder.job.spec.warning
-    if warning is None or not isinstance(builder.wanted_state, Running):
+    allocation = None if warning is None else live_allocation(builder)
+    if warning is None or allocation is None or not isinstance(builder.wanted_state, Running):
         return builder
-    allocation = live_allocation(builder)
-    until = None if allocation is None else deadline_of(builder, allocation)
-    if allocation is None or until is None or not tenure.outlasts(builder, until):
+    if not has_warning(builder, allocation.instance):  # the signal would kill it
         return builder
-    due = until - warning.seconds
-    if due <= (builder.status.started_at or builder.now):  # it may have no handler yet, so the stop warns it instead
-        return builder
-    if builder.now < due:
-        return builder.requeue_at(due)
-    effect = effects.warning(builder.job, changed(allocation, ends_at=until))
-    if effect.key in builder.view.effects or tenure.may_outlive(builder, allocation):
-        return builder
-    return builder.adding(effects=(effect,))
+    reserved_until = deadline_of(builder, allocation)
+    if reserved_until is not None and not tenure.outlasts(builder, reserved_until):
+        reserved_until = None
+    for end in filter(None, (reserved_until, builder.job.spec.end_date_time)):
+        due = end - warning.seconds
+        if due <= (builder.status.started_at or builder.now):  # it may have no handler yet, so the stop warns it
+            continue
+        if builder.now < due:
+            return builder.requeue_at(due)
+        effect = effects.warning(builder.job, allocation, end)
+        if effect.key in builder.view.effects:
+            return builder
+        if end == builder.job.spec.end_date_time or not tenure.may_outlive(builder, allocation):
+            return builder.adding(effects=(effect,))
+    return builder
 
 
 def leave_failed_machine(builder: DecisionBuilder) -> DecisionBuilder:
@@ -61,17 +68,23 @@ def leave_failed_machine(builder: DecisionBuilder) -> DecisionBuilder:
 def leave_drained_node(builder: DecisionBuilder) -> DecisionBuilder:
     """Move the job off a draining node without a migration.
 
-    A running job is evicted when a forced drain times out. Before that, a job leaves only if it is stopped or has not
-    started yet. Leaving does not count as a restart. A node service stays until its machine is terminated.
+    A running job is evicted when a forced drain times out or, if it cannot move, early enough for its whole stop.
+    Before that, a job leaves only if it is stopped or has not started yet.
+
+    Leaving does not count as a restart. A node service stays until its machine is terminated.
     """
     allocation = live_allocation(builder)
     if allocation is None or allocation.service:
         return builder
-    if allocation.node in builder.view.evicting:
+    due = math.inf
+    if isinstance(builder.wanted_state, Running) and _is_stuck(builder, allocation.node):
+        due = begins_at(builder, allocation.node, is_warned=has_warning(builder, allocation.instance))
+    if allocation.node in builder.view.evicting or builder.now >= due:
         evicted = exits.eviction(builder, allocation.node)
         return gate.end_instance(builder, Request("eviction"), successor=evicted, deferred=None).builder
     if not is_draining_node(builder, allocation.node):
         return builder
+    builder = builder.requeue_at(due if math.isfinite(due) else None)
     if not builder.job.spec.active:
         event = Event("JobUpdated", f"is stopped and is leaving {allocation.node}, which is draining")
         return gate.end_instance(builder, Request("stoppedJob"), event=event).builder
@@ -84,16 +97,20 @@ def leave_drained_node(builder: DecisionBuilder) -> DecisionBuilder:
     return builder
 
 
-def killed_instances(builder: DecisionBuilder) -> frozenset[str]:
-    """Return the instances to kill because they have not stopped within the grace period after a forced drain."""
-    kill_times = {node: kill_time(builder.view, node) for node in builder.view.evicting}
-    overdue_nodes = {node for node, at in kill_times.items() if at is not None and builder.now >= at}
-    remaining = (
-        allocation
-        for allocation in builder.view.allocations
-        if allocation.node in overdue_nodes and not allocation.service
-    )
-    return frozenset(allocation.instance for allocation in remaining)
+def begins_at(builder: DecisionBuilder, node: str, *, is_warned: bool = True) -> float:
+    """Return when an eviction has to begin for the job to get all of its warning's time and its grace period."""
+    spec = builder.job.spec
+    warning_seconds = spec.warning.seconds if spec.warning is not None and is_warned else 0.0
+    return builder.view.eviction_time(node, spec.stop_grace_seconds) - warning_seconds
+
+
+def _is_stuck(builder: DecisionBuilder, node: str) -> bool:
+    """Return True if the node's drain has found no way to move the job."""
+    drain = builder.view.drains.get(node)
+    if drain is None or builder.active_move is not None:
+        return False
+    stuck = (job_ref(entry.job_id, entry.project) for entry in drain.status.jobs if entry.status == "stuck")
+    return builder.job.ref in stuck
 
 
 def live_allocation(builder: DecisionBuilder) -> Allocation | None:

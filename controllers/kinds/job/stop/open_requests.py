@@ -33,11 +33,14 @@ def may_drain(builder: DecisionBuilder, instance: str) -> bool:
 
 
 def _is_urgent(builder: DecisionBuilder) -> bool:
+    return builder.is_urgent or is_stopped_now(builder)
+
+
+def is_stopped_now(builder: DecisionBuilder) -> bool:
     """A move that cannot be undone postpones the step that names `rmctl stop --now` to the gate."""
     status = builder.status
     spec = builder.job.spec
-    is_stopped_now = not spec.active and builder.outdated and spec.restarted_at != status.restarted_at
-    return builder.is_urgent or is_stopped_now
+    return not spec.active and builder.outdated and spec.restarted_at != status.restarted_at
 
 
 def drain_for(builder: DecisionBuilder, instance: str, node: str) -> ConnectionDrain | None:
@@ -46,13 +49,18 @@ def drain_for(builder: DecisionBuilder, instance: str, node: str) -> ConnectionD
     row = builder.view.instance(instance)
     if not seconds or row is None or row.state != "ready" or not may_drain(builder, instance):
         return None
-    if builder.status.hold_until is not None:
-        holds = filter(None, (route.spec.max_hold_seconds for route in own_routes(builder)))
-        seconds = min(seconds, SHARE_OF_HOLD * min(holds, default=math.inf))
-    seconds = round(min(seconds, latest_sigterm(builder, instance, node) - builder.now), 3)
+    seconds = round(min(seconds, longest_hold(builder), latest_sigterm(builder, instance, node) - builder.now), 3)
     ports = routed_ports(builder, row.ports)
     restarts = builder.job.spec.proxy is not None and not builder.job.deleting
     return ConnectionDrain(seconds, ports, restarts) if seconds > 0 and ports else None
+
+
+def longest_hold(builder: DecisionBuilder) -> float:
+    """Return how many seconds SIGTERM may wait while the edge is holding the job's new requests."""
+    if builder.status.hold_until is None:
+        return math.inf
+    holds = filter(None, (route.spec.max_hold_seconds for route in own_routes(builder)))
+    return SHARE_OF_HOLD * min(holds, default=math.inf)
 
 
 def own_routes(builder: DecisionBuilder) -> list[Route]:

@@ -20,7 +20,7 @@ from rmctl.controllers.kinds.job.core.life import HEARD, RELEASABLE, REPLACEABLE
 from rmctl.controllers.kinds.job.core.restart_policy import RESTART_BACKOFF_SECONDS
 from rmctl.controllers.kinds.job.core.transitions import to_stopping
 from rmctl.controllers.kinds.job.core.view import JobView
-from rmctl.controllers.kinds.job.stop import open_requests
+from rmctl.controllers.kinds.job.stop import open_requests, warning
 from rmctl.controllers.messages import node_lost_command
 from rmctl.controllers.workloads.expansion.bundle_jobs import INSTANCE_FINALIZER
 from rmctl.resources import deletion
@@ -35,8 +35,6 @@ from rmctl.resources.records.effect_kinds import SIGNAL_JOB, STOP_JOB
 from rmctl.resources.records.event import Event
 from rmctl.resources.values import changed
 
-KILL_GRACE_SECONDS = 5.0
-"""Grace period for jobs to stop after a forced drain times out."""
 UNFENCED = "it was started before onDisconnect was set to stop, so its node will not stop it"
 
 
@@ -81,7 +79,7 @@ def _stop(builder: DecisionBuilder, instance: str, node: str, *, kill: bool) -> 
     """Yield the instance's stop command, unless it has already been sent.
 
     A rejected stop is retried after a delay. If `kill` is true, the stop is sent again without a grace period.
-    A stop that must no longer wait for open requests is sent again too.
+    A stop that must no longer wait for open requests, or after a warning, is sent again too.
     """
     key = instances.parse_id(instance)
     sent = instances.stops_of(builder.view, instance)
@@ -89,23 +87,14 @@ def _stop(builder: DecisionBuilder, instance: str, node: str, *, kill: bool) -> 
     if len(sent) > len(refused):
         if kill and not any("graceSeconds" in record.request for record in sent):
             yield effects.stop(builder.job, key, node, previous_stops=len(sent), kill=True)
-        elif open_requests.must_interrupt(builder, instance, node):
+        elif open_requests.must_interrupt(builder, instance, node) or warning.must_interrupt(builder, instance):
             yield effects.stop(builder.job, key, node, previous_stops=len(sent))
         return
     if refused and builder.now < max(r.completed_at or r.created_at for r in refused) + RESTART_BACKOFF_SECONDS[0]:
         return
-    terms = builder.status.preemption
-    warn = (terms is not None and terms.preempted_for is not None) or _is_cut_short_unwarned(builder, instance)
+    warn_seconds = warning.seconds_for(builder, instance, node)
     drain = open_requests.drain_for(builder, instance, node)
-    yield effects.stop(builder.job, key, node, previous_stops=len(refused), warn=warn, drain=drain)
-
-
-def _is_cut_short_unwarned(builder: DecisionBuilder, instance: str) -> bool:
-    for allocation in builder.view.allocations if builder.job.spec.warning else ():
-        if allocation.instance == instance and allocation.must_vacate(builder.now):
-            record = builder.view.effects.get(effects.warning(builder.job, allocation).key)
-            return record is None or record.state != "applied"
-    return False
+    yield effects.stop(builder.job, key, node, previous_stops=len(refused), warn_seconds=warn_seconds, drain=drain)
 
 
 def _stops_on_lost_nodes(builder: DecisionBuilder) -> list[str]:
@@ -271,22 +260,15 @@ def await_report(builder: DecisionBuilder, start: EffectRecord) -> DecisionBuild
 
 
 def await_exits(builder: DecisionBuilder, live: Sequence[LiveInstance]) -> DecisionBuilder:
-    """Wait for what the agents do not report: a node's return, the time to kill, or to retry a rejected stop."""
+    """Wait for what the agents do not report: a node's return, or the time to retry a rejected stop."""
     view = builder.view
     for instance, node in live:
-        if node in view.evicting or not view.node(node).connected or instance not in builder.states:
-            builder = builder.waiting("Instance", Ref("node", node), until=kill_time(view, node))
+        if not view.node(node).connected or instance not in builder.states:
+            builder = builder.waiting("Instance", Ref("node", node))
         if isinstance(state := builder.states.get(instance), StartSent):
             builder = await_report(builder, state.record)
         builder = _retry_rejected_stop(builder, instance)
     return builder
-
-
-def kill_time(view: JobView, node: str) -> float | None:
-    """Return when an instance that is being evicted from the node is killed, or None if only its agent kills it."""
-    if node not in view.evicting or view.node(node).cuts_power:
-        return None
-    return view.evicting[node] + KILL_GRACE_SECONDS
 
 
 def _retry_rejected_stop(builder: DecisionBuilder, instance: str) -> DecisionBuilder:

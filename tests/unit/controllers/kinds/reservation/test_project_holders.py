@@ -253,7 +253,7 @@ def test_a_job_that_is_cut_short_knows_its_deadline_and_is_warned_once(stage: Qu
     def commands() -> list[tuple[str, object]]:
         with stage.fleet.store.read() as tx:
             records = FleetReader(tx, stage.fleet.manager.fleet, 0.0).effects(stage.job("fit").uid)
-        return sorted((each.kind, each.request.get("signal") or each.request.get("warn")) for each in records)
+        return sorted((each.kind, each.request.get("signal") or each.request.get("warnSeconds")) for each in records)
 
     stage.reserve("r", 4, durationSeconds=40, holder="fit")
     stage.submit("rival", 1, seconds=HOUR)
@@ -264,7 +264,7 @@ def test_a_job_that_is_cut_short_knows_its_deadline_and_is_warned_once(stage: Qu
     stage.fleet.advance(4)
     assert commands() == [("SignalJob", "USR1"), ("StartJob", None)]
     stage.fleet.advance(12, step=4)
-    assert ("StopJob", True) not in commands()
+    assert [warning for kind, warning in commands() if kind == "StopJob" and warning is not None] == []
     assert stage.states("rival") == ["n1"]
 
 

@@ -16,7 +16,7 @@ from tests.support.queue_stage import QueueStage, a_gpu_bundle, ready
 pytestmark = pytest.mark.slow
 
 BACKFILL = {"backfill": True}
-SPOT = {"preemptible": True, "priority": -100}
+SPOT = {"preemptible": True, "priority": -100, "warning": {"signal": "USR1", "seconds": 20}}
 GANG = {"gang": True, "count": 2}
 
 
@@ -71,7 +71,7 @@ def test_a_job_displaces_only_the_newest_which_reruns_after_it(pool, fleet, stop
     stage.finish("ben")
     status = stage.job("d").status
     assert (status.phase, status.attempt, status.restarts.last_hour, len(stops)) == ("running", 2, 0, 1)
-    assert stops[0].warn
+    assert stops[0].warn_seconds == 20
     assert messages(stage, "ben") == ["is queued; preempting d/primary/j"]
     assert messages(stage, "d") == ["was preempted for ben/primary/j"]
 
@@ -172,7 +172,7 @@ def test_a_gang_is_preempted_whole_and_reruns_whole(pool, fleet, stops):
     stage = pool(BACKFILL, nodes=2)
     stage.submit("gang", 4, runToCompletion=True, **GANG, **SPOT)
     stage.submit("ben")
-    assert [stop.warn for stop in stops] == [True, True]
+    assert [stop.warn_seconds for stop in stops] == [20, 20]
     obey(fleet, *stops)
     assert (stage.running("gang"), stage.running("ben")) == (0, 1)
     stage.finish("ben")

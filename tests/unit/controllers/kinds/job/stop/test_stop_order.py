@@ -129,19 +129,6 @@ def test_a_drain_preview_counts_the_whole_chain(fleet):
     )
 
 
-@pytest.mark.parametrize(
-    ("grace", "force", "has_target", "is_warned"),
-    [(120, True, False, True), (120, False, False, False), (120, True, True, False), (30, True, False, False)],
-)
-def test_a_drain_preview_warns_if_an_eviction_shortens_a_long_grace_period(fleet, grace, force, has_target, is_warned):
-    deploy(fleet, service("db", stopGraceSeconds=grace))
-    if has_target:
-        fleet.join("b")
-    (job,) = fleet.preview_drain("a", force=force, reason="test")["jobs"]
-    warning = "would be killed 5s after its eviction, although its stopGraceSeconds is 2m"
-    assert job["warning"] == (warning if is_warned else "")
-
-
 def test_the_order_passes_through_a_completed_job(fleet):
     init = service("init", after={"db": "ready"}, runToCompletion=True)
     deploy(fleet, init, service("web", after={"init": "completed"}), service("db"))
