@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from rmctl.controllers.runtime.reader import Reader
+from rmctl.controllers.workloads.disruption.policy import is_protected
 from rmctl.controllers.workloads.one_offs import is_one_off
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
@@ -15,14 +16,34 @@ from rmctl.resources.spec_index import deleting_in
 
 def find_predecessor(job: Job, siblings: Sequence[Job], reader: Reader) -> Job | None:
     """Call this for a job that has never run. Any removed entry may be its old name, since a rename looks the same."""
-    if job.spec.may_run_twice or job.deleting:
+    if job.deleting:
         return None
     replica = [other for other in siblings if other.spec.role == job.spec.role]
     if any(other.status.ever_ran for other in replica if other.spec.entry == job.spec.entry):
         return None
+    if (protected := _find_protected(job, replica, reader)) is not None or job.spec.may_run_twice:
+        return protected
     remaining = {job.spec.entry, *(other.spec.entry for other in replica if not other.deleting)}
     removed = [other for other in replica if other.spec.entry not in remaining]
     return next((old for old in (*removed, *_list_in_other_bundles(job, reader)) if not old.spec.may_run_twice), None)
+
+
+def _find_protected(job: Job, replica: Sequence[Job], reader: Reader) -> Job | None:
+    """Return a job of a removed entry that is protected, or has yet to stop after this job has waited for that.
+
+    Even a job that may run twice must not do so for hours. A rollout keeps the old job until the new one is ready.
+    """
+    awaited = () if job.status.wait is None else job.status.wait.on
+    candidates = [other for other in replica if is_protected(other) or str(other.ref) in awaited]
+    bundle = reader.by_name(Bundle, job.spec.bundle, job.project) if candidates else None
+    if bundle is None:
+        return None
+    entries = {entry.job_name for entry in bundle.spec.jobs}
+    for old in (other for other in candidates if other.spec.entry not in entries):
+        is_kept_for_job = bundle.status.rollout.is_active and old.spec.may_run_twice and not old.deleting
+        if is_protected(old) or not is_kept_for_job:
+            return old
+    return None
 
 
 def _list_in_other_bundles(job: Job, reader: Reader) -> Iterator[Job]:

@@ -603,7 +603,8 @@ def _restart_command(tx: Tx, job: Job) -> str:
 def _pending_change(tx: Tx, job: Job) -> Section:
     bundle = _bundle_of(tx, job)
     if bundle is not None and job_display_name(job.name) in bundle.status.surplus:
-        kept = f"no longer in the spec of {bundle.ref}; it will be deleted once the remaining jobs have passed"
+        once = "the remaining jobs have passed" if job.status.protection is None else "its protection ends"
+        kept = f"no longer in the spec of {bundle.ref}; it will be deleted once {once}"
         stop = quoted("stop", Name(job.ref), "--now") + despite_protection(job)
         return Section("held", "Pending change", (f"{kept}, or after {stop}",))
     is_held = bundle is not None and job_display_name(job.name) in bundle.status.held

@@ -133,7 +133,6 @@ def interrupted_by_bundle(tx: Tx, bundle: Bundle, lookups: Lookups, find_crowded
     reruns = affected(interruptions(completed, new_jobs, runs).restarts)
     waiting = list_dependents(reader, bundle.project, bundle.name) if change.repeated_entries else ()
     warnings = change_warnings(change, waiting, find_crowded(tx, change))
-    warnings += _protection_warnings(change.removed)
     specs = {new_job.key: new_job.spec for new_job in new_jobs}
     restarts = {*interrupted.restarts, *dependents}
 

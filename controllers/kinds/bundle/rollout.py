@@ -366,7 +366,7 @@ def _conclude(draft: _Draft, expected: Sequence[ExpectedJob]) -> RolloutPlan:
     members, policy = draft.members, draft.policy
     batch = draft.batch_of(members)
     rollout = _status_of(draft, batch)
-    surplus = keep_surplus(draft.bundle, expected, draft.jobs, rollout, draft.view.obstacles)
+    surplus = keep_surplus(draft.bundle, expected, draft.jobs, rollout, draft.view.obstacles, draft.now)
     recheck_at = draft.now + RECHECK_SECONDS if surplus.jobs else None
     if rollout.halt is not None and draft.before.halt is None and draft.view.good_version is None:
         recheck_at = draft.now  # the stored halt makes the next reconcile read the version to fall back to

@@ -1,7 +1,7 @@
 """Decides when to delete a bundle's *surplus* jobs: those that its spec no longer has.
 
-A surplus job keeps its spec and keeps serving until the remaining jobs can do without it. Until then it is an ordinary
-peer under the disruption rules, and stays in ready lists.
+A surplus job keeps its spec and keeps serving until the remaining jobs can do without it, and its protection has ended.
+Until then it is an ordinary peer under the disruption rules, and stays in ready lists.
 """
 
 from __future__ import annotations
@@ -13,11 +13,19 @@ from rmctl.controllers.cloud.supply import Supply
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volumes.lookup import needs_durable_node
 from rmctl.controllers.scheduling.placement_requests import SiblingSpec, policy_of, request_for
-from rmctl.controllers.workloads.disruption.policy import is_available, is_serving, is_unheard
+from rmctl.controllers.workloads.disruption.policy import (
+    Budget,
+    is_available,
+    is_serving,
+    is_unheard,
+    may_be_ready,
+    protection_in_force,
+)
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
 from rmctl.controllers.workloads.rollout.inputs import is_exempt, is_exempt_after_change, is_handing_over
 from rmctl.placement import Placed, place
 from rmctl.resources import conditions
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool
@@ -71,8 +79,37 @@ def keep_surplus(
     jobs: Mapping[str, Job],
     rollout: RolloutProgress,
     obstacles: Obstacles,
+    now: float,
 ) -> Surplus:
-    """Return the surplus jobs that must not be deleted yet.
+    """Return the surplus jobs that must not be deleted yet: the protected ones, and those that are still needed."""
+    names = {desired.key.wire for desired in expected}
+    removed = (job for name, job in jobs.items() if name not in names and not job.deleting)
+    protected = {job.name: end for job in removed if (end := _protected_until(bundle, job, now)) is not None}
+    obstacles = {name: job for name, job in obstacles.items() if name not in protected}
+    needed = _keep_needed(bundle, expected, jobs, rollout, obstacles)
+    if not protected:
+        return needed
+    others = [job for job in needed.jobs if job.name not in protected]
+    until = f"the protection ends at {rfc3339(max(protected.values()))}"
+    if others:
+        until = f"{needed.until}, and {until}"
+    return Surplus((*(jobs[name] for name in sorted(protected)), *others), until, needed.enqueue)
+
+
+def _protected_until(bundle: Bundle, job: Job, now: float) -> float | None:
+    """The job's status does not show a protection that has only just been set."""
+    protection = job.status.protection or protection_in_force(job, Budget.of(bundle), now, None)
+    return protection.until if protection is not None and may_be_ready(job) else None
+
+
+def _keep_needed(
+    bundle: Bundle,
+    expected: Sequence[ExpectedJob],
+    jobs: Mapping[str, Job],
+    rollout: RolloutProgress,
+    obstacles: Obstacles,
+) -> Surplus:
+    """Return the surplus jobs that the remaining jobs cannot do without.
 
     All jobs of an entry are kept while it is being rolled out, and those of a removed entry during any rollout.
     Otherwise, one is kept for each remaining job that is unavailable. An active backup replica is kept as a whole.

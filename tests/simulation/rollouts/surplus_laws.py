@@ -67,7 +67,7 @@ def _check_successors(world: World, bundle: Bundle, job: Job, siblings: Iterable
 def leftovers(world: World, tx: Tx) -> Iterator[str]:
     """A surplus job remains only while its bundle says so, and for a rollout, an unready job or `rmctl stop`.
 
-    A spec that cannot be expanded leaves all jobs as they are.
+    A protection keeps it too. A spec that cannot be expanded leaves all jobs as they are.
     """
     for job in world.watcher.jobs.values():
         bundle = world.watcher.owners.get(job.owner or "")
@@ -79,6 +79,7 @@ def leftovers(world: World, tx: Tx) -> Iterator[str]:
             for other in remaining
         )
         outlasts_stop = not job.spec.active and ready_instance(job) is not None
+        is_needed |= job.status.protection is not None
         if not (is_needed or outlasts_stop) or job_display_name(job.name) not in bundle.status.surplus:
             yield f"{job.ref} is no longer in {bundle.ref}, but has not been deleted"
 

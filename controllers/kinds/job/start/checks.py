@@ -148,8 +148,10 @@ def _predecessor(builder: DecisionBuilder, start: PendingStart) -> DecisionBuild
     awaited = f"{job_display_name(old.name)} to stop, which may be this job under its old name"
     if blocker := old.blocker_for("Deleting"):
         awaited += f"; that job is {blocker}"
+    elif (protection := old.status.protection) is not None and not old.deleting:
+        awaited += f"; that job is protected until {rfc3339(protection.until)}"
     message = f"is assigned to {start.node} and is waiting for {awaited}"
-    return builder.holding("WaitingForJob", message, old.ref, node=start.node, cite=start.cite)
+    return builder.holding("WaitingForJob", message, old.ref, builder.job.belongs_to, node=start.node, cite=start.cite)
 
 
 def booting(builder: DecisionBuilder, node: str) -> Condition:

@@ -173,9 +173,8 @@ def test_ending_a_protected_job_is_announced_in_hints_and_warnings(served: ApiSe
     assert [warning in warnings(response) for response in responses] == [False, True]
 
 
-def test_removing_a_protected_job_gets_a_warning(served: ApiServer) -> None:
+def test_only_deleting_its_bundle_warns_of_stopping_a_protected_job(served: ApiServer) -> None:
     settle(served, phase="running", node="n1", protection={"until": 4e9, "by": "bundle/home"})
     warning = "home/primary/db is protected until 2096-10-02T07:06:40Z, but removing it stops it now"
-    assert f"bundle/home: {warning}" in warnings(served.apply(home(NIGHTLY), dryRun="All"))
-    assert warning not in str(warnings(served.apply(home(DB), dryRun="All")))
+    assert warning not in str(warnings(served.apply(home(NIGHTLY), dryRun="All")))
     assert warning in warnings(served.client.delete(PATH))
