@@ -7,7 +7,7 @@ from contextlib import closing
 from dataclasses import dataclass
 
 from rmctl.cli import messages
-from rmctl.cli.client.kinds import BUNDLE, JOB, VOLUME
+from rmctl.cli.client.kinds import BUNDLE, DRAIN, JOB, VOLUME
 from rmctl.cli.client.outages import Deadline
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
@@ -158,6 +158,7 @@ class WaitTracker:
         self.latest[key] = document
         self._report(document)
         if self.goal.reached(document):
+            self._raise_if_not_drained(document)
             self._done(key)
         else:
             self._raise_if_stalled(document)
@@ -199,6 +200,12 @@ class WaitTracker:
         message = f": {self._scope(state.message, namespace(document))}" if state.message else ""
         text = f"{state.reason}{message}{_empty_pool_hint(document, self.is_limited)}"
         self.progress.update(title(document), text, _progress_stage(document))
+
+    def _raise_if_not_drained(self, document: Document) -> None:
+        """A drain that was cancelled or missed has ended, but may have left jobs on its node."""
+        awaits_ready = isinstance(self.goal, WaitCondition) and (self.goal.type, self.goal.status) == ("Ready", "True")
+        if awaits_ready and document.get("kind") == DRAIN.name and status(document).get("cancelled"):
+            raise Stalled(f"{title(document)} {ready(document).message}")
 
     def _raise_if_stalled(self, document: Document) -> None:
         stall = {} if _awaits_other_commit(self.goal, document) else stalled_condition(document)

@@ -35,7 +35,6 @@ from rmctl.resources.names import JobKey
 from rmctl.resources.reasons import PROTECTED
 
 STRATEGIES = ("stopThenStart", "overlap", "handover")
-CANCELLED = "Cancelled"
 SELF_EXPLANATORY = ("LastReady", "RunningToCompletion", PROTECTED)
 """Obstacles whose reason is a complete statement about the job and needs no status prefix."""
 Names = Annotated[list[str], typer.Argument(metavar="NODE...", help="nodes")]
@@ -302,7 +301,7 @@ def _start(session: Session, body: Mapping[str, Any], output_format: str, *, wai
 def _problem(drain: Document) -> str | None:
     """Return why a finished drain did not empty its node, or None if it did."""
     name, state = f"drain/{metadata(drain)['name']}", ready(drain)
-    if state.status == "True" and state.reason != CANCELLED:
+    if state.status == "True" and not status(drain).get("cancelled"):
         return None
     stall = stalled_condition(drain)
     return f"{name}: {stall.get('message') or state.message}"

@@ -72,13 +72,13 @@ def load(
     manifests: list[Manifest] = []
     compose_files: list[ManifestSource] = []
     has_documents = False
-    for source, may_be_compose in _sources(names, recursive, compose, checkout):
-        if prunes and not may_be_compose and not source.text.strip():
+    for source, is_named in _sources(names, recursive, compose, checkout):
+        if prunes and not is_named and not source.text.strip():
             raise BadManifest([ManifestProblem(safe(source.name), messages.BLANK_FILE)])
         lines = Lines(source.text)
         documents = None if is_compose(source) else _read_documents(source, lines)
         if documents is None or (len(documents) == 1 and _has_services(documents[0].value)):
-            if not may_be_compose:
+            if not is_named:
                 problem = messages.COMPOSE_FILE_IN_CHECKOUT if checkout else messages.UNNAMED_COMPOSE_FILE
                 raise BadManifest([ManifestProblem(safe(source.name), problem)])
             compose_files.append(source)
@@ -88,7 +88,10 @@ def load(
             for position, warning in () if names_only else find_changed_literals(parsed):
                 line, column = lines.at(position.offset)
                 warn(f"{source.name}:{line}:{column}: {warning}")
-            manifests += _resources(source, lines, parsed, parsed.value, "")
+            found = list(_resources(source, lines, parsed, parsed.value, ""))
+            if not (is_named or names_only):
+                _check_repeatable(found)
+            manifests += found
     if compose_files:
         from rmctl.cli.manifests.compose import compose_manifest, compose_name_manifest
 
@@ -104,7 +107,7 @@ def load(
 def _sources(
     names: Sequence[str], recursive: bool, options: ComposeOptions, checkout: Path | None
 ) -> Iterator[tuple[ManifestSource, bool]]:
-    """Yield each file, and whether it may be a compose file.
+    """Yield each file, and whether it was named, rather than found in a directory. Only then may it be a compose file.
 
     A compose project's directory stands for its compose file, since its other YAML files belong to the services. In
     any other directory, merging the compose files could combine unrelated projects.
@@ -123,6 +126,16 @@ def _sources(
         else:
             files = sources([name], recursive=recursive)
             yield from ((source, not is_directory) for source in files)
+
+
+def _check_repeatable(manifests: Sequence[Manifest]) -> None:
+    """A directory is applied again and again, which would drain a node each time that it has been uncordoned."""
+    for manifest in manifests:
+        spec = manifest.document.get("spec")
+        if manifest.kind == "drain" and not (isinstance(spec, dict) and spec.get("startAt")):
+            raise BadManifest([ManifestProblem(manifest.where("spec"), messages.DRAIN_IN_DIRECTORY)])
+        if manifest.kind == "interruption":
+            raise BadManifest([ManifestProblem(manifest.where("kind"), messages.INTERRUPTION_IN_DIRECTORY)])
 
 
 def may_have_manifests(path: Path) -> bool:

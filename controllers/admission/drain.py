@@ -13,6 +13,12 @@ def validate_drain(ref: Ref, spec: DrainSpec | InterruptionSpec, lookups: Lookup
     """A drain or interruption must be named after its node, which guarantees at most one of each per node."""
     if spec.node != ref.name:
         return [FieldError("spec.node", f'must be "{ref.name}", the name of the {ref.kind}')]
-    if lookups.stored(ref) is None and lookups.stored(Ref("node", spec.node)) is None:
-        return [FieldError("spec.node", f'node "{spec.node}" not found', "rmctl get nodes")]
+    if isinstance(spec, DrainSpec) and spec.window_end is not None:
+        return []  # whether it needs its node depends on the time, which a cached check cannot read
+    return check_node(spec.node, lookups) if lookups.stored(ref) is None else []
+
+
+def check_node(node: str, lookups: Lookups) -> list[FieldError]:
+    if lookups.stored(Ref("node", node)) is None:
+        return [FieldError("spec.node", f'node "{node}" not found', "rmctl get nodes")]
     return []

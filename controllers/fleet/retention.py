@@ -61,11 +61,14 @@ def _migrations(tx: Tx, before: float) -> Iterator[Ref]:
 
 
 def _drains_and_interruptions(tx: Tx, before: float) -> Iterator[Ref]:
-    """Yield the expired drains and interruptions. A drain does not expire while it keeps its node unschedulable."""
+    """Yield the expired drains and interruptions. A drain does not expire while it keeps its node unschedulable.
+
+    Nor does it before its time is over, or its manifest could drain a node again that an operator has uncordoned.
+    """
     for drain in resources.list_all(tx, "drain"):
         cordoned = any(row.reason == DRAINING for row in ledger.block_rows(tx, drain.spec.node))
         is_running = isinstance(drain, Drain) and (drain.is_active or drain.scheduled_at is not None)
-        if not (cordoned or is_running) and _ended_at(drain) < before:
+        if not (cordoned or is_running or (drain.spec.window_end or 0.0) > tx.now) and _ended_at(drain) < before:
             yield drain.ref
     for notice in resources.list_all(tx, "interruption"):
         if notice.status.outcome is not None and _ended_at(notice) < before:

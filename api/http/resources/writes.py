@@ -187,6 +187,9 @@ def apply(
         hooks_of(ref.kind).on_create(tx, ref, submission.spec)  # may raise a more specific problem
         raise forbidden(ref, "cannot be applied")
     validation.check_preconditions(live, submission)
+    if live is not None and not live.deleting and hooks_of(ref.kind).is_spent(tx, live, submission.spec):
+        resources.drop_finalizers(tx, live)
+        live = None
     warnings = validation.ignored_fields(live, submission)
     rows = {} if live is None else {**managed_fields.texts(tx, live.uid), **submission.inherited_rows}
     inputs = None if live is None else (live.uid, live.generation, live.labels, live.annotations, rows)

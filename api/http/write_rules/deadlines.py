@@ -6,15 +6,19 @@ import math
 from collections.abc import Mapping
 from operator import attrgetter
 
-from rmctl.api.http.problems import conflict
+from rmctl.api.http.problems import conflict, invalid
+from rmctl.controllers.admission.drain import check_node
+from rmctl.controllers.admission.lookups import Lookups
 from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339, timestamp
 from rmctl.resources.kinds.bundle import BundleSpec
+from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL, protection_problem
 from rmctl.resources.names import Ref, bundle_of
 from rmctl.resources.resource import Spec
 from rmctl.resources.validation import FieldError
+from rmctl.store.db.transaction import Tx
 from rmctl.store.resource_rows import AnyResource
 
 
@@ -38,6 +42,12 @@ def past_end_errors(spec: Spec | None, live: AnyResource | None, now: float) -> 
             path = f"spec.jobs[{index}].endDateTime" if entry.end_date_time else "spec.endDateTime"
             errors.append(FieldError(path, f"must be in the future, got {end}; it is now {rfc3339(int(now))}"))
     return list(dict.fromkeys(errors))
+
+
+def check_drained_node(_tx: Tx, drain: Drain, lookups: Lookups) -> None:
+    """A drain whose time is over needs no node, since its manifest outlives the instance that it has terminated."""
+    if not drain.is_missed and (errors := check_node(drain.spec.node, lookups)):
+        raise invalid(errors, drain.ref)
 
 
 def check_restart(live: AnyResource, spec: Spec | None, now: float) -> None:

@@ -12,6 +12,7 @@ from rmctl.api.http.presenters.node_selectors import warn_of_unselected_jobs
 from rmctl.api.http.services import Caller, CrowdedFinder
 from rmctl.api.http.write_rules import (
     affected_jobs,
+    deadlines,
     deletion_checks,
     hidden_data,
     job_writes,
@@ -38,6 +39,7 @@ from rmctl.controllers.admission.template import validate_template
 from rmctl.controllers.admission.traffic import check_route_count, validate_address, validate_edge
 from rmctl.controllers.admission.volume import validate_volume
 from rmctl.controllers.admission.webhook import validate_webhook
+from rmctl.controllers.fleet import drains
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds import spare_pool
 from rmctl.resources.kinds.schedule import Schedule
@@ -86,6 +88,8 @@ class Hooks(NamedTuple):
     """The flag is true for a forced removal, which does not wait for finalizers."""
     creation_warnings: Callable[[Tx, Any], Iterable[str]] = lambda *_: ()
     deletion_warnings: Callable[[Tx, Any, Caller], Iterable[str]] = lambda *_: ()
+    is_spent: Callable[[Tx, Any, Document], bool] = lambda *_: False
+    """Whether an apply of this spec replaces the resource, because it is only the record of a finished operation."""
     revivable: bool = False
     """Whether a new spec or an undo cancels a pending deletion."""
     unowned_fields: Document = {}  # noqa: RUF012 - never modified
@@ -157,8 +161,8 @@ HOOKS = {
         revivable=True,
         has_user=True,
     ),
-    "drain": Hooks(validate=validate_drain),
-    "interruption": Hooks(validate=validate_drain),
+    "drain": Hooks(validate=validate_drain, validate_creation=deadlines.check_drained_node, is_spent=drains.is_spent),
+    "interruption": Hooks(validate=validate_drain, is_spent=lambda _tx, notice, _spec: not notice.is_active),
     "job": Hooks(
         warnings=lambda *write: (*affected_jobs.warn_of_job_write(*write), *warn_of_failing_probes(*write)),
         on_create=job_writes.reject_creation,
