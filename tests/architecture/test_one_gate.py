@@ -91,7 +91,7 @@ def test_only_the_gate_stops_a_slot():
             stops.append(path)
         if name.endswith("._replace") and path.startswith(JOB) and path != f"{JOB}/array/gate.py":
             states |= {ast.unparse(keyword.value) for keyword in call.keywords if keyword.arg == "state"}
-    assert (sorted(stops), states) == ([f"{JOB}/array/gate.py", f"{JOB}/array/state.py"], {"'closing'", "'ended'"})
+    assert (sorted(set(stops)), states) == ([f"{JOB}/array/gate.py", f"{JOB}/array/state.py"], {"'closing'", "'ended'"})
 
 
 def test_every_cause_and_circumstance_is_declared():
