@@ -185,4 +185,4 @@ def test_a_protected_job_outlasts_a_lower_count_and_a_rename(fleet):
     assert process(fleet, "pr/enc-2") == before
     run(fleet, "protect", "job/pr/enc-2", "--clear")
     process(fleet, "pr/new")
-    assert run(fleet, "get", "jobs", "-o", "name") == "job/pr/primary/new\n"
+    until(lambda: run(fleet, "get", "jobs", "-o", "name"), lambda names: names == "job/pr/primary/new\n")

@@ -277,7 +277,8 @@ def test_a_renamed_entry_waits_until_the_protected_job_has_stopped(stage: Stage,
     stage.advance(990, step=330)
     assert (stage.signals, len(stage.fleet.agents["a"].starts)) == ({}, 1)
     stage.advance(30, step=10)
-    overlaps = not fields  # as in any rename, if the job may run twice
-    assert (stage.signals, len(stage.fleet.agents["a"].starts)) == ({"old": {"sigterm": 1000}}, 1 + overlaps)
+    # As in any rename, a job that may run twice stays until the rollout has watched its successor.
+    sigterm, starts = (1000, 1) if fields else (1010, 2)
+    assert (stage.signals, len(stage.fleet.agents["a"].starts)) == ({"old": {"sigterm": sigterm}}, starts)
     stage.advance(50, step=10)
     assert (stage.job("new").phase, stage.fleet.condition("bundle/b")[0]) == ("running", "AllRunning")
