@@ -41,7 +41,7 @@ finite_fleet = partial(
     events="update drain0 pause0 finish0 finish1 crash0 crash1 silence0 lose0 lose1 reconnect reboot0 kill-server",
     always=(promises.work_is_not_killed, promises.work_is_not_repeated),
     once_healed=(promises.work_completes,),
-    # A pool with another `lostSeconds` also gives up on finite work after that time.
+    # With a shorter `lostSeconds`, the simulation also gives up on finite work after that time.
     disconnect_seconds=DEFAULT_DISCONNECT_SECONDS,
 )
 
