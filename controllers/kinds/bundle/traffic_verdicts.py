@@ -48,8 +48,10 @@ SILENT_EDGE_SECONDS = 15.0
 WATCHED_REQUESTS = 10
 """This many answers clear a version. An entry that had fewer in the minute before is not waited for."""
 WATCH_SECONDS, FAILING_WATCH_SECONDS, SUSPECT_WATCH_SECONDS = 20.0, 30.0, 60.0
-"""The longest wait for them, the longest while some requests are failing, and while answers are missing as well."""
+"""The longest wait for them, the longest while some requests are failing, and while it may be hanging."""
 MISSING_ANSWERS_SHARE = 0.15
+LONG_POLL_SECONDS = 45.0
+"""Most long polls are answered sooner."""
 NO_TRAFFIC = ("TooFewRequests", "NotRestarted", "SilentEdge")
 
 
@@ -177,12 +179,20 @@ class _Evidence(NamedTuple):
     def has_lost_answers(self) -> bool:
         """Old instances get the same mix of requests, which shows this far sooner than the rate of answers does."""
         is_behind_peers = any(each.new.leaves_more_unanswered_than(each.old) for each in self.concurrent)
+        if self.seconds >= LONG_POLL_SECONDS and self.is_hanging and self.lacks_answers:
+            return True
         is_warm = self.seconds >= WARM_UP_SECONDS
         return is_warm and (is_behind_peers or self.period.has_lost_answers_since(self.expected))
 
     @property
+    def is_hanging(self) -> bool:
+        """Whether many requests have had no response, and none has had a late one, as a long poll would."""
+        new = self.entry.tally(self.new)
+        return new.unanswered >= MIN_REQUESTS_FOR_MAJORITY and not new.slow
+
+    @property
     def lacks_answers(self) -> bool:
-        """Whether a longer watch might show `has_lost_answers`."""
+        """Whether there are fewer prompt answers than usual, even if chance could still explain that."""
         return self.period.prompt < (1 - MISSING_ANSWERS_SHARE) * self.expected.scaled_to(self.period.seconds).prompt
 
     @property
@@ -336,7 +346,8 @@ def _watch(
     counted_seconds = max(map(view.responses.counted_seconds, tags))
     seconds = WATCH_SECONDS
     if verdict.outcome == "Inconclusive":
-        seconds = SUSPECT_WATCH_SECONDS if evidence.lacks_answers else FAILING_WATCH_SECONDS
+        is_suspect = evidence.lacks_answers or evidence.is_hanging
+        seconds = SUSPECT_WATCH_SECONDS if is_suspect else FAILING_WATCH_SECONDS
     late_seconds = SILENT_EDGE_SECONDS if verdict.outcome == "SilentEdge" else LATE_EVIDENCE_SECONDS
     is_cleared = verdict.outcome in ("Passed", "SharedErrors") and evidence.clears_version
     if is_cleared or counted_seconds >= seconds or now >= since + seconds + late_seconds:
