@@ -10,6 +10,7 @@ import pytest
 from tests.architecture.tree import ROOT
 from tests.support.cli_runs import final_screen, run_at_terminal
 from tests.support.fleet import Fleet, a_fleet
+from tests.support.waiting import until
 
 SHOP = (ROOT / "examples" / "bundle.json").read_text(encoding="utf-8")
 UPDATE = SHOP.replace('"count"', '"env": {"VERSION": "2"}, "count"')
@@ -40,6 +41,8 @@ def test_the_readmes_deploys(fleet: Fleet, golden: Callable[[str, str], None]) -
     fleet.cwd, transcript = fleet.directory, []
     applies = (f"apply -f {name}.json --wait" for name in ("shop", "update", "typo"))
     for command in (*applies, "undo bundle/shop --wait", "restart shop"):
+        if command.startswith("undo"):
+            until(lambda: fleet.rmctl("get", "bundle/shop").out, lambda text: "is running generation 2" in text)
         code, out, err = fleet.rmctl(*command.split())
         transcript.append(f"$ rmctl {command}  # exits {code}\n{out}-- stderr\n{err}")
     server = f"unix:{fleet.directory}/rmctl.sock"
