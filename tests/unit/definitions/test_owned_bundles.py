@@ -248,7 +248,7 @@ def test_a_pause_reaches_every_level_and_ends_even_if_the_definition_fails(user,
 
 
 def test_a_restart_happens_once_per_reconcile_and_is_limited(user, fleet):
-    user.apply("bundle/b", web())
+    user.apply("bundle/b", {**web(), "update": {"minReadySeconds": 0}})
     user.body = lambda ctx, _: ctx.restart("b")
     user.apply("app/a", {})
     assert len(fleet.agents["a"].starts) == 2

@@ -119,6 +119,7 @@ def test_the_old_instance_and_the_rollout_timeout_wait_for_the_new_dependency(fl
         None,
     )
     fleet.exit(A, 0)
+    fleet.advance(5)
     assert (started(fleet), fleet.condition("bundle/p")[0]) == (["a", "b", "a", "b"], "AllRunning")
 
 
@@ -199,6 +200,7 @@ def test_a_job_waits_for_jobs_that_a_canary_holds_back_and_the_rollout_reports_t
         env = {"VERSION": version}
         entries = a_job_entry("a", env=env, count=2), a_job_entry("b", env=env, after={"a": "ready"})
         fleet.apply("bundle/p", a_bundle(*entries, update={"canary": 1}))
+    fleet.advance(5)
     assert fleet.get("bundle/p").status.rollout.is_paused
     assert fleet.get(B).status.deferred.message == "waiting for a to be ready: p/primary/a-2 has not been updated yet"
 

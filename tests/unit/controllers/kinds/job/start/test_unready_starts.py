@@ -86,11 +86,12 @@ def test_a_rollout_halts_after_the_grace_period_and_spares_the_other_member(flee
     assert reason(fleet, SHOP, "Stalled") == ""
     fleet.advance(10, step=5)
     assert "not ready within 1m" in fleet.get(SHOP).status.rollout.halt.message
-    assert len(started(fleet)) == 4
+    assert (started(fleet)[3:], fleet.get(DB).spec.env) == (["db", "db"], {})
 
 
 def test_an_unhealthy_job_does_not_hold_up_later_changes_to_others(fleet: ElasticFleet) -> None:
     apply(fleet)
+    fleet.apply(SHOP, {"update": {"onFailure": "halt"}})
     fleet.becomes_ready = False
     apply(fleet, env={"V": "2"})
     fleet.advance(70, step=10)

@@ -183,7 +183,7 @@ def test_an_update_after_a_switch_closes_a_demoted_jobs_connections_immediately(
     shop.apply(onDemotion="restart")
     shop.request("update")
     shop.finish_stops()
-    shop.fleet.advance(4)
+    shop.fleet.advance(9)
     assert (shop.waits, shop.held_at_stop) == ([WHOLE, None], [[], []])
 
 
