@@ -54,7 +54,7 @@ def validate_bundle(ref: Ref, spec: BundleSpec, lookups: Lookups) -> ErrorsAndWa
         return [*problems, *invalid.errors]
     warnings += _awaited_jobs(ref, jobs, lookups) + _bundle_warnings(jobs) + _volume_owners(spec, lookups.stored(ref))
     warnings += _later_ends(spec) + _relative_directories(spec) + _missing_volumes(ref, spec, lookups)
-    warnings += _overlaps_on_lost_nodes(spec, jobs) + _followers_without_time(spec, jobs)
+    warnings += _followers_without_time(spec, jobs)
     return [*problems, *warnings, *preemption_warnings(jobs, lookups), *check_claims(ref, spec, lookups)]
 
 
@@ -164,19 +164,6 @@ def _ends_while_waiting(job: JobSpec, awaited: JobSpec, goal: Goal) -> bool:
         return False
     awaits_end = goal == "ended" or (goal == "completed" and awaited.restart_on == "always")
     return awaits_end and job.end_date_time <= awaited.end_date_time
-
-
-def _overlaps_on_lost_nodes(spec: BundleSpec, jobs: Iterable[ExpectedJob]) -> list[str]:
-    """Warn an author who has asked for runs not to overlap, and has not chosen what happens on a lost node."""
-    replaced = {job.entry for job in jobs if job.spec.on_disconnect == "replace"}
-    return [
-        f"spec.jobs[{index}].schedule.overlap: if its node is lost, the next run starts while this one may still be"
-        " running there; set onDisconnect to hold or stop to prevent that, or to replace to accept it"
-        for index, entry in enumerate(spec.jobs)
-        if entry.schedule is not None and entry.schedule.overlap == "skip"
-        if "overlap" in entry.schedule.model_fields_set
-        if index in replaced and "on_disconnect" not in entry.model_fields_set
-    ]
 
 
 def _relative_directories(spec: BundleSpec) -> list[str]:

@@ -380,9 +380,11 @@ def _obstacle_warning(seen: ObservedJob, terms: DrainContext, obstacle: Obstacle
 def _slow_stop_warning(seen: ObservedJob, terms: DrainContext) -> str | None:
     """Return a warning if the job's stop can take longer than the drain's timeout."""
     stop = None if seen.job is None else longest_stop(seen.job, co_located(seen.job, seen.siblings))
-    if stop is None or stop.seconds <= terms.timeout_seconds:
+    if seen.job is None or stop is None or stop.seconds <= terms.timeout_seconds:
         return None
-    fields = "drainSeconds and stopGraceSeconds" if stop.wait_seconds else "stopGraceSeconds"
+    fields = "stopGraceSeconds"
+    if stop.wait_seconds:
+        fields = f"{'drainSeconds' if seen.job.spec.warning is None else 'warning.seconds'} and {fields}"
     if stop.dependents_seconds:
         fields += ", including the jobs that stop before it"
     lasts = f"longer than the drain timeout of {format_duration(terms.timeout_seconds)}"

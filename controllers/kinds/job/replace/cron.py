@@ -23,6 +23,7 @@ from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.cron import latest_time, next_time
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.job_classes import may_repeat
 from rmctl.resources.kinds.job import Clock, Job, JobStatus, Run, ServedTimes, Verdict
 from rmctl.resources.kinds.job_entry import Schedule
 from rmctl.resources.model import updated
@@ -191,7 +192,8 @@ def _open_due_run(builder: DecisionBuilder, schedule: Schedule, *, is_running: b
         return builder
     replaces = schedule.overlap == "replace"
     is_lost = builder.give_up_at is not None or (replaces and builder.wanted_life == "presumedLost")
-    if run is not None and is_lost and builder.now - time < schedule.start_within_seconds:
+    may_overlap = replaces or may_repeat(builder.job.spec)  # otherwise, it counts as running until it is given up
+    if run is not None and is_lost and may_overlap and builder.now - time < schedule.start_within_seconds:
         if (replaced := _replace_lost_run(builder, schedule)) is not None:
             return replaced
         if replaces:

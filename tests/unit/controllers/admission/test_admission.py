@@ -378,18 +378,3 @@ def test_an_elastic_tier_without_a_machine_is_accepted_with_a_warning():
     assert admit(Ref("pool", "x"), spec_of("pool", {"tiers": [tier]}), NOTHING_ELSE) == [
         'spec.tiers[0].machine: not set, so tier "spot" launches no instances; set machine.image'
     ]
-
-
-@pytest.mark.parametrize(
-    ("schedule", "fields", "is_warned"),
-    [
-        ({"overlap": "skip"}, {}, True),
-        ({"overlap": "skip"}, {"onDisconnect": "hold"}, False),
-        ({"overlap": "skip"}, {"onDisconnect": "replace"}, False),
-        ({}, {}, False),
-    ],
-)
-def test_asking_for_no_overlap_warns_that_it_does_not_cover_a_lost_node(schedule, fields, is_warned):
-    entry = an_entry(schedule={"cron": "0 3 * * *", **schedule}, **fields)
-    warnings = admit(Ref("bundle", "x", "default"), spec_of("bundle", {"pool": "local", "jobs": [entry]}), NOTHING_ELSE)
-    assert [text.partition(":")[0] for text in warnings] == (["spec.jobs[0].schedule.overlap"] if is_warned else [])

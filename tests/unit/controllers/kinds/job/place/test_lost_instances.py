@@ -187,9 +187,9 @@ def test_a_run_fails_for_good_at_the_deadline_that_it_states(fleet, disconnect, 
     assert alive(fleet) == {}
 
 
-def test_the_deadline_follows_a_changed_lost_timeout_unless_it_is_set():
+def test_only_a_longer_lost_timeout_moves_the_default_deadline():
     pools = ({}, {"lostSeconds": 30}, {"lostSeconds": 3600}, {"lostSeconds": 30, "giveUpSeconds": 90})
-    assert [Disconnect.model_validate(each).give_up_after_seconds for each in pools] == [1800, 30, 3600, 90]
+    assert [Disconnect.model_validate(each).give_up_after_seconds for each in pools] == [1800, 1800, 3600, 90]
     with pytest.raises(ValueError, match="must be at least lostSeconds"):
         Disconnect.model_validate({"giveUpSeconds": 59})
 
@@ -227,10 +227,22 @@ def test_work_that_runs_again_is_replaced_once_the_node_is_lost(fleet, entry):
     assert len(fleet.agents["b"].starts) == 1
 
 
-@variants("overlap", "skip", "replace")
-def test_a_cron_run_is_given_up_when_the_next_one_has_a_node(fleet, overlap):
+@variants("requirements", DROP, {})
+def test_no_cron_run_overlaps_one_on_a_lost_node_until_that_is_given_up(fleet, requirements):
     fleet.advance(601 - fleet.clock.time % 600, step=600)
-    start(fleet, schedule={"cron": "*/10 * * * *", "overlap": overlap}, requirements=DROP)
+    start(fleet, schedule={"cron": "*/10 * * * *"}, requirements=requirements)
+    fleet.join("b")
+    lose(fleet)
+    fleet.advance(1500, step=250)
+    assert (len(fleet.agents["b"].starts), fleet.get(JOB).status.schedule.run.skipped) == (0, 2)
+    fleet.advance(1000, step=250)
+    assert len(fleet.agents["b"].starts) == 1
+
+
+@pytest.mark.parametrize(("overlap", "entry"), [("skip", REPLACE), ("replace", {})])
+def test_a_cron_run_that_may_overlap_is_given_up_when_the_next_one_has_a_node(fleet, overlap, entry):
+    fleet.advance(601 - fleet.clock.time % 600, step=600)
+    start(fleet, schedule={"cron": "*/10 * * * *", "overlap": overlap}, requirements=DROP, **entry)
     fleet.join("b")
     lose(fleet)
     assert fleet.get(JOB).status.schedule.runs == ()
@@ -319,7 +331,7 @@ def test_the_tasks_of_an_array_keep_their_results_and_processes(fleet, requireme
 
 @variants("capacity", "a new node", "a free slot")
 def test_a_lost_task_runs_again_as_soon_as_there_is_capacity(fleet, capacity):
-    fleet.submit(2, requirements={"requiredCapacity": 2})
+    fleet.submit(2, requirements={"requiredCapacity": 2}, **REPLACE)
     fleet.join("b")
     lose(fleet)
     if capacity == "a new node":
