@@ -106,6 +106,7 @@ class TestWaiting:
         sync(user, db=DATABASE, b=web(), gone=web(jobName="other"))
         sync(user, b=web("2"), new=web())
         assert bundles(fleet) == {"db": DATABASE, "b": web("2"), "new": web()}
+        user.advance(6)  # the rollout of b is watched
         assert stall(fleet) == (
             'ChildRefused: bundle "db": is not pruned, because it has volumes: db/primary/db/data; run `rmctl delete '
             "bundle/db`, or `rmctl annotate bundle/db rmctl/keep=true` to keep it running without its owner"

@@ -206,7 +206,7 @@ def test_the_members_share_one_restart_limit_and_fail_together(fleet: ElasticFle
 
 def test_a_gang_that_loses_a_node_gives_up_the_rest_and_keeps_its_age(fleet: ElasticFleet) -> None:
     queued_at = fleet.clock.time
-    _, second = running(fleet)
+    _, second = running(fleet, onDisconnect="replace")
     fleet.apply("bundle/other", a_bundle(a_job_entry(requirements={"requiredCapacity": 2})))
     fleet.disconnect(second)
     fleet.wait(lambda: fleet.condition(LEADER)[0] == "NoFit", 120)

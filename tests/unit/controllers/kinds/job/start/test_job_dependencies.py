@@ -371,7 +371,10 @@ def test_why_suggests_a_restart_that_does_not_rerun_a_completed_dependency(fleet
 @pytest.mark.parametrize("dependent", ["a", "c"])
 def test_an_essential_dependent_stays_failed_when_it_breaks_the_bundle(fleet: ElasticFleet, dependent: str) -> None:
     optional = step("b", requirements={**DROP, "essential": False})
-    entries = sorted([a_job_entry(dependent, after={"b": "completed"}), optional], key=lambda entry: entry["jobName"])
+    essential = a_job_entry(
+        dependent, after={"b": "completed"}, requirements={"requiredCapacity": 1, "essential": True}
+    )
+    entries = sorted([essential, optional], key=lambda entry: entry["jobName"])
     fleet.apply("bundle/p", a_bundle(*entries))
     fleet.exit(B, 1)
     job = fleet.get(f"job/p/primary/{dependent}")
