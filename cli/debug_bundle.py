@@ -18,8 +18,8 @@ from rmctl.cli.client.schemas import PREFIX, Schema, SchemaSet, load_schemas
 from rmctl.cli.client.session import Session
 from rmctl.cli.diagnosis import DoctorFinding
 from rmctl.cli.errors import BadEnvironment, CliError, UsageError
-from rmctl.controllers.definitions.ipc.masking import mask
 from rmctl.resources.kinds.custom import RESERVED
+from rmctl.resources.secret_forms import mask
 from rmctl.resources.version import VERSION
 
 REDACTED_MAP_FIELDS = frozenset({"env", "parameters", "backupParameterOverrides", "annotations", "files"})

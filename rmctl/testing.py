@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 from unittest.mock import patch
 
 from rmctl.api.http.operations import batch
@@ -33,6 +33,7 @@ from rmctl.controllers.definitions.files.discovery import DIRECTORY
 from rmctl.controllers.definitions.files.loading import SUFFIX, load, load_workflow
 from rmctl.controllers.definitions.ipc.channel import ConnectionClosed
 from rmctl.controllers.definitions.ipc.masking import SecretMask
+from rmctl.controllers.definitions.ipc.sealer import Sealer
 from rmctl.controllers.definitions.runner.execution import reconcile, resolve
 from rmctl.controllers.definitions.sdk import outcomes
 from rmctl.controllers.definitions.sdk.context import Cancellation
@@ -57,7 +58,7 @@ from rmctl.controllers.runtime.environment import Threads
 from rmctl.controllers.runtime.retry import RetryingWriter
 from rmctl.provider_check import check_provider
 from rmctl.resources import registry
-from rmctl.resources.canonical_json import Document, canonical
+from rmctl.resources.canonical_json import Document, canonical, fingerprint
 from rmctl.resources.conditions import Condition, custom_condition, find
 from rmctl.resources.defaults import DEFAULT_POOL, DEFAULT_POOL_SPEC
 from rmctl.resources.kinds.bundle import Bundle
@@ -65,6 +66,7 @@ from rmctl.resources.kinds.custom import status_of
 from rmctl.resources.names import Ref, stored_name
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.workflow_run import NESTED, Completion, RunRecord, is_nested
+from rmctl.resources.seals import map_strings
 from rmctl.resources.validation import FieldError, Invalid
 from rmctl.resources.wire import API_VERSION, status_document, to_wire
 from rmctl.store import effects, events, job_steps, queue, resources, workflow_runs
@@ -82,6 +84,9 @@ REPLAY_DELAY_SECONDS = 400 * 86_400 + 3661
 TESTER = Caller("test")
 __all__ = ["Clock", "Invalid", "Seen", "Trial", "check_provider", "check_replay"]
 PROCESS_ENDED: Document = {"next": "over", "after": 0.0, "reason": "the process has exited", "unready": ""}
+SEALER = Sealer(fingerprint)
+"""Its key is public, because a trial stores nothing outside the process."""
+Record = TypeVar("Record", EffectRecord, RunRecord)
 
 
 class Clock(Threads):
@@ -330,15 +335,19 @@ class Trial:
     def effects(self, key: str) -> tuple[EffectRecord, ...]:
         """Return a resource's recorded effects, oldest first."""
         with self._store.read() as tx:
-            return effects.list_of(tx, resources.get(tx, self._ref(key)).uid)
+            records = effects.list_of(tx, resources.get(tx, self._ref(key)).uid)
+        return tuple(_as_shown(record, "key", "kind", "request", "external_ref", "error") for record in records)
 
     def events(self, key: str) -> tuple[str, ...]:
         """Return a resource's events as `Type: message`, newest first."""
         with self._store.read() as tx:
-            return tuple(f"{event.type}: {event.message}" for event in events.list_for(tx, self._ref(key)))
+            return tuple(SEALER.hide(f"{event.type}: {event.message}") for event in events.list_for(tx, self._ref(key)))
 
     def runs(self, key: str) -> tuple[RunRecord, ...]:
         """Return a resource's child runs, oldest first. End those that do not execute with `finish` or `fail`."""
+        return tuple(_as_shown(run, "key", "input", "result", "error", "waits_for") for run in self._list_runs(key))
+
+    def _list_runs(self, key: str) -> tuple[RunRecord, ...]:
         with self._store.read() as tx:
             return workflow_runs.list_of(tx, resources.get(tx, self._ref(key)).uid)
 
@@ -355,7 +364,7 @@ class Trial:
         self._end(key, request, "interrupted", error="interrupted")
 
     def _end(self, key: str, request: str, state: Any, *, result: Any = None, error: str | None = None) -> None:
-        runs = {run.key: run for run in self.runs(key)}
+        runs = {SEALER.open(run.key): run for run in self._list_runs(key)}
         if request not in runs:
             raise ValueError(f"{key} has no run with key {request}; available keys: {', '.join(runs) or 'none'}")
         run = runs[request]
@@ -387,7 +396,7 @@ class Trial:
         runs = self.runs(key)
         with self._store.read() as tx:
             steps = [step for run in runs for step in job_steps.list_running(tx, run.run_id)]
-        return {step.name: step for step in steps if not step.job.is_leftover}
+        return {SEALER.open(step.name): step for step in steps if not step.job.is_leftover}
 
     @contextmanager
     def crash_after(self, effect: str) -> Iterator[None]:
@@ -420,7 +429,8 @@ class Trial:
 
 
 def _seen(resource: AnyResource) -> Seen:
-    return Seen(to_wire(resource), resource.status.conditions)
+    conditions = (map_strings(each.model_dump(by_alias=True), SEALER.hide) for each in resource.status.conditions)
+    return Seen(map_strings(to_wire(resource), SEALER.hide), tuple(map(Condition.model_validate, conditions)))
 
 
 @contextmanager
@@ -443,6 +453,11 @@ def _default_server(address: str) -> Iterator[None]:
         os.environ.pop("RMCTL_SERVER", None)
         if ambient is not None:
             os.environ["RMCTL_SERVER"] = ambient
+
+
+def _as_shown(record: Record, *fields: str) -> Record:
+    """Mask secrets, as the API does."""
+    return replace(record, **{field: map_strings(getattr(record, field), SEALER.hide) for field in fields})
 
 
 class _Kinds:
@@ -487,9 +502,12 @@ class _Workflows:
 
     def execute_due(self) -> None:
         while self._workflows and (run := self._writer.write(self._begin_next)):
-            ask = partial(self._ask, run)
-            message = {"input": run.input, "history": ask({"step": "history"})}
+            mask = SecretMask(SEALER)
+            ask = partial(self._ask, run, mask)
+            start = {"do": "workflow", "input": run.input, "history": self._serve(run, {"step": "history"})}
+            message = json.loads(mask.to_runner(start))
             outcome = execute(self._workflows[run.workflow], message, ask, self._clock, Cancellation())
+            outcome = mask.from_runner(canonical(outcome))
             self._writer.write(partial(record_outcome, run=run, outcome=outcome))
 
     def _begin_next(self, tx: Tx) -> RunRecord | None:
@@ -501,9 +519,14 @@ class _Workflows:
                 return workflow_runs.begin(tx, run_id)
         return None
 
-    def _ask(self, run: RunRecord, request: Document) -> Document:
+    def _ask(self, run: RunRecord, mask: SecretMask, request: Document) -> Document:
+        sealed = mask.from_runner(canonical({"ask": request}))["ask"]
+        response: Document = json.loads(mask.to_runner(self._serve(run, sealed)))
+        return response
+
+    def _serve(self, run: RunRecord, request: Document) -> Document:
         self._clock.advance(STEP_SECONDS)
-        return serve_request(self._writer, self._jobs, run, json.loads(canonical(request)))
+        return serve_request(self._writer, self._jobs, run, request)
 
 
 def _fetched(path: str | None, output: bytes | None) -> bytes | JobFailed:
@@ -692,7 +715,7 @@ class _ThreadRunner:
     def __init__(self, definition: Definition, clock: Threads, crash_effect: str, on_death: Callable[[], None]) -> None:
         self.deadline = definition.deadline
         self.channel = self
-        self.mask = SecretMask()
+        self.mask = SecretMask(SEALER)
         self._definition = definition
         self._clock = clock
         self._crash_effect = crash_effect
@@ -704,18 +727,19 @@ class _ThreadRunner:
         self._thread: threading.Thread | None = None
 
     def send(self, message: Document) -> None:
+        message = json.loads(self.mask.to_runner(message))
         if message.get("do") != "reconcile":
-            self._responses.put(json.loads(canonical(message)))
+            self._responses.put(message)
             return
         self._thread = threading.Thread(target=self._run, args=(message,), daemon=True)
         self._thread.start()
 
     def receive(self, _timeout: float | None = None) -> Document | None:
-        message: Document = self.mask.message(self._messages.get())
+        message: Document = self.mask.from_runner(canonical(self._messages.get()))
         if (
             self._crash_effect
             and (message.get("ask") or {}).get("effect") == "answered"
-            and message["ask"]["key"] == self._crash_effect
+            and SEALER.open(message["ask"]["key"]) == self._crash_effect
         ):
             self._on_death()
             raise ConnectionClosed("killed by the test")

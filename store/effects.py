@@ -34,9 +34,11 @@ from rmctl.resources.records.effect import (
 from rmctl.resources.records.effect_kinds import ROUTINE_KINDS, START_JOB
 from rmctl.resources.records.event import Event
 from rmctl.resources.resource import ManagedResource
+from rmctl.resources.seals import opened_size
 from rmctl.resources.values import changed
 from rmctl.store import events, resource_rows
 from rmctl.store.db.cached_table import CachedTable
+from rmctl.store.db.sealed_keys import is_sealed_key
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import effects as table
 from rmctl.store.db.tables import streams
@@ -68,6 +70,7 @@ _unfinished = table.c.completed_at.is_(None)
 """Follows from OPEN, and selects the index that skips a resource's finished effects."""
 _list_open = prepared(_of_owner.where(OPEN, _unfinished))
 _any_open = prepared(select(exists().where(table.c.uid == bindparam("u"), OPEN, _unfinished)))
+_sealed_keys = prepared(select(table.c.key).where(table.c.uid == bindparam("u"), is_sealed_key(table.c.key, None)))
 _all = select(table).order_by(table.c.created_at.desc(), table.c.uid, table.c.key)
 _due = prepared(
     select(table)
@@ -177,6 +180,15 @@ def find_matching(tx: Tx, uid: str, effect: Effect) -> EffectRecord | None:
         )
         raise EffectMismatch(effect.key, stored, requested)
     return existing
+
+
+def list_sealed_keys(tx: Tx, uid: str, plain: str | None) -> list[str]:
+    """Return the keys of a resource's effects that match `is_sealed_key`."""
+    if plain is None:
+        return sorted(row.key for row in tx.execute(_sealed_keys, {"u": uid}))
+    return sorted(
+        row.key for row in tx.execute(select(table.c.key).where(table.c.uid == uid, is_sealed_key(table.c.key, plain)))
+    )
 
 
 def record_applied(tx: Tx, owner: ManagedResource[Any, Any], effect: Effect, at: float) -> None:
@@ -541,4 +553,5 @@ EFFECTS = CachedTable(table.c.uid, record_of, order_by=["created_at", "key"])
 
 def truncate_error(text: str) -> str:
     """Truncate the text to MAX_ERROR_LENGTH characters, adding an ellipsis if it was cut."""
-    return text if len(text) <= MAX_ERROR_LENGTH else text[:MAX_ERROR_LENGTH] + "…"
+    fits = len(text) <= MAX_ERROR_LENGTH or opened_size(text) <= MAX_ERROR_LENGTH
+    return text if fits else text[:MAX_ERROR_LENGTH] + "…"

@@ -16,6 +16,7 @@ from rmctl.resources.canonical_json import Document, canonical
 from rmctl.resources.kinds.custom import DefinedStatus
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import ManagedResource, Status
+from rmctl.resources.seals import opened_size
 from rmctl.resources.spec_index import hidden_labels
 from rmctl.resources.values import changed
 from rmctl.resources.wire import API_VERSION, metadata_of, status_document
@@ -130,8 +131,10 @@ def change_of(tx: Tx, resource: AnyResource) -> str:
 
 
 def _bounded(field: str, text: str) -> str:
-    if len(text) * 4 > MAX_DOCUMENT_BYTES and len(text.encode()) > MAX_DOCUMENT_BYTES:
-        raise TooLarge(field, len(text.encode()), MAX_DOCUMENT_BYTES)
+    if len(text) * 4 > MAX_DOCUMENT_BYTES:
+        size = opened_size(text) if field == "status" else len(text.encode())
+        if size > MAX_DOCUMENT_BYTES:
+            raise TooLarge(field, size, MAX_DOCUMENT_BYTES)
     return text
 
 

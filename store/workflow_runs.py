@@ -18,6 +18,7 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.records.workflow_run import ACTIVE, ENGINE, FINAL, Completion, RunRecord, RunRequest
 from rmctl.resources.resource import ManagedResource
 from rmctl.store import events, pauses, queue, resources
+from rmctl.store.db.sealed_keys import is_sealed_key
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import resources as resources_table
 from rmctl.store.db.tables import servers, workflow_steps
@@ -150,6 +151,12 @@ def find(tx: Tx, uid: str, key: str) -> RunRecord | None:
     statement = select(table).where(table.c.uid == uid, table.c.request_key == key).order_by(table.c.attempt.desc())
     row = tx.execute(statement.limit(1)).first()
     return None if row is None else _record(row)
+
+
+def list_sealed_keys(tx: Tx, uid: str, plain: str | None) -> list[str]:
+    """Return the keys of a resource's runs that match `is_sealed_key`."""
+    statement = select(table.c.request_key).where(table.c.uid == uid, is_sealed_key(table.c.request_key, plain))
+    return sorted({row.request_key for row in tx.execute(statement)})
 
 
 def is_retriable(tx: Tx, run: RunRecord) -> bool:

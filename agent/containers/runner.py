@@ -20,7 +20,7 @@ import termios
 import threading
 import time
 import tty
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -42,6 +42,7 @@ from rmctl.agent.containers.working_directory import create_in_job_directory
 from rmctl.agent.shim.files import read_json, replace_json, touch
 from rmctl.agent.shim.processes import boottime, find_job_processes, marker
 from rmctl.resources.records.exits import ENGINE_RESTARTED, ExitCause
+from rmctl.resources.secret_forms import mask
 
 ENGINE_OUTAGE_TIMEOUT_SECONDS = 60.0
 LOG_BYTES = 10 * 1024 * 1024
@@ -73,20 +74,12 @@ def main(args: list[str]) -> int:
     try:
         return runner.run()
     except EngineError as error:
-        message = redacted(str(error), request.get("secrets", ()))
+        message = mask(request.get("secrets", ()))(str(error))  # the engine may quote the command
         if request.get("has_gpus") and NO_TOOLKIT.search(str(error)):
             message = f"{TOOLKIT_REMEDY} ({message})"
         runner.record_cause("exited", message)
         print(f"rmctl: {message}", file=sys.stderr, flush=True)
         return EXIT_FAILED
-
-
-def redacted(message: str, secrets: Iterable[str]) -> str:
-    """Remove the secrets in a container's command from an engine error, which may quote the command."""
-    for secret in sorted(secrets, key=len, reverse=True):
-        for spelling in (secret, json.dumps(secret, ensure_ascii=False)[1:-1]):
-            message = message.replace(spelling, "***")
-    return message
 
 
 class Runner:

@@ -38,7 +38,7 @@ def recover(directory: InstanceDirectory, job_directory: Path, public: Mapping[s
     """
     request = _read_launch_request(directory)
     if request is not None:
-        return LaunchContext(_job_environment(request), Mask(request["output"]["secrets"]))
+        return LaunchContext(_job_environment(request), Mask(forms=request["output"]["secrets"]))
     names = masking.list_names(directory.path)
     variables = [name for name in names if not os.path.islink(job_directory / name)]  # noqa: PTH114 - never raises
     secrets = _read_variables(directory, variables) if variables else {}

@@ -16,7 +16,7 @@ from http.client import HTTP_PORT, HTTPS_PORT, HTTPException, HTTPResponse
 from ipaddress import IPv4Address
 from pathlib import Path
 from ssl import SSLError
-from urllib.parse import SplitResult, quote, urlsplit
+from urllib.parse import SplitResult, urlsplit
 
 import anyio
 from anyio import to_thread
@@ -34,7 +34,6 @@ from rmctl.agent.start_request import LOOPBACK, ProbeRequest
 from rmctl.agent.tasks import wait_in_thread
 from rmctl.resources.ports import find_overlap
 from rmctl.resources.quoting import inline_output
-from rmctl.resources.substitution import SECRET_VARIABLE
 
 PROBE_ID = "RM_PROBE"
 """The environment variable that identifies the processes of an exec probe."""
@@ -213,13 +212,11 @@ def _may_show_body(url: SplitResult, port: int, target: ProbeTarget) -> bool:
 
 def _excerpt(response: HTTPResponse, target: ProbeTarget) -> str:
     """Return the beginning of the body as one masked line. More is read, to mask a secret on the boundary too."""
-    secrets = (value for name, value in target.references.items() if name.startswith(SECRET_VARIABLE))
-    encoded = Mask(quote(value, safe="") for value in secrets)  # an error page may repeat the URL
     try:
-        data = response.read(BODY_BYTES + max(target.mask.longest, encoded.longest))
+        data = response.read(BODY_BYTES + target.mask.longest)
     except (OSError, HTTPException):
         return ""
-    text = encoded.apply(target.mask.apply(data))[:BODY_BYTES].decode(errors="replace")
+    text = target.mask.apply(data)[:BODY_BYTES].decode(errors="replace")
     is_page = text.lstrip().lower().startswith(("<!doctype html", "<html"))
     return inline_output(HTML_MARKUP.sub(" ", text) if is_page else text)
 

@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 from rmctl.agent.shim.files import PRIVATE_FILE, read_json, replace, replace_json
 from rmctl.agent.shim.secrets import MASK, partial_match_length
+from rmctl.resources.secret_forms import forms_of
 
-MIN_SECRET_LENGTH = 6
-"""In characters. Shorter secrets are not masked, because they also occur in ordinary text."""
 MIN_PARTIAL_LENGTH = 3
 """If output ends with at least this many characters of a secret, they are dropped, because the rest may follow."""
 KEY_BYTES = 32
+DIGEST_BYTES = 16
 KEY_FILE = "mask-key"
 MASKS_FILE = "masks.json"
+ALPHABETS = (re.compile(rb"(?s).+"), re.compile(rb"\S+"), re.compile(rb"[\w+/%.~-]+"))
+"""Widest first. A digest is computed only within runs of its form's alphabet, and few runs in a log are long enough."""
 
 
 class Digest(NamedTuple):
@@ -25,41 +28,45 @@ class Digest(NamedTuple):
 
     length: int
     digest: str
+    alphabet: int = 0
+    """An index into ALPHABETS."""
 
 
 class Mask:
     """Masks one instance's secrets. `longest` is the length of the longest secret, in bytes."""
 
-    def __init__(self, values: Iterable[str] = (), digests: Iterable[Digest] = (), key: bytes = b"") -> None:
-        self._needles = needles(values)
-        self._digests = tuple(digests)
+    def __init__(
+        self, values: Iterable[str] = (), digests: Iterable[Digest] = (), key: bytes = b"", *, forms: Iterable[str] = ()
+    ) -> None:
+        """`forms` are masked only as they are, and must be sorted longest first."""
+        self._needles = (*needles(values), *map(_encode, forms))
+        self._digests: dict[tuple[int, int], set[str]] = {}
+        for digest in sorted(digests, reverse=True):
+            self._digests.setdefault((digest.length, digest.alphabet), set()).add(digest.digest)
         self._key = key
-        self.longest = max([*map(len, self._needles), *(digest.length for digest in self._digests)], default=0)
+        self.longest = max([*map(len, self._needles), *(length for length, _ in self._digests)], default=0)
 
     def apply(self, data: bytes) -> bytes:
         """Replace all secrets in `data`, and drop a partial secret at its end."""
         for needle in self._needles:
             data = data.replace(needle, MASK)
-        for digest in self._digests:
-            data = _mask_by_digest(data, digest, self._key)
+        for (length, alphabet), digests in self._digests.items():
+            data = _mask_by_digest(data, length, ALPHABETS[alphabet], digests, self._key)
         return data[: len(data) - max((_partial_length(data, needle) for needle in self._needles), default=0)]
 
 
 def needles(values: Iterable[str]) -> tuple[bytes, ...]:
-    """Return the strings to mask, longest first: each value and each of its lines."""
-    patterns: set[bytes] = set()
-    for value in values:
-        for text in (value, value.strip(), *value.splitlines()):
-            if len(text) >= MIN_SECRET_LENGTH:
-                patterns.add(text.encode())
-    return tuple(sorted(patterns, key=lambda text: (-len(text), text)))
+    """Return the forms to mask, longest first."""
+    return tuple(map(_encode, forms_of(values)))
 
 
 def save_digests(directory: Path, secrets: Mapping[str, str], key: bytes) -> None:
     """Store the names and digests of an instance's secrets, so that a restarted agent can mask them."""
     if not secrets:
         return
-    digests = [[len(needle), digest_of(needle, key)] for needle in needles(secrets.values())]
+    digests = [
+        Digest(len(needle), digest_of(needle, key), _alphabet_of(needle)) for needle in needles(secrets.values())
+    ]
     replace_json(directory / MASKS_FILE, {"names": sorted(secrets), "digests": digests})
 
 
@@ -73,7 +80,7 @@ def restore(directory: Path, key: bytes) -> Mask:
     record = read_json(directory / MASKS_FILE)
     if record is None:
         return EMPTY_MASK
-    return Mask(digests=[Digest(int(length), str(digest)) for length, digest in record["digests"]], key=key)
+    return Mask(digests=[Digest(*fields) for fields in record["digests"]], key=key)
 
 
 def load_key(data: Path) -> bytes:
@@ -91,19 +98,32 @@ def load_key(data: Path) -> bytes:
 
 
 def digest_of(value: bytes, key: bytes) -> str:
-    return hashlib.blake2b(value, key=key, digest_size=16).hexdigest()
+    return hashlib.blake2b(value, key=key, digest_size=DIGEST_BYTES).hexdigest()
 
 
-def _mask_by_digest(data: bytes, digest: Digest, key: bytes) -> bytes:
+def _encode(form: str) -> bytes:
+    return form.encode(errors="surrogateescape")
+
+
+def _alphabet_of(needle: bytes) -> int:
+    return max(index for index, alphabet in enumerate(ALPHABETS) if alphabet.fullmatch(needle))
+
+
+def _mask_by_digest(data: bytes, length: int, alphabet: re.Pattern[bytes], digests: set[str], key: bytes) -> bytes:
+    keyed = hashlib.blake2b(key=key, digest_size=DIGEST_BYTES)
     parts: list[bytes] = []
-    start = at = 0
-    while at + digest.length <= len(data):
-        if digest_of(data[at : at + digest.length], key) == digest.digest:
-            parts += [data[start:at], MASK]
-            at += digest.length
-            start = at
-        else:
-            at += 1
+    start = 0
+    for run in alphabet.finditer(data):
+        at, end = run.span()
+        while at + length <= end:
+            hasher = keyed.copy()
+            hasher.update(data[at : at + length])
+            if hasher.hexdigest() in digests:
+                parts += [data[start:at], MASK]
+                at += length
+                start = at
+            else:
+                at += 1
     return b"".join([*parts, data[start:]])
 
 

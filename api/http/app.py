@@ -64,8 +64,10 @@ from rmctl.api.http.resources.batch_delete import BatchDeleteRoutes
 from rmctl.api.http.resources.endpoints import ResourceRoutes
 from rmctl.api.http.resources.records import RecordRoutes
 from rmctl.api.http.routing import RouteIndex
+from rmctl.api.http.seal_filter import SealFilterMiddleware
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Hub, Threads
+from rmctl.controllers.definitions.ipc.sealer import Sealer
 from rmctl.controllers.runtime.outcomes import Stopped
 from rmctl.resources.kind import SourceChanged, Undefined
 from rmctl.resources.validation import Invalid
@@ -170,5 +172,7 @@ def build(services: Services, providers: Providers | None = None) -> Starlette:
     app.add_middleware(
         AuthMiddleware, services=services, threads=threads, metrics=metrics, refused_requests=refused_requests
     )
+    if services.secrets is not None:
+        app.add_middleware(SealFilterMiddleware, sealer=Sealer(services.secrets.derive))
     app.add_middleware(ShadowedKindsMiddleware)  # outermost, so that every guard sees the stored kind
     return app

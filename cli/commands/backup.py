@@ -316,6 +316,8 @@ def _list_missing(file: Path, directory: Path | None, *, has_keys: bool) -> list
         return ["secrets/key, which decrypts its secrets and CA"]
     if missing.secrets:
         descriptions.append(f"the values of the secrets {abridged(missing.secrets, MAX_NAMED_SECRETS)}")
+    if missing.status_key:
+        descriptions.append("secrets/key, which decrypts the secrets in custom resources' statuses")
     # The database does not record whether there was a CA, but a directory that has been in use still has its own.
     is_in_use = directory is not None and any((directory / name).exists() for name in (DATABASE, "secrets", "tls"))
     if not (has_keys or is_in_use):

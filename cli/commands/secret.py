@@ -18,11 +18,10 @@ from rmctl.cli.typer_app import command_group
 from rmctl.cli.views.wire import ReferenceClock
 from rmctl.resources.names import label_problem
 from rmctl.resources.records.messages import abridged
+from rmctl.resources.secret_forms import MIN_SECRET_LENGTH
 
 app = command_group()
 MAX_BYTES = 64 * 1024
-MIN_MASKED_CHARACTERS = 6
-"""Shorter values are not masked in logs, since they also occur in ordinary text."""
 MAX_NAMED_USERS = 3
 MAX_NAMED_KEYS = 8
 MAX_NAMED_HOLDERS = 20
@@ -71,8 +70,8 @@ def set_(
         emit(response, output_format)
         return 0
     out(safe(f"secret/{name} {key} {response.get('outcome')}"))
-    if len(value) < MIN_MASKED_CHARACTERS:
-        warn(f"the value is shorter than {MIN_MASKED_CHARACTERS} characters, so it is not masked in logs")
+    if len(value) < MIN_SECRET_LENGTH:
+        warn(f"the value is shorter than {MIN_SECRET_LENGTH} characters, so it is not masked in logs")
     is_certificate = key in ("tls.crt", "tls.key")
     if is_certificate:
         print_info(f"Routes with certificate: {{secret: {name}}} use it as soon as tls.crt and tls.key match")
@@ -95,7 +94,7 @@ def _set_from_file(session: Session, name: str, file: str, output_format: str) -
         warn(f"skipped {abridged(empty, MAX_NAMED_KEYS)}: a secret cannot be empty; set an empty variable in `env`")
     if output_format:
         return 0
-    if short := [key for key, value in values.items() if len(value) < MIN_MASKED_CHARACTERS]:
+    if short := [key for key, value in values.items() if len(value) < MIN_SECRET_LENGTH]:
         print_info(f"Too short to be masked in logs: {abridged(short, MAX_NAMED_KEYS)}")
     if others := response["otherKeys"]:
         delete = session.command("secret delete", name, "KEY")

@@ -13,6 +13,7 @@ from typing import Any, Literal
 import structlog
 
 from rmctl.cli.output.terminal import safe
+from rmctl.resources.seals import without_seals
 
 LogFormat = Literal["auto", "json", "text"]
 Level = Literal["debug", "info"]
@@ -32,6 +33,7 @@ def configure(log_format: LogFormat = "auto", level: Level = "info") -> None:
             structlog.processors.TimeStamper(fmt="iso", utc=True),
             structlog.processors.format_exc_info,
             render_text if plain else structlog.processors.JSONRenderer(),
+            lambda _logger, _method, line: without_seals(str(line)),
         ],
         logger_factory=structlog.PrintLoggerFactory(file=sys.stderr),
         cache_logger_on_first_use=True,

@@ -180,7 +180,7 @@ class DevSessions:
         if socket is None:
             return None
         try:
-            return DevRunner(socket, self._limits.environment, self._limits.secrets)
+            return DevRunner(socket, self._limits.environment, self._limits.new_mask())
         except (OSError, ConnectionClosed):
             with self._lock:
                 if self._sockets.get((project, path)) == socket:

@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import IO, Any
 
 from rmctl.controllers.definitions.ipc.child import ChildProcess
-from rmctl.controllers.definitions.ipc.masking import MASK, mask
 from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.providers.machines.cloud import MAX_CONSOLE_CHARS, CallFailed
 from rmctl.controllers.providers.machines.provider_api import Instance, Launch
 from rmctl.resources.durations import format_duration
 from rmctl.resources.quoting import without_terminal_codes
+from rmctl.resources.secret_forms import MASK, mask
 
 WORKER = "rmctl.controllers.plugins.provider_worker"
 NETWORK_VARIABLES = (

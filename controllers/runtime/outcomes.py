@@ -16,6 +16,7 @@ from rmctl.resources.conditions import condition
 from rmctl.resources.kinds.custom import DefinedStatus
 from rmctl.resources.records.event import Event
 from rmctl.resources.resource import ManagedResource
+from rmctl.resources.seals import without_seals
 from rmctl.store import events, queue, resources
 from rmctl.store.db.transaction import Tx, translate_error
 from rmctl.store.environment import Environment
@@ -138,7 +139,7 @@ def record_failure(tx: Tx, claim: QueueClaim, error: Exception) -> None:
     is removed, because its definition has evidently loaded.
     """
     text = str(error) if isinstance(error, ExpectedFailure) else f"{type(error).__name__}: {_cause(error)}"
-    message = text[:MAX_MESSAGE_LENGTH]
+    message = without_seals(text)[:MAX_MESSAGE_LENGTH]
     resource = _add_event(tx, claim, Event(FAILING_REASON, message, "Warning"))
     if resource is None or (not claim.errors and _is_ready_current(resource)):
         return

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
+from rmctl.resources.seals import without_seals
+
 LINE_BREAKS = re.compile(r"(?<!\s)[^\S\r\n]*+[\r\n]\s*+")
 """A whitespace run containing a line break. The lookbehind avoids rescanning a long run that has no line break."""
 MAX_CHARACTERS = 500
@@ -17,7 +19,7 @@ def on_one_line(message: str) -> str:
 
 def shortened(message: str) -> str:
     """Reduce a message to one truncated line. `rmctl get` and `rmctl events` show the full text with `-o json`."""
-    line = on_one_line(message)
+    line = on_one_line(without_seals(message))  # a seal is much longer than the `***` that readers get
     return line if len(line) <= MAX_CHARACTERS else f"{line[:MAX_CHARACTERS]}…"
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import mmap
 import os
 import shutil
 import sqlite3
@@ -18,6 +19,7 @@ from sqlalchemy.pool import NullPool
 
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.installation import IN_BACKUP
+from rmctl.resources.seals import MARK
 from rmctl.store.auth.secrets import any_sealed
 from rmctl.store.db import meta
 from rmctl.store.db.engine import DATABASE, READ, WORKFLOW_FILE, open_engine
@@ -46,6 +48,7 @@ class VerifiedBackup:
     size: int
     sha256: str
     from_postgres: bool = False
+    has_seals: bool = False
 
 
 def make(engine: Engine, path: Path, schema: Schema | None = None) -> VerifiedBackup:
@@ -120,7 +123,13 @@ def verify(path: Path, schema: Schema | None = None) -> VerifiedBackup:
         raise Refused(f"{path}: cannot be read: {getattr(error, 'orig', error)}") from error
     finally:
         engine.dispose()
-    return VerifiedBackup(version, revision, rows, path.stat().st_size, digest(path), from_postgres=sealed)
+    return VerifiedBackup(version, revision, rows, path.stat().st_size, digest(path), sealed, has_seals(path))
+
+
+def has_seals(path: Path) -> bool:
+    """Return True if a backup may contain values that a definition has stored, and that only `secrets/key` opens."""
+    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
+        return content.find(MARK.encode()) >= 0
 
 
 def needs_keys(directory: Path, *, has_secrets: bool) -> bool:

@@ -25,6 +25,8 @@ class MissingKeys(NamedTuple):
 
     secrets: tuple[str, ...]
     sealing_key: bool
+    status_key: bool = False
+    """Whether the key is missing that opens the seals in custom resources' statuses, effects and runs."""
 
 
 def path_of(backup: Path) -> Path:
@@ -76,8 +78,9 @@ def unpacked(backup: Path, parent: Path | None) -> Iterator[Path]:
 def find_missing(backup: Path, directory: Path | None) -> MissingKeys:
     """Compare a verified backup's secrets with the files in `directory`."""
     meta = _read_meta(backup)
+    lacks_key = directory is None or not (directory / "secrets/key").exists()
     if SEALING_KEY in meta:
-        return MissingKeys((), sealing_key=directory is None or not (directory / "secrets/key").exists())
+        return MissingKeys((), sealing_key=lacks_key)
     files = None if directory is None else SecretFiles(directory / "secrets", str)
     missing = set()
     for entry in meta:
@@ -85,7 +88,7 @@ def find_missing(backup: Path, directory: Path | None) -> MissingKeys:
             _, project, name, key = entry.split("/", 3)
             if files is None or key not in files.keys(project, name):
                 missing.add(f"{project}/{name}")
-    return MissingKeys(tuple(sorted(missing)), sealing_key=False)
+    return MissingKeys(tuple(sorted(missing)), sealing_key=False, status_key=lacks_key and backups.has_seals(backup))
 
 
 def _read_meta(backup: Path) -> dict[str, str]:

@@ -75,7 +75,7 @@ def restore(
         staged.unlink(missing_ok=True)
         _copy(file, staged)
         _prepare(staged, snapshot or str(file), snapshot or file.name, by=by, now=now, seen=max(seen, lock.revision))
-        has_secrets = verified.from_postgres or bool(key_files.find_missing(file, None).secrets)
+        has_secrets = verified.from_postgres or verified.has_seals or bool(key_files.find_missing(file, None).secrets)
         is_whole = companions is not None or not backups.needs_keys(directory, has_secrets=has_secrets)
         if is_whole and not (database.exists() and file.samefile(database)):
             _record_backup(staged, backups.record_of(verified, snapshot or str(file.absolute()), now))

@@ -30,7 +30,6 @@ EXCEPTIONS = {
     "api/agents/result_copies.py: read_output": "this detail is a document",
     "api/http/explain/why.py: _without_reason": "drops a prefix that repeats the reason, whatever that is",
     "api/http/presenters/base.py: headline": "chooses the final punctuation",
-    "agent/containers/runner.py: redacted": "removes secret values from an engine's error",
     "agent/volumes/restic.py: open_repository": "before 0.17, restic reports a wrong password only in its message",
     "cli/client/version_skew.py: with_skew_hint": "earlier releases report an unknown route only in the message",
     "cli/reporting.py: restore_keys": "renames a job, regardless of the surrounding text",

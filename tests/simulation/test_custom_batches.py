@@ -26,6 +26,7 @@ from rmctl.store import events, queue, resources
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.notifications import ResourceWritten
 from rmctl.store.store import Store, notifications_of
+from rmctl.testing import SEALER
 from tests.simulation.model.environment import Simulated
 from tests.simulation.model.scheduler import Scheduler
 from tests.support.owners import an_app
@@ -48,7 +49,7 @@ class SimulatedRunner:
 
     def __init__(self, site):
         self.channel = self
-        self.mask = SecretMask()
+        self.mask = SecretMask(SEALER)
         self.key = None
         self.count = 0
         self._site = site

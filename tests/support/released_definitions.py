@@ -18,13 +18,14 @@ from tests.support.repository_trial import SHIPPED
 
 
 class ReleasedDefinitions:
-    """Has the kinds `note` and `kiosk`, and the shipped ones. `directory` is the data directory."""
+    """Has the kinds `note`, `kiosk` and `stall`, and the shipped ones. `directory` is the data directory."""
 
     def __init__(self, store: Store, clock: FrozenClock, directory: Path) -> None:
         self._store = store
         self._clock = clock
         project = write_definition(directory, "note").parent
         shutil.copy(DATA / "owner_kind.py.txt", project / "kiosk.resource_manager.py")
+        shutil.copy(DATA / "independent_kind.py.txt", project / "stall.resource_manager.py")
         directories = [project, SHIPPED / "resource-managers"]
         definitions = [load(path) for each in directories for path in each.glob("*.resource_manager.py")]
         self._kinds = _Kinds(definitions[0], directories)

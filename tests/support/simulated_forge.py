@@ -289,7 +289,7 @@ class SimulatedForge:
 def a_simulated_forge(*workflows: Path) -> Iterator[SimulatedForge]:
     @asynccontextmanager
     async def connect(*_):
-        yield Connection(forge, forge, "merger")
+        yield Connection(forge, forge, "merger", "")
 
     with RepositoryTrial(SPEC, workflows) as trial, patch.object(managed, "connect", connect):
         trial.definition.reconcile.__globals__["connect"] = connect

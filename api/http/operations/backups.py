@@ -19,6 +19,7 @@ from rmctl.api.http.access import audit
 from rmctl.api.http.envelope import printable
 from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
+from rmctl.api.http.seal_filter import BACKUP_MEDIA
 from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
 from rmctl.resources.instants import rfc3339
@@ -83,7 +84,7 @@ class BackupRoutes(RouteGroup):
             "Rmctl-Backup-Schema": verified.schema,
             "Rmctl-Backup-Resources": str(verified.rows["resources"]),
         }
-        return StreamingResponse(_read_chunks(file), media_type="application/vnd.sqlite3", headers=headers)
+        return StreamingResponse(_read_chunks(file), media_type=BACKUP_MEDIA, headers=headers)
 
     async def confirm(self, request: Request) -> Response:
         """Record a backup once the client confirms that it has saved the whole file, and any keys that it needs."""
@@ -99,7 +100,7 @@ class BackupRoutes(RouteGroup):
         assert directory is not None
 
         def write(tx: Tx) -> None:
-            has_secrets = verified.from_postgres or bool(secrets.list_all(tx))
+            has_secrets = verified.from_postgres or verified.has_seals or bool(secrets.list_all(tx))
             if has_keys or not backups.needs_keys(directory, has_secrets=has_secrets):
                 backups.record_backup(tx, verified, file_name)
             audit.record_server_action(

@@ -15,6 +15,8 @@ from rmctl.api.http.problems import Problem, bad_request
 from rmctl.api.http.resources.endpoints import ROOT, RouteGroup
 from rmctl.api.http.resources.records import effect_document
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.records.effect import EffectRecord
+from rmctl.resources.seals import without_seals
 from rmctl.store import effects, queue, resources
 from rmctl.store.db.transaction import Tx
 
@@ -44,13 +46,13 @@ class EffectRoutes(RouteGroup):
 
 
 def _resolve(tx: Tx, resolution: Resolution, by: str) -> Document:
-    current = effects.find(tx, resolution.uid, resolution.key)
+    current = effects.find(tx, resolution.uid, resolution.key) or _find_as_shown(tx, resolution)
     effect_id = printable(f"{resolution.uid}:{resolution.key}")
     if current is None:
         raise Problem(404, "NotFound", f'effect "{effect_id}" not found')
     if current.final:
         raise Problem(409, "Conflict", f'effect "{effect_id}" is already {current.state}')
-    stored = effects.resolve(tx, resolution.uid, resolution.key, adopted=resolution.adopt, reason=resolution.reason)
+    stored = effects.resolve(tx, current.uid, current.key, adopted=resolution.adopt, reason=resolution.reason)
     if stored is None:
         raise Problem(
             409, "Conflict", f'effect "{effect_id}" is being applied by a worker', hint="try again in a moment"
@@ -73,6 +75,12 @@ def _resolve(tx: Tx, resolution: Resolution, by: str) -> Document:
         queue.enqueue(tx, owner.ref)
         resources.remove_if_free(tx, owner)
     return effect_document(stored, key)
+
+
+def _find_as_shown(tx: Tx, resolution: Resolution) -> EffectRecord | None:
+    """Return the oldest open effect whose key is shown like this, with `***` for a secret."""
+    open_effects = effects.list_open(tx, resolution.uid)
+    return next((effect for effect in open_effects if without_seals(effect.key) == resolution.key), None)
 
 
 def read_resolution(body: Any) -> Resolution:

@@ -16,6 +16,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.durations import format_age
 from rmctl.resources.instants import instant
 from rmctl.resources.names import to_display_name
+from rmctl.resources.seals import without_seals
 from rmctl.resources.wire import metadata_of
 from rmctl.store import listing
 from rmctl.store.db.transaction import Tx
@@ -161,7 +162,7 @@ def table_from_rows(columns: Sequence[str], rows: Sequence[Document], metadata: 
 
 
 def cell(text: str) -> str:
-    return printable(text, MAX_CELL_LENGTH)
+    return printable(without_seals(text), MAX_CELL_LENGTH)
 
 
 def object_of(document: Document, include: Include) -> Document | None:

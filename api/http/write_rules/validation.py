@@ -14,6 +14,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.labels import SYSTEM
 from rmctl.resources.registry import BY_NAME
 from rmctl.resources.resource import USER_ANNOTATION, Spec
+from rmctl.resources.seals import map_strings, without_seals
 from rmctl.resources.validation import FieldError, Invalid, parse, without_unknown_fields
 from rmctl.resources.wire import to_wire
 from rmctl.store.resource_rows import AnyResource
@@ -48,11 +49,12 @@ def ignored_fields(live: AnyResource | None, submission: Submission) -> list[str
     if not submission.sent:
         return []
     current: Document = to_wire(live) if live is not None else {"metadata": {}}
+    statuses = (current.get("status"), map_strings(current.get("status"), without_seals))  # as stored, and as shown
     warnings = []
     for key, value in submission.sent.items():
         if key == USER_ANNOTATION:
             warnings.append(f"the annotation {key} is reserved, and was ignored; the server sets metadata.user")
-        elif value != (current.get("status") if key == "status" else current["metadata"].get(key)):
+        elif value not in (statuses if key == "status" else (current["metadata"].get(key),)):
             path = "status" if key == "status" else f"metadata.{key}"
             warnings.append(f"{path} is set by the server; the submitted value was ignored")
     return warnings

@@ -1,4 +1,4 @@
-"""The server-runner connection: newline-delimited JSON, with secrets masked."""
+"""The server-runner connection: newline-delimited JSON."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import json
 import os
 import socket
 import struct
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
+from typing import Any
 
-from rmctl.controllers.definitions.ipc.masking import SecretMask
 from rmctl.resources.canonical_json import Document, canonical
 
 MAX_LINE_BYTES = 8 * 1024 * 1024
@@ -38,16 +38,14 @@ class MessageChannel:
         self,
         end: socket.socket,
         *,
-        secrets: Iterable[str] = (),
         send_timeout: float = 0.0,
         max_bytes: int = MAX_LINE_BYTES,
     ) -> None:
-        """`secrets` are masked in received messages. `send_timeout` is in seconds, and 0 disables it."""
+        """`send_timeout` is in seconds, and 0 disables it."""
         self._socket = end
         if send_timeout:
             seconds = struct.pack("@ll", int(send_timeout), int(send_timeout % 1 * 1e6))
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, seconds)
-        self.mask = SecretMask(secrets)
         self._max_bytes = max_bytes
         self._buffer = bytearray()
 
@@ -55,7 +53,7 @@ class MessageChannel:
         """Send a message. Raises ConnectionClosed or SendTimeout."""
         try:
             self._socket.settimeout(None)
-            self._socket.sendall(canonical(message).encode() + b"\n")
+            self._socket.sendall(self._encode(message).encode() + b"\n")
         except BlockingIOError as error:
             raise SendTimeout("stopped reading messages") from error
         except OSError as error:
@@ -78,7 +76,13 @@ class MessageChannel:
             self._buffer += chunk
         line = bytes(self._buffer[:end])
         del self._buffer[: end + 1]
-        return _parse_message(line, self.mask)
+        try:
+            message = self._decode(line.decode())
+        except (ValueError, RecursionError) as error:
+            raise MalformedMessage("a message that is not valid JSON") from error
+        if not isinstance(message, dict):
+            raise MalformedMessage("a message that is not a JSON object")
+        return message
 
     @property
     def is_idle(self) -> bool:
@@ -103,12 +107,8 @@ class MessageChannel:
     def close(self) -> None:
         self._socket.close()
 
+    def _encode(self, message: Document) -> str:
+        return canonical(message)
 
-def _parse_message(line: bytes, mask: SecretMask) -> Document:
-    try:
-        message = mask.message(json.loads(line))
-    except (ValueError, RecursionError) as error:
-        raise MalformedMessage("a message that is not valid JSON") from error
-    if not isinstance(message, dict):
-        raise MalformedMessage("a message that is not a JSON object")
-    return message
+    def _decode(self, line: str) -> Any:
+        return json.loads(line)

@@ -9,6 +9,8 @@ from types import FrameType
 
 from pydantic import ValidationError
 
+from rmctl.resources.seals import opened_size
+
 MAX_MESSAGE_LENGTH = 8192
 SUFFIXES = (".resource_manager.py", ".workflow.py")
 failures = logging.Logger(__name__)  # noqa: LOG001  outside the hierarchy, which the author's code may configure
@@ -62,7 +64,8 @@ def locate(frame: FrameType | None) -> str:
 
 def bounded(text: str) -> str:
     text = text.encode(errors="backslashreplace").decode()  # lone surrogates cannot be encoded
-    return text if len(text) <= MAX_MESSAGE_LENGTH else text[:MAX_MESSAGE_LENGTH] + "…"
+    fits = len(text) <= MAX_MESSAGE_LENGTH or opened_size(text) <= MAX_MESSAGE_LENGTH
+    return text if fits else text[:MAX_MESSAGE_LENGTH] + "…"
 
 
 def _file_name(path: str) -> str:

@@ -76,7 +76,7 @@ class RunnerOutput:
 def _finish(raw: bytes, has_overflowed: bool, mask: SecretMask) -> str:
     if not raw:
         return ""
-    text = mask.output(raw.decode(errors="replace"), is_cut=has_overflowed)
+    text = mask.text(raw.decode(errors="replace"), is_cut=has_overflowed)
     data = text.replace("\0", "\\x00").encode()  # PostgreSQL cannot store NUL
     if len(data) <= MAX_BYTES and not has_overflowed:
         return data.decode()

@@ -13,10 +13,12 @@ from pathlib import Path
 
 from rmctl import resources
 from rmctl.controllers.definitions.ipc import guard
-from rmctl.controllers.definitions.ipc.channel import LOCATION_PREFIX, ConnectionClosed, MessageChannel
+from rmctl.controllers.definitions.ipc.channel import LOCATION_PREFIX, ConnectionClosed
 from rmctl.controllers.definitions.ipc.child import ChildProcess
 from rmctl.controllers.definitions.ipc.leftovers import RunnerMark, find_lease_file, kill_marked
+from rmctl.controllers.definitions.ipc.masking import MaskedChannel, SecretMask
 from rmctl.controllers.definitions.ipc.output import RunnerOutput
+from rmctl.controllers.definitions.ipc.sealer import KeylessSealer, Sealer
 from rmctl.resources.canonical_json import Document
 
 MODULE = "rmctl.controllers.definitions.runner.main"
@@ -39,6 +41,7 @@ class RunnerLimits:
     """Server environment variables to pass to definitions, in addition to INHERITED_VARIABLES."""
     server: str = ""
     """The server's address, passed to definitions as RMCTL_SERVER unless `pass_on` includes that variable."""
+    sealer: Sealer = field(default_factory=KeylessSealer, compare=False)
 
     @property
     def environment(self) -> dict[str, str]:
@@ -53,10 +56,8 @@ class RunnerLimits:
             "PYTHONUNBUFFERED": "1",
         }
 
-    @property
-    def secrets(self) -> tuple[str, ...]:
-        """Values to mask in everything that a runner prints or sends."""
-        return tuple(os.environ[name] for name in self.pass_on if name in os.environ)
+    def new_mask(self) -> SecretMask:
+        return SecretMask(self.sealer, (os.environ[name] for name in self.pass_on if name in os.environ))
 
 
 @dataclass(frozen=True)
@@ -110,7 +111,7 @@ class RunnerProcess(ChildProcess):
                 self._control.close()
                 self._mark.forget()
                 raise
-        self.channel = MessageChannel(self.socket, secrets=limits.secrets, send_timeout=SEND_TIMEOUT_SECONDS)
+        self.channel = MaskedChannel(self.socket, limits.new_mask(), send_timeout=SEND_TIMEOUT_SECONDS)
 
     @property
     def out_of_memory(self) -> bool:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import socket
 import struct
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 from rmctl.controllers.definitions.files.loading import InvalidDefinition, load
 from rmctl.controllers.definitions.ipc.channel import MAX_SERVER_LINE_BYTES, ConnectionClosed, MessageChannel
+from rmctl.controllers.definitions.ipc.masking import MaskedChannel, SecretMask
 from rmctl.controllers.definitions.runner.execution import reconcile, resolve, schema
 from rmctl.controllers.definitions.sdk.context import Cancellation, TimeSource
 from rmctl.resources.canonical_json import Document
@@ -23,14 +24,14 @@ CONNECT_SECONDS = 5.0
 class DevRunner:
     """The server's end of a development session, used for a single reconcile.
 
-    `pid` is the PID of the process in the terminal. The environment and the masking of `secrets` are the same as for a
+    `pid` is the PID of the process in the terminal. The environment and the mask are the same as for a
     runner. Raises OSError or ConnectionClosed if the terminal has been closed.
     """
 
     deadline = DEADLINE_SECONDS
     runs_batches = False
 
-    def __init__(self, path: Path, environment: Mapping[str, str], secrets: Iterable[str]) -> None:
+    def __init__(self, path: Path, environment: Mapping[str, str], mask: SecretMask) -> None:
         connection = socket.socket(socket.AF_UNIX)
         try:
             connection.settimeout(CONNECT_SECONDS)
@@ -39,7 +40,7 @@ class DevRunner:
             connection.close()
             raise
         self.pid, _, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-        self.channel = MessageChannel(connection, secrets=secrets)
+        self.channel = MaskedChannel(connection, mask)
         self.channel.send({"do": "see", "environment": dict(environment)})
 
     def exit_description(self) -> str:

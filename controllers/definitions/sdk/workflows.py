@@ -31,7 +31,7 @@ from rmctl.controllers.definitions.sdk.effects import (
 from rmctl.controllers.definitions.sdk.history import SETTLE_ITERATIONS, STALL_SECONDS, History
 from rmctl.controllers.definitions.sdk.jobs import JobResult, job_request
 from rmctl.controllers.definitions.sdk.outcomes import StepFailed as StepFailed  # noqa: PLC0414  public API name
-from rmctl.resources.canonical_json import Document, fingerprint
+from rmctl.resources.canonical_json import Document
 from rmctl.resources.names import KIND
 from rmctl.resources.records.workflow_run import CUT_OFF, NESTED, SKIP_PREFIX, is_nested
 from rmctl.resources.validation import Invalid, parse
@@ -252,10 +252,8 @@ class StepExecutor:
                 self.suspension = self.suspension or {"waits": name, "why": bounded(why)}
                 return
             stored = {NESTED: attempt.outcome.stored} if parents else attempt.outcome.stored
-            lost = attempt.outcome.lost
-            if (received := self._ask({**end, "result": stored}).get("sum")) and received != fingerprint(stored):
-                lost.append("a secret, which is masked in storage")
-            if lost:
+            self._ask({**end, "result": stored})
+            if lost := attempt.outcome.lost:
                 self._ask({"step": "warn", "name": name, "lost": bounded(", ".join(dict.fromkeys(lost)))})
         finally:
             self._running.pop(name, None)

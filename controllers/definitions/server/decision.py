@@ -24,6 +24,7 @@ from rmctl.resources.records.effect import EFFECTS_FINALIZER
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.workflow_run import RunRecord
 from rmctl.resources.resource import ManagedResource
+from rmctl.resources.seals import opened_size
 from rmctl.resources.status.health import health_of
 
 MAX_CONDITIONS = 100
@@ -191,7 +192,7 @@ def _validate(response: ReconcileResponse) -> None:
         problem = f'condition {malformed.type}: the reason "{malformed.reason[:80]}" must be one word in PascalCase'
         raise ProtocolError(f"{problem}; put any details in the message")
     for event in response.events:
-        if not TYPE.fullmatch(event.type) or len(event.message.encode()) > MAX_EVENT_BYTES:
+        if not TYPE.fullmatch(event.type) or opened_size(event.message) > MAX_EVENT_BYTES:
             raise ProtocolError(
                 f'event "{event.type[:80]}": the type must match {TYPE.pattern}, and the message is limited to 64 KiB'
             )

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Protocol
 
 from rmctl.controllers.definitions.ipc.masking import SecretMask
+from rmctl.controllers.definitions.ipc.sealer import Sealer
 from rmctl.controllers.definitions.refusal import Refusal
 from rmctl.controllers.runtime.decision import Decision
 from rmctl.resources.canonical_json import Document
@@ -72,6 +73,9 @@ class Relations(Protocol):
 
 
 class WritePath(Protocol):
+    @property
+    def sealer(self) -> Sealer: ...
+
     def relations_of(self, owner: AnyResource) -> Relations: ...
 
     def create_child(

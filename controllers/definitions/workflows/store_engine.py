@@ -12,7 +12,7 @@ from rmctl.controllers.definitions.ipc.runner_process import RunnerProcess
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.controllers.definitions.workflows.jobs import JobSubmitter
 from rmctl.controllers.runtime.retry import RetryingWriter
-from rmctl.resources.canonical_json import Document, fingerprint
+from rmctl.resources.canonical_json import Document
 from rmctl.resources.records.workflow_run import RunRecord, StepRecord
 from rmctl.store import job_steps, workflow_steps
 from rmctl.store.db.transaction import Tx
@@ -149,7 +149,4 @@ def run_workflow(
             raise ConnectionClosed("interrupted")
         if not isinstance(frame.get("ask"), dict):
             return frame
-        response = handle(frame["ask"])
-        if "result" in frame["ask"]:  # lets the runner notice that the channel has masked a secret
-            response = {**response, "sum": fingerprint(frame["ask"]["result"])}
-        runner.channel.send(response)
+        runner.channel.send(handle(frame["ask"]))

@@ -17,6 +17,7 @@ from rmctl.controllers.definitions.ipc.leftovers import RunnerMark, publish_leas
 from rmctl.controllers.definitions.ipc.runner_process import RunnerLimits
 from rmctl.controllers.definitions.runner_pool import RunnerPool
 from rmctl.controllers.definitions.server import fairness
+from rmctl.resources.seals import without_seals
 from rmctl.store import queue, resources
 from tests.support.definition_host import HEAD, HostHarness, a_host_harness, has_exited
 from tests.support.waiting import until
@@ -484,7 +485,7 @@ def test_a_secret_leaked_by_a_definition_is_masked_and_never_stored(
         ref = harness.create("leaky", "l")
         harness.run(limit=5)
         message = harness.get(ref).status.conditions[0].message
-        assert message == "efficient ***"
+        assert without_seals(message) == "efficient ***"
         for generation in (2, 3):
             harness.store.write(
                 lambda tx, size=generation: resources.replace(tx, resources.get(tx, ref), document={"size": size})

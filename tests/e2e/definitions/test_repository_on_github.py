@@ -15,6 +15,7 @@ from rmctl.controllers.providers import github
 from rmctl.controllers.providers.forge import BranchRules, ForgeUnavailable
 from rmctl.controllers.providers.git_remote import GitRemote
 from rmctl.controllers.providers.github_forge import GitHubForge, api_of
+from rmctl.resources.records.effect import Rejected
 from tests.fixtures.forges import fake_github  # noqa: F401
 from tests.support.github_server import SITE
 from tests.support.repository_trial import RepositoryTrial
@@ -80,6 +81,17 @@ def read_rules(serving, method="squash"):
             return await GitHubForge(http, serving.url, SITE, "a-token").rules("main", method)
 
     return asyncio.run(read())
+
+
+def test_a_refusal_that_quotes_the_token_is_posted_without_it(serving, monkeypatch):
+    async def merge(*_):
+        return Rejected("405: a-token may not merge")
+
+    monkeypatch.setattr(GitHubForge, "merge", merge)  # the fake never echoes a request
+    serving.pull.checks = {"test": "success"}
+    with a_trial(serving, token="a-token") as trial:
+        trial.run_for(30)
+    assert "405: *** may not merge" in serving.pull.descriptions["rmctl"]
 
 
 def test_rulesets_and_classic_protection_are_named_together(serving):

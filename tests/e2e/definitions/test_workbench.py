@@ -22,6 +22,7 @@ from rmctl.controllers.runtime.environment import Threads
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kind import Unresolved
 from rmctl.resources.names import Ref
+from rmctl.resources.seals import without_seals
 from tests.support.definition_host import HostHarness, a_host_harness
 from tests.support.waiting import until
 
@@ -154,7 +155,7 @@ def test_a_terminal_gets_the_runner_environment_and_its_secrets_are_redacted(
             harness.host.attach_dev_session(Ref("gadget", "", "default"), file, bench.socket)
             ref = harness.create("gadget", "g")
             harness.run()
-            assert [condition.message for condition in harness.get(ref).status.conditions] == ["***"]
+            assert [without_seals(condition.message) for condition in harness.get(ref).status.conditions] == ["***"]
             assert (bench.environment["THE_TOKEN"], "PATH" in bench.environment, "ANOTHER" in bench.environment) == (
                 "sentinel-credential", True, False,
             )  # fmt: skip

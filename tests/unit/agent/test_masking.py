@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import base64
+import json
+from collections.abc import Callable
 from pathlib import Path
+from urllib.parse import quote, quote_plus
 
 import pytest
 from hypothesis import given
@@ -11,6 +15,10 @@ from hypothesis import strategies as st
 from rmctl.agent.logs.masking import EMPTY_MASK, MASK, Digest, Mask, digest_of, load_key, restore, save_digests
 
 KEY = b"k" * 32
+
+
+def in_base64(text: str) -> str:
+    return base64.b64encode(text.encode()).decode()
 
 
 def by_digests(*values: str) -> Mask:
@@ -76,3 +84,18 @@ def test_the_persisted_mask_does_not_contain_the_secret(tmp_path: Path) -> None:
     assert restore(directory, key).apply(b"sesame-open") == MASK
     assert restore(directory, b"another key" * 3).apply(b"sesame-open") == b"sesame-open"
     assert restore(tmp_path, key) is EMPTY_MASK
+
+
+@pytest.mark.req("S19")
+@pytest.mark.parametrize("spell", [str, quote, quote_plus, lambda text: json.dumps(text)[1:-1], in_base64])
+def test_encoded_forms_are_masked_also_after_a_restart(tmp_path: Path, spell: Callable[[str], str]) -> None:
+    value = 'p@ss/w0rd "&\\ch'
+    save_digests(tmp_path, {"PASSWORD": value}, KEY)
+    line = f"db://ana:{spell(value)}@host\n".encode()
+    assert Mask([value]).apply(line) == restore(tmp_path, KEY).apply(line) == b"db://ana:***@host\n"
+
+
+def test_digests_of_an_earlier_release_are_restored(tmp_path: Path) -> None:
+    record = {"names": ["TOKEN"], "digests": [[11, digest_of(b"sesame open", KEY)]]}
+    (tmp_path / "masks.json").write_text(json.dumps(record))
+    assert restore(tmp_path, KEY).apply(b"say sesame open") == b"say ***"

@@ -26,7 +26,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.workflow_run import RunRequest, StepJob
 from rmctl.store import job_steps, resources, workflow_runs, workflow_steps
 from rmctl.store.auth.secrets import SecretFiles
-from rmctl.testing import Clock, Trial, _Workflows, check_replay
+from rmctl.testing import SEALER, Clock, Trial, _Workflows, check_replay
 from tests.fixtures.controller_fleets import four_cpu_fleet  # noqa: F401
 from tests.support.api_user import ApiUser
 from tests.support.builders import a_bundle
@@ -189,10 +189,10 @@ def test_a_run_has_a_limited_number_of_unfinished_jobs(start, monkeypatch):
 def test_an_entry_is_not_masked_but_refused_if_it_has_a_credential(start):
     trial = start(fetching)
     (run,) = trial.runs("t")
-    mask = SecretMask(["postgres", "a-token-of-the-forge"])
+    mask = SecretMask(SEALER, ["postgres", "a-token-of-the-forge"])
     for name, image in (("fine", "postgres:17"), ("leak", "a-token-of-the-forge")):
         ask = {"step": "job", "name": name, **job_request({"image": image}, "default", None, None)}
-        response = trial._workflows._ask(run, mask.message({"ask": ask})["ask"])
+        response = trial._workflows._ask(run, mask, ask)
     assert "contains a secret's value" in response["error"]
     assert trial.jobs("t")["fine"].spec["jobs"][0]["image"] == "postgres:17"
 

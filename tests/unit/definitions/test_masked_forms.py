@@ -11,19 +11,22 @@ from urllib.parse import quote, quote_plus, urlencode
 import pytest
 
 from rmctl.controllers.definitions.ipc.channel import MessageChannel
-from rmctl.controllers.definitions.ipc.masking import mask
+from rmctl.controllers.definitions.ipc.masking import MaskedChannel, SecretMask
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.seals import map_strings
+from rmctl.resources.secret_forms import mask
+from rmctl.testing import SEALER
 
 PLAIN = "correct-horse"
 SECRET = """s3ntinel-T\u00f6k"en'/\\value+123"""
 
 
 def received(message: Document, *secrets: str) -> Document | None:
-    """Send a message as a runner would, and return what the server receives."""
+    """Send a message as a runner would, and return what a reader would see of it."""
     mine, theirs = socket.socketpair()
     with mine, theirs:
         MessageChannel(theirs).send(message)
-        return MessageChannel(mine, secrets=secrets).receive()
+        return map_strings(MaskedChannel(mine, SecretMask(SEALER, secrets)).receive(), SEALER.hide)
 
 
 @pytest.mark.req("T57", "S19")
@@ -42,17 +45,18 @@ def test_secret_is_masked_in_every_encoding(shape: Callable[[str], str]) -> None
 
 
 @pytest.mark.req("T57")
-@pytest.mark.parametrize("secret", ["applied", "status", "reason", "unknown", "failed", "events", "conditions"])
+@pytest.mark.parametrize(
+    "secret", ["applied", "status", "reason", "Unknown", "Stalled", "Warning", "failed", "events", "conditions"]
+)
 def test_secret_equal_to_a_protocol_keyword_does_not_corrupt_the_message(secret: str) -> None:
-    """The secret is masked only where it is part of a longer string."""
     message = {
         "ask": {"effect": "answered", "key": "k", "state": "applied"},
-        "status": {"status": f"it is {secret}"},
+        "status": {"text": f"it is {secret}"},
         "failed": f"{secret}!",
-        "events": [{"reason": "unknown"}],
-        "conditions": [],
+        "events": [{"severity": "Warning"}],
+        "conditions": [{"type": "Stalled", "status": "Unknown"}],
     }
-    expected = {**message, "status": {"status": "it is ***"}, "failed": "***!"}
+    expected = {**message, "status": {"text": "it is ***"}, "failed": "***!"}
     assert received(message, secret) == expected
 
 

@@ -11,7 +11,6 @@ import pytest
 from rmctl import Deferred, Object, condition_false, condition_true, resource_manager
 from rmctl.api.http.owners import changes, reads, write_path
 from rmctl.client import Client, Error
-from rmctl.controllers.definitions.ipc.masking import SecretMask
 from rmctl.controllers.definitions.server import attempts, fairness
 from rmctl.store.db.statements import Statement
 from rmctl.store.maintenance import memory_audit
@@ -329,15 +328,6 @@ def test_a_secret_wakes_its_reader_and_is_masked_except_in_manifests(start):
         trial.run()
         assert ready(trial) == f"Saw: *** {len(value)}"
     assert trial.find("template/t").spec == env("postgres:17")
-
-
-def test_a_short_secret_changes_no_identity():
-    mask = SecretMask()
-    mask.add(["postgres", TOKEN])
-    effect = {"ask": {"effect": "reserve", "key": "postgres-1", "request": {"message": "postgres"}}}
-    assert mask.message(effect) == effect
-    result = {"finalizers": ["postgres/backup"], "status": {"postgres": ["postgres"]}, "other": TOKEN}
-    assert mask.message(result) == {"finalizers": ["postgres/backup"], "status": {"postgres": ["***"]}, "other": "***"}
 
 
 def test_a_generated_password_is_made_once_and_outlives_its_owner(start):

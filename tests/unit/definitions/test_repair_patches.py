@@ -69,6 +69,13 @@ def test_a_patch_may_not_add_the_jobs_key(site, remote, page, command, path):
     assert found == (path and repairs.Objection("its patch contains the value of API_KEY", path))
 
 
+def test_a_patch_may_not_add_a_line_of_a_key_whose_header_it_removes(site, remote):
+    header = "-----BEGIN PRIVATE KEY-----"
+    built = remote.build(repair(site, remote, site.push(1, header), f"echo {KEY} >page.txt"))
+    found = repairs.find_objection(updated(RULE, paths=()), built, {"PEM": f"{header}\n{KEY}\n"})
+    assert found == repairs.Objection("its patch contains the value of PEM", "page.txt")
+
+
 @pytest.mark.parametrize("path", ["../escape", ".git/config"])
 def test_a_patch_cannot_leave_the_tree(site, remote, path):
     patch = f"--- /dev/null\n+++ b/{path}\n@@ -0,0 +1 @@\n+text\n".encode()

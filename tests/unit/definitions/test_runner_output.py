@@ -12,6 +12,7 @@ from rmctl import Spec, resource_manager
 from rmctl.controllers.definitions.ipc.masking import SecretMask
 from rmctl.controllers.definitions.ipc.output import BUFFER_BYTES, MAX_BYTES, TRUNCATED, RunnerOutput
 from rmctl.controllers.definitions.runner.execution import describe_options
+from rmctl.testing import SEALER
 
 SECRET = "Z" + "q" * 998 + "Y"
 
@@ -22,9 +23,9 @@ def collect(text: str) -> str:
     reader.start()
     with os.fdopen(write_end, "w", encoding="utf-8") as pipe:
         print(text, end="", file=pipe, flush=True)
-        taken = output.take(SecretMask([SECRET]))
+        taken = output.take(SecretMask(SEALER, [SECRET]))
     reader.join()
-    assert output.take(SecretMask()) == ""
+    assert output.take(SecretMask(SEALER)) == ""
     return taken
 
 

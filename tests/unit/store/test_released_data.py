@@ -35,6 +35,7 @@ from rmctl.store import (
     catalogs,
     diagnosis,
     effects,
+    events,
     job_usage,
     nodes,
     pauses,
@@ -627,6 +628,24 @@ def test_what_was_stored_under_a_default_is_intact(upgraded: Upgraded, tmp_path:
     upgraded.reconcile_everything()
     assert upgraded.store.write(describe_defaults) == expected
     assert upgraded.jobs() == jobs
+
+
+@only_0025
+@each_backend
+def test_an_effect_and_a_run_that_were_stored_masked_are_found(
+    upgraded: Upgraded, definitions: ReleasedDefinitions
+) -> None:
+    stall = Ref("stall", "market", "default")
+
+    def describe(tx: Tx) -> tuple[Any, ...]:
+        uid = resources.get(tx, stall).uid
+        failures = [event.message for event in events.list_for(tx, stall) if event.type == "ReconcileFailed"]
+        return effects.list_of(tx, uid), workflow_runs.list_of(tx, uid), failures
+
+    recorded_effects, runs, _ = upgraded.store.write(describe)
+    upgraded.store.write(lambda tx: queue.enqueue(tx, stall))
+    assert stall in definitions.run_for(1)
+    assert upgraded.store.write(describe) == (recorded_effects, runs, [])
 
 
 @only_0025

@@ -26,6 +26,7 @@ class Connection(NamedTuple):
     forge: Forge
     git: GitRemote
     account: str
+    token: str
 
 
 class Session(NamedTuple):
@@ -59,7 +60,7 @@ async def connect(ctx: Context, policy: RepositorySpec, project: str) -> AsyncIt
                     _sessions[key] = await _log_in(http, policy, credential, ctx.clock.now())
                 account, token, _ = _sessions[key]
                 git = GitRemote(Login(policy.site, token), policy.repository)
-                yield Connection(_forge(http, policy, token), git, account)
+                yield Connection(_forge(http, policy, token), git, account, token)
     except RateLimited as limit:
         raise Disconnected("RateLimited", str(limit), after=limit.after) from None
     except NotAuthorised as error:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from rmctl import Context, Result, condition_true
-from rmctl.controllers.definitions.shipped.pulls.connection import Disconnected, connect, unready
+from rmctl.controllers.definitions.shipped.pulls.connection import Connection, Disconnected, connect, unready
 from rmctl.controllers.definitions.shipped.pulls.decision import (
     Decision,
     decide,
@@ -18,8 +18,9 @@ from rmctl.controllers.definitions.shipped.pulls.models import Phase, PullReques
 from rmctl.controllers.definitions.shipped.pulls.policy import RepositorySpec
 from rmctl.controllers.definitions.shipped.pulls.steps import Steps
 from rmctl.controllers.definitions.shipped.pulls.story import tell
-from rmctl.controllers.providers.forge import OWN_STATUS, Check, CheckState, Forge
+from rmctl.controllers.providers.forge import OWN_STATUS, Check, CheckState
 from rmctl.resources.model import updated
+from rmctl.resources.secret_forms import mask
 
 ACTIVE_SECONDS = 3600.0
 RECONNECT_SECONDS = 300.0
@@ -42,7 +43,7 @@ async def reconcile(ctx: Context, resource: PullRequest, policy: RepositorySpec)
             facts = await observe(connection, resource.spec, policy, resource.status, now)
             before = remember(facts, resource.status)
             decision = DELETED if resource.deleting else decide(facts, before)
-            await report(connection.forge, facts, before, decision)
+            await report(connection, facts, before, decision)
             if may_go:
                 return ctx.settled(finalizers=others)
             status = await Steps(ctx, connection, facts, resource.metadata.uid).advance(before, decision.step)
@@ -73,7 +74,7 @@ def other_finalizers(resource: PullRequest) -> list[str]:
     return [name for name in resource.metadata.finalizers if name != STATUS_FINALIZER]
 
 
-async def report(forge: Forge, facts: Facts, status: PullRequestStatus, decision: Decision) -> None:
+async def report(connection: Connection, facts: Facts, status: PullRequestStatus, decision: Decision) -> None:
     """Set the commit status if it differs. That is idempotent, so it needs no effect."""
     state = REPORTED_STATES.get(decision.phase, "pending")
     message = decision.message
@@ -84,10 +85,11 @@ async def report(forge: Forge, facts: Facts, status: PullRequestStatus, decision
             message += f", and {obstacle}"
         elif not posted:
             return
+    message = mask([connection.token])(message)  # a refusal quotes the forge, which may have echoed the request
     text = "".join(each for each in message if each <= "\uffff")  # GitHub rejects the others, such as emoji
     text = text[:MAX_DESCRIPTION_LENGTH].strip()
     if facts.pull.state == "open" and (state, text) not in posted:
-        await forge.set_status(facts.pull.head, Check(OWN_STATUS, state, text))
+        await connection.forge.set_status(facts.pull.head, Check(OWN_STATUS, state, text))
 
 
 def poll_seconds(resource: PullRequest, policy: RepositorySpec, status: PullRequestStatus, now: float) -> float:

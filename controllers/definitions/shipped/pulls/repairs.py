@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 from rmctl import Context, Run
-from rmctl.controllers.definitions.ipc.masking import contains_credential
 from rmctl.controllers.definitions.shipped.pulls.connection import Connection
 from rmctl.controllers.definitions.shipped.pulls.facts import Facts
 from rmctl.controllers.definitions.shipped.pulls.models import Intent
@@ -22,6 +21,7 @@ from rmctl.controllers.definitions.shipped.pulls.policy import RepairRule, Repos
 from rmctl.controllers.providers.forge import Check
 from rmctl.controllers.providers.git_remote import MAX_DIFF_BYTES, Built
 from rmctl.resources.quoting import quoted
+from rmctl.resources.secret_forms import find_credentials
 
 TIME_LIMIT_SECONDS = 1800
 PROTECTED_NAMES = frozenset({".github", ".gitea", ".forgejo", ".gitmodules", "codeowners"})
@@ -180,11 +180,10 @@ def _find_leak(built: Built, secrets: Mapping[str, str]) -> Objection | None:
     removed = [_list_lines(built.diff, b"-"), *(change.path for change in built.changes if change.new_mode == NO_FILE)]
     diffs = re.split(rb"(?m)^diff --git .*\n", built.diff)[1:]
     for variable, value in secrets.items():
-        if contains_credential(removed, [value]):
-            continue
+        published = find_credentials(removed, [value])
         for change, diff in zip(built.changes, diffs, strict=True):
             name = change.path if change.old_mode == NO_FILE else ""
-            if contains_credential([name, _list_lines(diff, b"+")], [value]):
+            if find_credentials([name, _list_lines(diff, b"+")], [value]) - published:
                 return Objection(f"its patch contains the value of {variable}", change.path)
     return None
 
