@@ -234,8 +234,18 @@ class Cascade:
             if not option.violated:
                 break
         if isinstance(best, Placed):
-            return best
-        return self._give_second_chance(compliant=compliant) or best
+            return self._return_apart(best, compliant=compliant) or best
+        return self._give_second_chance(self.chances, compliant=compliant) or best
+
+    def _return_apart(self, best: Placed, *, compliant: bool) -> Placed | None:
+        """Return the node on which a member has failed, if `best` has another member and that node has none."""
+        request = self.request
+        if request.failed_on not in self.chances:
+            return None
+        taken = self.fleet.nodes_of_any(request.members - {request.owner})
+        if best.node not in taken or request.failed_on in taken:
+            return None
+        return self._give_second_chance(frozenset({request.failed_on}), compliant=compliant or not best.violated)
 
     def _find_in_tiers(self, *, compliant: bool) -> Iterator[Placed | Provision]:
         """Yield the options in tier order: each tier's best existing node, and then the instance that it could launch.
@@ -299,13 +309,13 @@ class Cascade:
             for offer, later in offers
         )
 
-    def _give_second_chance(self, *, compliant: bool) -> Placed | None:
+    def _give_second_chance(self, chances: frozenset[str], *, compliant: bool) -> Placed | None:
         """Try the excluded nodes that the request lists in `second_chance`, and return None if none of them fits.
 
         This is the last resort before launching an instance or declaring the request unschedulable.
         """
-        for tier in self.policy.tiers if self.chances else ():
-            nodes = find_nodes(self.chances, self.fleet, self.request.pool, tier)
+        for tier in self.policy.tiers if chances else ():
+            nodes = find_nodes(chances, self.fleet, self.request.pool, tier)
             feasible = rank_nodes(
                 self.with_second_chances, nodes, self.finder.context_for(tier), self.policy.ranking, compliant=compliant
             )

@@ -92,6 +92,8 @@ class Request:
     """Whether a new instance should be launched in a zone that has the fewest of the `members`."""
     launches_apart: bool = False
     """Whether an elastic tier should launch an instance rather than put all the `members` on one node."""
+    failed_on: str | None = None
+    """The node in `second_chance` on which the job has just failed. It is still better than one with a member."""
     forbid: Forbid = NO_FORBID
     same_zone: SameZone = "off"
     peers: frozenset[str] = frozenset()

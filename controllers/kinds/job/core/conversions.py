@@ -81,6 +81,8 @@ def placement_request(
         durable=status.needs_durable_node,
         awaited=view.awaited_entries,
     )
+    if status.excluded_cause == "failed" and request.members:
+        request = changed(request, failed_on=status.excluded_node)
     if job.spec.preemptible:
         request = changed(request, returns_by=earliest_return(job.spec, now, view.protected_until))
         if view.lenders and view.protected_until is None:

@@ -44,6 +44,19 @@ def test_a_backup_avoids_its_primarys_node_unless_that_is_allowed(fleet, policy,
     assert (fleet.condition("bundle/b", "ResilienceDegraded") or (None,))[0] == degraded
 
 
+@pytest.mark.parametrize(("nodes", "returns"), [("ab", True), ("abc", False)])
+def test_a_crashed_member_avoids_its_node_but_not_by_joining_another_member(fleet, nodes, returns):
+    fleet.apply("pool/local", a_pool())
+    for node in nodes:
+        fleet.join(node)
+    deploy(fleet, count=2)
+    job = fleet.list("job")[0]
+    fleet.exit(str(job.ref), 1)
+    fleet.wait(fleet.is_running, 60)
+    assert jobs_per_node(fleet) == [1, 1]
+    assert (fleet.get(str(job.ref)).status.node == job.status.node) == returns
+
+
 def test_a_backup_gets_an_instance_of_its_own(fleet):
     fleet.apply("pool/local", a_pool(tiers=[a_tier()]))
     deploy(fleet, {"resiliencePolicy": {}})
