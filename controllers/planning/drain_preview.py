@@ -366,9 +366,9 @@ def _obstacle_warning(seen: ObservedJob, terms: DrainContext, obstacle: Obstacle
             when = f" after {format_duration(terms.timeout_seconds)}" if terms.timeout_seconds else ""
             then = " if they have retries left" if seen.is_dropped_by_eviction else ""
             return f"is an array: its tasks on the node will be evicted{when}, and retried{then}"
-        when = (
-            f" if it is still running after {format_duration(terms.timeout_seconds)}" if terms.timeout_seconds else ""
-        )
+        warning = None if seen.job is None else seen.job.spec.warning  # the eviction begins with it
+        seconds = terms.timeout_seconds - (0 if warning is None else warning.seconds)
+        when = f" if it is still running after {format_duration(seconds)}" if seconds > 0 else ""
         then = "will not be rerun" if seen.is_dropped_by_eviction else "will start over"
         return f"is a run-to-completion job: it will be evicted{when}, and {then}"
     opening = terms.next_window if obstacle.reason == "OutsideWindow" else None
