@@ -20,7 +20,7 @@ class JobClass(Enum):
     FINITE = auto()
     """A run, an array, a gang, a cron job, a job with a time limit, or a step that a job awaits as `completed`."""
     SERVING = auto()
-    """Any other job with a readiness probe, a route or an address."""
+    """Any other job with a probe, a route or an address."""
     PLAIN = auto()
 
 
@@ -32,7 +32,7 @@ def classify(spec: JobSpec, awaited: Collection[str]) -> JobClass:
     is_step = spec.entry in awaited and spec.restart_on != "always"
     if is_step or declares_finite(spec):
         return JobClass.FINITE
-    if spec.readiness is not None or spec.routed or spec.address is not None:
+    if spec.readiness is not None or spec.liveness is not None or spec.routed or spec.address is not None:
         return JobClass.SERVING
     return JobClass.PLAIN
 

@@ -21,6 +21,7 @@ ROUTE = {"routes": [{"host": "a.example.com"}], "requirements": {"requiredHostPo
         ({"requirements": {"onRuntimeFailure": "drop"}}, (), JobClass.PLAIN),
         ({"restartOn": "always"}, ("a",), JobClass.PLAIN),
         (PROBE, ("other",), JobClass.SERVING),
+        ({"liveness": {"exec": ["true"]}}, (), JobClass.SERVING),
         (ROUTE, (), JobClass.SERVING),
         ({"address": "front"}, (), JobClass.SERVING),
         (PROBE, ("a",), JobClass.FINITE),
