@@ -20,16 +20,6 @@ class OwnedRoute(NamedTuple):
     route: RouteEntry
 
 
-def host_settings(route: RouteEntry) -> dict[str, Hashable]:
-    """Return the fields on which all routes of a host must agree."""
-    return {
-        "tls": route.has_tls,
-        "certificate": route.certificate,
-        "basicAuth": route.basic_auth,
-        "allowFrom": frozenset(route.allow_from or ()),
-    }
-
-
 class RouteIndex:
     """Each group holds only the first route per bundle or project, so a search skips at most one of its entries."""
 
@@ -56,7 +46,7 @@ class RouteIndex:
         if route.host:
             self._by_wildcard.setdefault(wildcard_of(route.host), {}).setdefault(ref.project, owned)
         groups = self._by_settings.setdefault((ref.project, route.entrance), {})
-        groups.setdefault(tuple(host_settings(route).values()), {}).setdefault(ref, owned)
+        groups.setdefault(tuple(route.host_settings.values()), {}).setdefault(ref, owned)
 
     def including(self, ref: Ref, spec: BundleSpec) -> RouteIndex:
         """Return the index with this spec's routes. A batch's index usually has them already."""
@@ -76,7 +66,7 @@ class RouteIndex:
 
     def find_disagreement(self, ref: Ref, route: RouteEntry) -> OwnedRoute | None:
         """Return a route of the host with other settings. Within a bundle, only the later route gets the error."""
-        settings = tuple(host_settings(route).values())
+        settings = tuple(route.host_settings.values())
         groups = [group for key, group in self._by_settings[ref.project, route.entrance].items() if key != settings]
         position = self._by_claim[ref.project, route.claim][ref].position
         elsewhere = [other for group in groups if (other := _first_except(group, ref))]

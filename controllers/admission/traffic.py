@@ -9,7 +9,7 @@ from contextlib import suppress
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.admission.missing_references import check_secret, not_found
 from rmctl.controllers.admission.referenced_specs import find_nested, list_items
-from rmctl.controllers.admission.route_index import RouteIndex, host_settings
+from rmctl.controllers.admission.route_index import RouteIndex
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import set_secret
 from rmctl.resources.kinds.address import AddressSpec
@@ -123,7 +123,7 @@ def _check_agreement(path: str, ref: Ref, route: RouteEntry, routes: RouteIndex)
     if (disagreement := routes.find_disagreement(ref, route)) is None:
         return None
     _, bundle, other = disagreement
-    field = next(field for field, value in host_settings(route).items() if value != host_settings(other)[field])
+    field = next(field for field, value in route.host_settings.items() if value != other.host_settings[field])
     problem = f'must be the same for all routes of "{route.host}", but differs from {other.claim} in {bundle}'
     return FieldError(f"{path}.{field}", problem, "change all of them in the same apply")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Hashable
 from contextlib import suppress
 from ipaddress import ip_network
 from typing import Annotated, Literal
@@ -256,6 +257,16 @@ class RouteEntry(Frozen):
         return list(filter(None, (self.error_page, "\n".join(self.allow_from or ()), headers)))
 
     @property
+    def host_settings(self) -> dict[str, Hashable]:
+        """The fields on which all routes of a host must agree."""
+        return {
+            "tls": self.has_tls,
+            "certificate": self.certificate,
+            "basicAuth": self.basic_auth,
+            "allowFrom": frozenset(self.allow_from or ()),
+        }
+
+    @property
     def max_hold_seconds(self) -> int:
         if not self.forwards_http:
             return 0
@@ -350,6 +361,8 @@ class RouteSpec(RouteEntry, Spec):
     """Whether the entry has reached its `endDateTime`."""
     scaled_to_zero: Bool = False
     """Whether the entry has `count: 0`, and its last job has left the route."""
+    is_retiring: Bool = False
+    """Whether a release has removed the route, which is served until that rollout has succeeded."""
     has_standby: Bool = False
     """Whether the bundle has a backup replica. If so, a port route closes its connections to former backends."""
     held_switch: str = ""

@@ -156,7 +156,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
         delete_at=delete_at,
         versions=versions.records,
     )
-    routes = plan_routes(bundle, expected, failover, view, now)
+    routes = plan_routes(bundle, expected, failover, plan.rollout, view, now)
     if routes.wait is not None:
         status = updated(status, conditions=with_wait(status.conditions, routes.wait, now))
     next_check = earliest(

@@ -9,15 +9,17 @@ from rmctl.controllers.fleet.edge_responses import instance_tag
 from rmctl.controllers.fleet.traffic import entrance_label
 from rmctl.controllers.kinds.bundle.backend_checks import find_place, list_routes, list_timeouts
 from rmctl.controllers.kinds.bundle.failover import FailoverPlan
+from rmctl.controllers.kinds.bundle.retiring_routes import is_retiring
 from rmctl.controllers.kinds.bundle.route_moves import Wait, find_wait, list_foreign_backends
 from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.runtime.decision import Apply, Delete
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
+from rmctl.controllers.workloads.expansion.traffic_fields import port_index
 from rmctl.controllers.workloads.peers import is_listed_as_ready
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.conditions import Cause, Condition, condition
 from rmctl.resources.instants import latest, rfc3339
-from rmctl.resources.kinds.bundle import Bundle, BundleStatus
+from rmctl.resources.kinds.bundle import Bundle, BundleStatus, Rollout
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.route import BackendCheck, Route, RouteEntry, RouteSpec
 from rmctl.resources.labels import BUNDLE_LABEL, HAS_FORMER_JOBS, ROUTE_LABEL
@@ -27,7 +29,7 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.status.health import ROUTE_FAILING, SERVER_ERRORS, is_outdated
 
 HANDOVER_RECHECK_SECONDS = 5.0
-"""Nothing enqueues a bundle if another one gives up its claim before it has taken the route over."""
+"""Nothing enqueues a bundle when another one makes or gives up a claim that concerns its routes."""
 
 
 class RoutePlan(NamedTuple):
@@ -69,7 +71,7 @@ def with_replica_state(
 
 
 def plan_routes(
-    bundle: Bundle, expected: Sequence[ExpectedJob], plan: FailoverPlan, view: BundleView, now: float
+    bundle: Bundle, expected: Sequence[ExpectedJob], plan: FailoverPlan, rollout: Rollout, view: BundleView, now: float
 ) -> RoutePlan:
     existing = {route.name: route for route in (*view.routes, *view.handovers.incoming)}
     specs: list[RouteSpec] = []
@@ -110,10 +112,15 @@ def plan_routes(
             specs.append(RouteSpec.model_validate(document))
         if before is None or before.document != document:
             changes.append(_apply(bundle, route, document, before, has_former_jobs=bool(former_jobs)))
-    outgoing = view.handovers.outgoing
-    changes += (Delete(each.ref) for each in existing.values() if not each.deleting and each.name not in outgoing)
-    if outgoing:
-        timeouts.append(now + HANDOVER_RECHECK_SECONDS)
+    for removed in (each for each in existing.values() if not each.deleting):
+        if removed.name in view.handovers.outgoing:
+            timeouts.append(now + HANDOVER_RECHECK_SECONDS)
+        elif removed.name not in view.displaced_routes and is_retiring(removed, bundle.status.rollout, rollout):
+            timeouts.append(now + HANDOVER_RECHECK_SECONDS)
+            if (document := _retiring_document(removed, plan.role, view)) != removed.document:
+                changes.append(_apply(bundle, removed.spec, document, removed, has_former_jobs=False))
+        else:
+            changes.append(Delete(removed.ref))
     if (wait := find_wait(specs)) is not None and now < wait.stalls_at:
         timeouts.append(wait.stalls_at)
     return RoutePlan(changes, events, min(timeouts, default=None), wait)
@@ -127,6 +134,31 @@ def _apply(
         labels[HAS_FORMER_JOBS] = "true" if has_former_jobs else "false"
     ref = Ref("route", route_name(route.claim), bundle.project)
     return Apply(ref, document, labels, takes_over=before is not None and before.owner != bundle.uid)
+
+
+def _retiring_document(route: Route, role: str, view: BundleView) -> Document:
+    """List the entry's ready jobs that still have the route's port, whichever version they are running."""
+    jobs = [job for job in view.jobs if (job.spec.entry, job.spec.role) == (route.spec.job, role) and not job.deleting]
+    first = min(jobs, key=lambda job: job.spec.member, default=None)
+    places = []
+    for job in sorted(filter(is_listed_as_ready, jobs), key=lambda job: job.spec.member):
+        index = _find_retiring_index(route.spec, job, first)
+        if index is not None and (place := find_place(job, route.spec, index, view)) is not None:
+            places.append(place.model_dump(exclude_unset=True))
+    document = without(route.document, "checks", "portTrials", "instances", "holdUntil") | {"isRetiring": True}
+    hold_until = latest(job.status.hold_until for job in jobs)
+    if not places and hold_until is not None and route.spec.max_hold_seconds:
+        return document | _holding(hold_until)
+    return document | {"backends": places, "isReady": bool(places)}
+
+
+def _find_retiring_index(route: RouteSpec, job: Job, first: Job | None) -> int | None:
+    """`port` names a port of the entry's first job, from which the other members' ports may be counted up."""
+    known = next((place.port for place in route.backends if place.job == job_display_name(job.name)), None)
+    ports = job.spec.requirements.required_host_ports
+    if known is not None and (index := port_index(updated(route, port=known), ports)) is not None:
+        return index
+    return None if first is None else port_index(route, first.spec.requirements.required_host_ports)
 
 
 def _check_documents(checks: Mapping[str, BackendCheck]) -> Document:

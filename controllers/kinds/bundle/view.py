@@ -12,6 +12,7 @@ from rmctl.controllers.fleet.liveness.hearing import Hearing
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.rollout_origin import observe_change
 from rmctl.controllers.fleet.traffic import find_edge
+from rmctl.controllers.kinds.bundle.retiring_routes import read_displaced
 from rmctl.controllers.kinds.bundle.route_moves import Handovers, PortMove, read_handovers
 from rmctl.controllers.kinds.bundle.surplus import Obstacles, find_obstacles, has_removed_active_backup
 from rmctl.controllers.workloads.awaited_steps import read_awaited_in
@@ -90,6 +91,7 @@ class BundleView:
     """The volumes with data that the jobs which share a replica name, unless the data is scoped and was abandoned."""
     routes: Sequence[Route] = ()
     handovers: Handovers = Handovers()  # noqa: RUF009 - frozen
+    displaced_routes: frozenset[str] = frozenset()
     port_moves: Mapping[str, PortMove] = field(default_factory=dict)
     """By claim. See `with_checks`."""
     responses: EdgeResponses = field(default_factory=EdgeResponses)
@@ -166,6 +168,7 @@ def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
         ips = {name: address.spec.ip for name in names if (address := reader.by_name(Address, name))}
         view = changed(view, routes=routes, floating_ips=ips, check_results=reader.check_results(find_edge(reader)))
         view = changed(view, handovers=read_handovers(bundle, routes, reader))
+        view = changed(view, displaced_routes=read_displaced(bundle, routes, reader))
     if routes and (change.trail is not None or bundle.status.rollout.baselines or bundle.status.has_failed_requests):
         view = changed(view, responses=reader.responses(find_edge(reader), routes))
     if bundle.spec.replica_count == 2 or (bundle.status.active is not None and has_removed_active_backup(bundle)):

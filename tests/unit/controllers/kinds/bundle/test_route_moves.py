@@ -34,8 +34,8 @@ class Edge:
             fleet.advance(1)
             config = fleet.files[fleet.get("job/rmctl-edge/primary/a").status.instance_id][CONFIG]
             fleet.facts.backend_checks("a", {id_: port in self.listening for id_, port in list_checks(config).items()})
-            spec = fleet.get(ROUTE).spec
-            ports = sorted(place.port for place in spec.backends) if spec.is_ready else None
+            spec = next((route.spec for route in fleet.list("route") if str(route.ref) == ROUTE), None)
+            ports = sorted(place.port for place in spec.backends) if spec and spec.is_ready else None
             seen += [ports] if seen[-1:] != [ports] else []
         return seen
 
@@ -106,3 +106,54 @@ def test_a_former_bundles_job_leaves_the_route_when_it_is_deleted(edge):
     assert edge.run(5) == [[8101]]
     edge.fleet.delete("bundle/old")
     assert edge.run(5)[-1] is None
+
+
+def claims(edge):
+    return {route.spec.claim: [place.port for place in route.spec.backends] for route in edge.fleet.list("route")}
+
+
+@pytest.mark.parametrize("renamed", [{"host": "new.example"}, {"path": "/v2"}])
+def test_a_route_that_a_failed_release_removes_is_served_until_a_release_succeeds(edge, renamed):
+    edge.apply(shop=web(HOST))
+    edge.run(15)
+    edge.apply(shop=web(HOST | renamed, env={"VERSION": "2"}))
+    edge.run(3)
+    for _ in range(2):
+        while edge.fleet.get("job/shop/primary/web").status.phase != "running":
+            edge.run(1)
+        edge.fleet.exit("job/shop/primary/web", 1)
+    assert edge.run(30)[-1] == [8101]
+    assert edge.fleet.get("bundle/shop").status.rollout.fallen_back
+    edge.apply(shop=web(HOST | renamed, env={"VERSION": "3"}))
+    edge.run(15)
+    assert list(claims(edge)) == ["new.example" if "host" in renamed else "shop.example/v2"]
+
+
+def test_a_route_is_removed_immediately_if_no_job_changes_with_it(edge):
+    edge.apply(shop=web(HOST))
+    edge.run(15)
+    edge.apply(shop=web(HOST, env={"VERSION": "2"}))
+    edge.run(3)
+    edge.fleet.exit("job/shop/primary/web", 1)
+    edge.apply(shop=web(env={"VERSION": "2"}))
+    edge.fleet.advance(1)
+    assert claims(edge) == {}
+
+
+def test_a_removed_path_does_not_stay_open_on_a_host_that_the_release_restricts(edge):
+    edge.apply(shop=web(HOST, HOST | {"path": "/admin"}))
+    edge.run(15)
+    edge.apply(shop=web(HOST | {"allowFrom": ["10.0.0.0/8"]}, env={"VERSION": "2"}))
+    edge.run(1)
+    assert list(claims(edge)) == ["shop.example"]
+
+
+def test_another_bundle_takes_over_a_route_that_a_failed_release_has_removed(edge):
+    edge.apply(shop=web(HOST))
+    edge.run(15)
+    edge.apply(shop=web(env={"VERSION": "2"}))
+    edge.run(3)
+    edge.fleet.exit("job/shop/primary/web", 1)
+    edge.listening.add(8201)
+    edge.apply(new=web(HOST, ports=[8201]))
+    assert edge.run(10)[-1] == [8201]
