@@ -17,8 +17,8 @@ from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.edge import SERVICE, EdgeSpec
 from rmctl.resources.kinds.job_entry import SecretKey
 from rmctl.resources.kinds.node_service import PROJECT
-from rmctl.resources.kinds.route import CHAIN_KEY, MAX_HOSTS, PRIVATE_KEY, RouteEntry, users_problem
-from rmctl.resources.names import Ref
+from rmctl.resources.kinds.route import CHAIN_KEY, MAX_HOSTS, PRIVATE_KEY, RouteEntry, RouteSpec, users_problem
+from rmctl.resources.names import Ref, route_name
 from rmctl.resources.validation import CLAIMED, FieldError, Invalid, parse
 
 MAX_FLEET_FILE_BYTES = 1024 * 1024
@@ -67,7 +67,7 @@ def check_claims(ref: Ref, spec: BundleSpec, lookups: Lookups) -> Iterator[Field
         path, old = f"spec.{field}", previous.get(route.claim)
         error = _check_allowed(path, ref, route, old, edge)
         if error is None and old is None:
-            error = _check_unclaimed(path, ref, route, routes)
+            error = _check_unclaimed(path, ref, route, routes, lookups)
         if error := error or _check_agreement(path, ref, route, routes):
             yield error
         yield from _check_secrets(path, ref, route, lookups)
@@ -105,12 +105,15 @@ def _check_allowed(
     return None
 
 
-def _check_unclaimed(path: str, ref: Ref, route: RouteEntry, routes: RouteIndex) -> FieldError | None:
+def _check_unclaimed(path: str, ref: Ref, route: RouteEntry, routes: RouteIndex, lookups: Lookups) -> FieldError | None:
     """The error never names another project's bundles, hosts or paths."""
     if (rival := routes.find_rival(ref, route)) is None:
         return None
     path = f"{path}.{route.claim_field}"
     if rival.bundle.project == ref.project:
+        live = lookups.stored(Ref("route", route_name(route.claim), ref.project))
+        if isinstance(live, RouteSpec) and live.may_return_to(ref.name):
+            return None
         return _already_used(path, route.claim, ref, rival.bundle)
     if rival.route.entrance == route.entrance:
         return _already_used(path, route.entrance, ref, rival.bundle)

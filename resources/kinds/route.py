@@ -13,6 +13,7 @@ from pydantic.alias_generators import to_camel
 
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.job_fields.references import Place
+from rmctl.resources.kinds.rollout import TrafficBaseline, TrafficVerdict
 from rmctl.resources.model import Bool, Frozen, Instant, Int, Text
 from rmctl.resources.names import LABEL, MAX_LABEL, MAX_SUBDOMAIN, label_problem
 from rmctl.resources.quoting import quoted
@@ -313,7 +314,7 @@ class BackendCheck(Frozen):
     since: Instant = 0.0
     """When the job became ready or, for `Reached` and `Unreachable`, when the edge first reported that."""
     is_required: Bool = False
-    """Whether a rollout waits for the check, because the edge could reach the job before."""
+    """Whether a rollout waits for the check, because the edge could reach the job before, or had yet to try."""
     listeners: tuple[str, ...] | None = None
     """While the job is not ready or `Unreachable`, the addresses that it listens on, if its agent has reported any."""
     inner_port: Int | None = None
@@ -340,6 +341,23 @@ class BackendCheck(Frozen):
         return f"{self.endpoint}{inside}; {describe_listeners(self.listeners)}"
 
 
+class Takeover(Frozen):
+    """A route's move from another bundle, until the new jobs have shown that they can serve it."""
+
+    bundle: Text
+    """The former bundle, which may claim the route again in the meantime."""
+    backends: tuple[Place, ...]
+    """Its jobs, which serve the route while no new one can."""
+    since: Instant
+    """When the move began."""
+    baseline: TrafficBaseline
+    """Their responses before the move."""
+    verdict: TrafficVerdict = TrafficVerdict()
+    """How the new jobs have answered the route's requests."""
+    failed_runs: tuple[str, ...] = ()
+    """The run fingerprints of the new jobs that have done clearly worse, and therefore get no requests."""
+
+
 class RouteSpec(RouteEntry, Spec):
     """One of a job entry's `routes`. Its bundle creates it, and keeps its backends up to date."""
 
@@ -355,6 +373,8 @@ class RouteSpec(RouteEntry, Spec):
     """For each of the entry's jobs, whether the edge has connected to it. Until then, it is no ready backend."""
     port_trials: dict[Text, BackendCheck] = Field(default_factory=dict)
     """After a change of `port`, the same for the new one. Each job is reached on the old port until then."""
+    takeover: Takeover | None = None
+    """Set while the route is moving here from another bundle."""
     is_ready: Bool = False
     """Whether the backends are ready."""
     has_ended: Bool = False
@@ -373,6 +393,15 @@ class RouteSpec(RouteEntry, Spec):
     @property
     def all_checks(self) -> tuple[BackendCheck, ...]:
         return *self.checks.values(), *self.port_trials.values()
+
+    @property
+    def possible_jobs(self) -> set[str]:
+        """The jobs that the route leads to, or may return to."""
+        former = () if self.takeover is None else self.takeover.backends
+        return {place.job for place in (*self.backends, *former)}
+
+    def may_return_to(self, bundle: str) -> bool:
+        return self.takeover is not None and self.takeover.bundle == bundle
 
 
 class Issuance(Frozen):

@@ -150,6 +150,7 @@ HOOKS = {
         interrupted=affected_jobs.interrupted_by_bundle,
         is_restart=lambda live, written: written.spec.restarted_at != live.spec.restarted_at,
         retry_hint=remedies.retry_bundle,
+        validate_deletion=traffic.check_no_borrowed_route,
         deletion_warnings=affected_jobs.warn_of_protected_jobs,
         kept_counts=scaled_counts.find_kept,
         with_kept_fields=pulled_images.with_live_pulls,

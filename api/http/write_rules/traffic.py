@@ -12,8 +12,9 @@ from rmctl.controllers.fleet.proxy_targets import has_targets
 from rmctl.controllers.fleet.traffic import find_edge, list_claimants
 from rmctl.controllers.messages import counted
 from rmctl.controllers.runtime.reader import Reader
-from rmctl.resources.commands import command
+from rmctl.resources.commands import command, quoted
 from rmctl.resources.kinds.address import Address
+from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.route import Route
@@ -43,6 +44,21 @@ def check_address_unused(tx: Tx, address: Address, _now: bool) -> None:
     )
     if user := next(iter((*list_claimants(tx, ("address", address.name)), *edges)), None):
         raise conflict(address.ref, f"is used by {user}", hint=command("edit", user))
+
+
+def check_no_borrowed_route(tx: Tx, bundle: Bundle, now: bool) -> None:
+    """Deleting a bundle deletes its routes, including one that its former bundle's jobs are still serving."""
+    if now or bundle.deleting or not any(bundle.spec.claims()):
+        return
+    reader = Reader(tx, 0.0)
+    for route in reader.owned(Route, bundle.uid):
+        takeover = route.spec.takeover
+        if takeover is None or not set(takeover.backends).intersection(route.spec.backends):
+            continue
+        former = reader.by_name(Bundle, takeover.bundle, bundle.project)
+        if former is not None and not former.deleting:
+            hint = f"give the route back with {quoted('undo', former.ref)}, or remove it from this bundle first"
+            raise conflict(bundle.ref, f"has {route.spec.claim}, which {former.ref} is still serving", hint=hint)
 
 
 def warn_of_unserved_routes(tx: Tx, before: Edge, after: Edge) -> Iterator[str]:

@@ -22,6 +22,7 @@ from rmctl.resources.kinds.job_fields.references import Place
 from rmctl.resources.kinds.route import BackendCheck, RouteEntry, RouteSpec
 from rmctl.resources.model import updated
 from rmctl.resources.names import job_display_name, route_name
+from rmctl.resources.records.responses import Tally
 from rmctl.resources.values import changed
 
 RESULT_TIMEOUT_SECONDS = 30.0
@@ -49,6 +50,7 @@ def with_checks(bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleVie
             if not tried or not all(map(move.has_moved, tried)):
                 moves[route.claim] = move
         takes_over = before is not None and before.is_ready and bool(list_former_jobs(before, entry, view))
+        was_served = bundle.status.rollout.is_active and _has_answered_unchecked(route, view)
         for job in (job for job in view.jobs if job.spec.entry == entry):
             name = job_display_name(job.name)
             if move is not None and move.has_moved(name):
@@ -56,11 +58,20 @@ def with_checks(bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleVie
                 continue
             own_index = index if move is None else move.port_index
             place = find_place(job, route, own_index, view)
-            check = _with_result(
-                _check_of(job, place, before, now, takes_over=takes_over), view.check_results, bundle, now
-            )
+            check = _check_of(job, place, before, now, takes_over=takes_over)
+            if was_served and not job.spec.is_standby:
+                check = updated(check, is_required=True)
+            check = _with_result(check, view.check_results, bundle, now)
             checks[route.claim][name] = _with_listeners(check, job, place, own_index)
     return changed(view, checks=checks, port_moves=moves) if checks else view
+
+
+def _has_answered_unchecked(route: RouteEntry, view: BundleView) -> bool:
+    """Return True if the last minute's answers show that the edge could reach a job, although no check does."""
+    stored = next((each for each in view.routes if each.spec.claim == route.claim), None)
+    if stored is None or any(check.is_required for check in stored.spec.checks.values()):
+        return False
+    return Tally.of(view.responses.of(stored)).answers > 0
 
 
 def _find_former_index(before: RouteSpec, entry: str, route: RouteEntry, expected: Sequence[ExpectedJob]) -> int | None:
@@ -109,7 +120,8 @@ def find_place(job: Job, route: RouteEntry, index: int, view: BundleView) -> Pla
 
 def _check_of(job: Job, place: Place | None, route: RouteSpec | None, now: float, *, takes_over: bool) -> BackendCheck:
     earlier = None if route is None else route.checks.get(job_display_name(job.name))
-    is_required = takes_over if earlier is None else earlier.is_required
+    # Only a failed attempt excuses the next instance. This one may be replaced before the edge has made any.
+    is_required = takes_over if earlier is None else earlier.is_required or earlier.state == "Pending"
     if place is None or not is_listed_as_ready(job):
         return BackendCheck(state="NotReady", is_required=is_required)
     check_id = digest_of(f"{instance_tag(job)} {place}")[:12]

@@ -11,7 +11,7 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.route import BackendCheck, Route, RouteSpec
-from rmctl.resources.names import bundle_of, job_ref, route_name
+from rmctl.resources.names import Ref, bundle_of, job_ref, route_name
 
 STALL_SECONDS = 60.0
 
@@ -24,7 +24,9 @@ class Handovers:
     outgoing: frozenset[str] = frozenset()
     """The names of the routes that another bundle has yet to take over."""
     former_jobs: Sequence[Job] = ()
-    """The jobs of other bundles that the routes still lead to."""
+    """The jobs of other bundles that the routes still lead to, or may return to."""
+    withheld: Sequence[Route] = ()
+    """The routes that the bundle claims, but that their former bundle has taken back."""
 
 
 class PortMove(NamedTuple):
@@ -39,21 +41,29 @@ class PortMove(NamedTuple):
 
 
 class Wait(NamedTuple):
-    """A move that is waiting for the edge to connect to a ready job."""
+    """Why a move is not complete."""
 
     message: str
     stalls_at: float
+    is_failure: bool = False
+    """Whether it stalls the bundle even while that is not ready for another reason."""
 
 
 def read_handovers(bundle: Bundle, own: Sequence[Route], reader: FleetReader) -> Handovers:
     claimed = {route_name(route.claim) for entry in bundle.spec.jobs for route in entry.routes}
     found = (reader.by_name(Route, name, bundle.project) for name in sorted(claimed - {route.name for route in own}))
-    incoming = [route for route in found if route and not route.deleting and _claimants(route, reader) == [bundle.name]]
+    foreign = [route for route in found if route and not route.deleting]
+    incoming = [
+        route
+        for route in foreign
+        if route.spec.may_return_to(bundle.name) or _claimants(route, reader) == [bundle.name]
+    ]
+    withheld = [route for route in foreign if route not in incoming]
     outgoing = frozenset(route.name for route in own if route.name not in claimed and _claimants(route, reader))
-    listed = {place.job for route in (*own, *incoming) for place in route.spec.backends}
+    listed = {job for route in (*own, *incoming) for job in route.spec.possible_jobs}
     names = list_foreign_backends(listed, bundle.name)
     jobs = (reader.by_name(Job, job_ref(name).name, bundle.project) for name in sorted(names))
-    return Handovers(incoming, outgoing, [job for job in jobs if job is not None])
+    return Handovers(incoming, outgoing, [job for job in jobs if job is not None], withheld)
 
 
 def _claimants(route: Route, reader: FleetReader) -> list[str]:
@@ -64,11 +74,13 @@ def list_foreign_backends(jobs: Iterable[str], bundle: str) -> list[str]:
     return [job for job in jobs if bundle_of(job_ref(job)).name != bundle]
 
 
-def find_wait(routes: Sequence[RouteSpec]) -> Wait | None:
-    return min((wait for route in routes for wait in _list_waits(route)), key=lambda wait: wait.stalls_at, default=None)
+def wait_for_withheld(route: Route) -> Wait:
+    holder = Ref("bundle", route.spec.bundle, route.project)
+    message = f"{route.spec.claim} belongs to {holder}, which claims it too. Remove the route from one of the two"
+    return Wait(message, 0.0, is_failure=True)
 
 
-def _list_waits(route: RouteSpec) -> Iterator[Wait]:
+def list_edge_waits(route: RouteSpec) -> Iterator[Wait]:
     checks, kept = route.port_trials, "keeps its old port"
     if not checks and (former := list_foreign_backends((place.job for place in route.backends), route.bundle)):
         checks, kept = route.checks, f"still leads to {bundle_of(job_ref(former[0]))}"
@@ -80,7 +92,11 @@ def _list_waits(route: RouteSpec) -> Iterator[Wait]:
 def with_wait(conditions: Sequence[Condition], wait: Wait | None, now: float) -> tuple[Condition, ...]:
     """Any other problem comes first. In particular, a rollout may be about to replace the job."""
     ready, *others = conditions
-    if wait is None or ready.status != "True":
+    if wait is None:
+        return tuple(conditions)
+    if ready.status != "True":
+        if wait.is_failure and now >= wait.stalls_at and all(other.type != "Stalled" for other in others):
+            return (*conditions, condition("Stalled", True, "RolloutFailed", wait.message))
         return tuple(conditions)
     if now < wait.stalls_at:
         return (condition("Ready", False, "RollingOut", wait.message), *others)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -10,18 +11,20 @@ from rmctl.controllers.fleet.traffic import entrance_label
 from rmctl.controllers.kinds.bundle.backend_checks import find_place, list_routes, list_timeouts
 from rmctl.controllers.kinds.bundle.failover import FailoverPlan
 from rmctl.controllers.kinds.bundle.retiring_routes import is_retiring
-from rmctl.controllers.kinds.bundle.route_moves import Wait, find_wait, list_foreign_backends
+from rmctl.controllers.kinds.bundle.route_moves import Wait, list_edge_waits, list_foreign_backends, wait_for_withheld
+from rmctl.controllers.kinds.bundle.takeovers import find_takeover_wait, follow_takeover
 from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.runtime.decision import Apply, Delete
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
 from rmctl.controllers.workloads.expansion.traffic_fields import port_index
 from rmctl.controllers.workloads.peers import is_listed_as_ready
+from rmctl.controllers.workloads.rollout.batches import EVIDENCE_POLL_SECONDS
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.conditions import Cause, Condition, condition
 from rmctl.resources.instants import latest, rfc3339
 from rmctl.resources.kinds.bundle import Bundle, BundleStatus, Rollout
 from rmctl.resources.kinds.job import Job
-from rmctl.resources.kinds.route import BackendCheck, Route, RouteEntry, RouteSpec
+from rmctl.resources.kinds.route import BackendCheck, Route, RouteEntry, RouteSpec, Takeover
 from rmctl.resources.labels import BUNDLE_LABEL, HAS_FORMER_JOBS, ROUTE_LABEL
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_display_name, route_name
@@ -74,23 +77,23 @@ def plan_routes(
     bundle: Bundle, expected: Sequence[ExpectedJob], plan: FailoverPlan, rollout: Rollout, view: BundleView, now: float
 ) -> RoutePlan:
     existing = {route.name: route for route in (*view.routes, *view.handovers.incoming)}
-    specs: list[RouteSpec] = []
+    withheld = {route.name for route in view.handovers.withheld}
+    waits = list(map(wait_for_withheld, view.handovers.withheld))
     changes: list[Apply | Delete] = []
     events: list[Event] = []
     timeouts = list(list_timeouts(view))
     for entry, route, index in list_routes(bundle.spec, expected):
+        if route_name(route.claim) in withheld:
+            continue
         before = existing.pop(route_name(route.claim), None)
+        takeover = None if before is None or route.redirect else follow_takeover(bundle, entry, before, view, now)
         document = route.model_dump(mode="json", by_alias=True, exclude_none=True) | {
             "bundle": bundle.name,
             "job": entry,
             "hasStandby": bundle.spec.replica_count == 2,
-            **_backends(route, entry, index, plan.role, before, view, bundle.status),
+            **_backends(route, entry, index, plan.role, before, takeover, view, bundle.status),
         }
-        if checks := view.checks.get(route.claim):
-            document["checks"] = _check_documents(checks)
-        if (move := view.port_moves.get(route.claim)) is not None:
-            document = without(document, "port") | ({} if move.port is None else {"port": move.port})
-            document["portTrials"] = _check_documents(move.trials)
+        document = _with_progress(document, route, takeover, view)
         if before is not None and (hold_until := _hold_for_check(route, document, before.spec, view)) is not None:
             if now < hold_until:
                 document |= _holding(hold_until)
@@ -98,32 +101,62 @@ def plan_routes(
             elif before.spec.hold_until is not None:
                 message = f"was not listening within the hold of {route.claim}, so requests got 503"
                 events.append(Event("HoldExpired", message, "Warning"))
-        # What a new version answers before it is ready must not count against it.
-        if route.forwards_http and (document["isReady"] or entry not in bundle.status.rollout.baselines):
-            document |= _instances(document["backends"], view)
-        if any(job.status.ended for job in view.jobs if job.spec.entry == entry):
-            document["hasEnded"] = True
-        if entry in bundle.spec.entries_at_zero and not document["backends"] and "holdUntil" not in document:
-            document["scaledToZero"] = True
-        if entry in plan.unserved:
-            document["heldSwitch"] = plan.held_back
+        document = _with_entry_state(document, route, entry, bundle, plan, view)
         former_jobs = list_foreign_backends([place["job"] for place in document["backends"]], bundle.name)
-        if former_jobs or move is not None:
-            specs.append(RouteSpec.model_validate(document))
+        if former_jobs or route.claim in view.port_moves or takeover is not None:
+            spec = RouteSpec.model_validate(document)
+            waits += list_edge_waits(spec)
+            waits += filter(None, [find_takeover_wait(bundle, spec, view, is_rolling=rollout.is_active)])
+        if takeover is not None and not former_jobs:
+            timeouts.append(now + EVIDENCE_POLL_SECONDS)
         if before is None or before.document != document:
-            changes.append(_apply(bundle, route, document, before, has_former_jobs=bool(former_jobs)))
-    for removed in (each for each in existing.values() if not each.deleting):
-        if removed.name in view.handovers.outgoing:
-            timeouts.append(now + HANDOVER_RECHECK_SECONDS)
-        elif removed.name not in view.displaced_routes and is_retiring(removed, bundle.status.rollout, rollout):
-            timeouts.append(now + HANDOVER_RECHECK_SECONDS)
-            if (document := _retiring_document(removed, plan.role, view)) != removed.document:
-                changes.append(_apply(bundle, removed.spec, document, removed, has_former_jobs=False))
-        else:
-            changes.append(Delete(removed.ref))
-    if (wait := find_wait(specs)) is not None and now < wait.stalls_at:
+            changes.append(_apply(bundle, route, document, before, has_former_jobs=bool(former_jobs or takeover)))
+    removed = [route for route in existing.values() if not route.deleting]
+    changes += filter(None, (_plan_removal(bundle, route, plan.role, rollout, view) for route in removed))
+    if withheld or view.handovers.outgoing or (removed and rollout.is_active):
+        timeouts.append(now + HANDOVER_RECHECK_SECONDS)
+    wait = min(waits, key=lambda wait: wait.stalls_at, default=None)
+    if wait is not None and now < wait.stalls_at < math.inf:
         timeouts.append(wait.stalls_at)
     return RoutePlan(changes, events, min(timeouts, default=None), wait)
+
+
+def _with_progress(document: Document, route: RouteEntry, takeover: Takeover | None, view: BundleView) -> Document:
+    """Add the edge's checks, and the state of a move to another port or from another bundle."""
+    document = dict(document)
+    if checks := view.checks.get(route.claim):
+        document["checks"] = _check_documents(checks)
+    if (move := view.port_moves.get(route.claim)) is not None:
+        document = without(document, "port") | ({} if move.port is None else {"port": move.port})
+        document["portTrials"] = _check_documents(move.trials)
+    if takeover is not None:
+        document["takeover"] = takeover.model_dump(mode="json", by_alias=True, exclude_defaults=True)
+    return document
+
+
+def _with_entry_state(
+    document: Document, route: RouteEntry, entry: str, bundle: Bundle, plan: FailoverPlan, view: BundleView
+) -> Document:
+    document = dict(document)
+    # What a new version answers before it is ready must not count against it.
+    if route.forwards_http and (document["isReady"] or entry not in bundle.status.rollout.baselines):
+        document |= _instances(document["backends"], view)
+    if any(job.status.ended for job in view.jobs if job.spec.entry == entry):
+        document["hasEnded"] = True
+    if entry in bundle.spec.entries_at_zero and not document["backends"] and "holdUntil" not in document:
+        document["scaledToZero"] = True
+    if entry in plan.unserved:
+        document["heldSwitch"] = plan.held_back
+    return document
+
+
+def _plan_removal(bundle: Bundle, route: Route, role: str, rollout: Rollout, view: BundleView) -> Apply | Delete | None:
+    if route.name in view.handovers.outgoing:
+        return None
+    if route.name in view.displaced_routes or not is_retiring(route, bundle.status.rollout, rollout):
+        return Delete(route.ref)
+    document = _retiring_document(route, role, view)
+    return None if document == route.document else _apply(bundle, route.spec, document, route, has_former_jobs=False)
 
 
 def _apply(
@@ -145,7 +178,9 @@ def _retiring_document(route: Route, role: str, view: BundleView) -> Document:
         index = _find_retiring_index(route.spec, job, first)
         if index is not None and (place := find_place(job, route.spec, index, view)) is not None:
             places.append(place.model_dump(exclude_unset=True))
-    document = without(route.document, "checks", "portTrials", "instances", "holdUntil") | {"isRetiring": True}
+    document = without(route.document, "checks", "portTrials", "takeover", "instances", "holdUntil") | {
+        "isRetiring": True
+    }
     hold_until = latest(job.status.hold_until for job in jobs)
     if not places and hold_until is not None and route.spec.max_hold_seconds:
         return document | _holding(hold_until)
@@ -166,13 +201,21 @@ def _check_documents(checks: Mapping[str, BackendCheck]) -> Document:
 
 
 def _backends(
-    route: RouteEntry, entry: str, index: int, role: str, before: Route | None, view: BundleView, status: BundleStatus
+    route: RouteEntry,
+    entry: str,
+    index: int,
+    role: str,
+    before: Route | None,
+    takeover: Takeover | None,
+    view: BundleView,
+    status: BundleStatus,
 ) -> Document:
     """List the entry's ready jobs. Without one, keep the former ones, hold requests, or list the placed jobs."""
     jobs = [job for job in view.jobs if job.spec.role == role and not job.deleting]
     own = sorted((job for job in jobs if job.spec.entry == entry), key=lambda job: job.spec.member)
     awaited = {name for name, check in view.checks.get(route.claim, {}).items() if check.is_awaited}
-    listable = (*jobs, *view.handovers.former_jobs)
+    failed_runs = () if takeover is None else takeover.failed_runs
+    listable = (*(job for job in jobs if job.status.run_fingerprint not in failed_runs), *view.handovers.former_jobs)
     serving = {(job_display_name(job.name), job.status.node) for job in listable if is_listed_as_ready(job)}
     move = view.port_moves.get(route.claim)
 
@@ -187,6 +230,8 @@ def _backends(
     ready = only_ready(placed)
     if not ready and before is not None:
         ready = only_ready(before.document["backends"])
+        if not ready and takeover is not None:
+            ready = only_ready([place.model_dump(exclude_unset=True) for place in takeover.backends])
     elif before is not None and status.surplus:
         # A renamed entry's canary must not get all requests while its peers are starting with the old version.
         names = {job_display_name(job.name) for job in own}
@@ -222,7 +267,8 @@ def _hold_for_check(route: RouteEntry, document: Document, before: RouteSpec, vi
 
 def _instances(backends: Sequence[Document], view: BundleView) -> Document:
     names = {place["job"] for place in backends}
-    tags = {name: instance_tag(job) for job in view.jobs if (name := job_display_name(job.name)) in names}
+    jobs = (*view.jobs, *view.handovers.former_jobs)
+    tags = {name: instance_tag(job) for job in jobs if (name := job_display_name(job.name)) in names}
     return {"instances": tags} if tags else {}
 
 

@@ -25,8 +25,10 @@ from rmctl.controllers.workloads.rollout.version_records import Versions, descri
 from rmctl.resources.kinds.bundle import Bundle, Rollout
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.rollout import TrafficBaseline, TrafficOutcome, TrafficVerdict
+from rmctl.resources.kinds.route import Route, Takeover
 from rmctl.resources.kinds.version_record import VersionRecord
 from rmctl.resources.model import updated
+from rmctl.resources.names import job_display_name
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.responses import (
     MIN_REQUESTS_FOR_MAJORITY,
@@ -261,6 +263,25 @@ def judge_traffic(
     return Judgement(members, verdicts, baselines)
 
 
+def judge_takeover(takeover: Takeover, route: Route, serving: Sequence[Job], view: BundleView, now: float) -> Takeover:
+    """Judge the jobs that are `serving` a route from another bundle, as if they were a release of its former jobs."""
+    members = [RolloutMember(job.name, job_display_name(job.name), job.spec.entry, "ready") for job in serving]
+    jobs, specs = {job.name: job for job in serving}, {job.name: job.spec for job in serving}
+    entry = _RoutedEntry(members, jobs, specs, view.responses.of(route), view.responses.usual([route]), ())
+    baseline = _with_counts(takeover.baseline, entry)
+    if not serving:
+        usual = baseline.usual if takeover.failed_runs else tuple(entry.usual)
+        return updated(takeover, baseline=updated(baseline, usual=usual, watched_since=None))
+    view = changed(view, routes=[route])
+    evidence = _Evidence.of(entry, baseline, view)
+    if not evidence.is_busy:
+        return updated(takeover, baseline=updated(baseline, is_watch_over=True))
+    verdict, baseline = _judge(evidence, baseline, takeover.verdict, view)
+    if verdict.outcome != "Worse":
+        baseline = _watch(evidence, members, baseline, verdict, view, now)
+    return updated(takeover, baseline=baseline, verdict=verdict)
+
+
 def _with_waits(member: RolloutMember, uncounted: set[str], watched: set[str]) -> RolloutMember:
     if member.name not in uncounted and member.name not in watched:
         return member
@@ -314,6 +335,10 @@ def _with_late_counts(baseline: TrafficBaseline, entry: _RoutedEntry, now: float
     ready_times = (entry.jobs[member.name].status.ready_at for member in entry.members if entry.is_updated(member))
     if baseline.is_final or now > min(filter(None, ready_times), default=now) + COUNT_LAG_SECONDS:
         return baseline
+    return _with_counts(baseline, entry)
+
+
+def _with_counts(baseline: TrafficBaseline, entry: _RoutedEntry) -> TrafficBaseline:
     new = entry.instances(entry.is_updated)
     new_lineups = {row.lineup for row in entry.responses if row.instance in new}
     old = Tally.of(

@@ -95,7 +95,7 @@ class BundleView:
     port_moves: Mapping[str, PortMove] = field(default_factory=dict)
     """By claim. See `with_checks`."""
     responses: EdgeResponses = field(default_factory=EdgeResponses)
-    """Read only if a rollout is in progress or may begin, or if a version is marked for its failed requests."""
+    """Read only if a rollout is in progress or may begin, a route is moving here, or a version has failed requests."""
     check_results: Mapping[str, bool] | None = None
     """Whether the edge can connect, by the ID of the check. None if it is silent or too old."""
     checks: Mapping[str, Mapping[str, BackendCheck]] = field(default_factory=dict)
@@ -169,8 +169,9 @@ def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
         view = changed(view, routes=routes, floating_ips=ips, check_results=reader.check_results(find_edge(reader)))
         view = changed(view, handovers=read_handovers(bundle, routes, reader))
         view = changed(view, displaced_routes=read_displaced(bundle, routes, reader))
-    if routes and (change.trail is not None or bundle.status.rollout.baselines or bundle.status.has_failed_requests):
-        view = changed(view, responses=reader.responses(find_edge(reader), routes))
+    is_judged = change.trail is not None or bundle.status.rollout.baselines or bundle.status.has_failed_requests
+    if view.handovers.former_jobs or (routes and is_judged):
+        view = changed(view, responses=reader.responses(find_edge(reader), [*routes, *view.handovers.incoming]))
     if bundle.spec.replica_count == 2 or (bundle.status.active is not None and has_removed_active_backup(bundle)):
         return _with_replicas(bundle, view, reader)
     return view

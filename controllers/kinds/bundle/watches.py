@@ -89,10 +89,9 @@ def _next_claimants(tx: Tx, route: Route) -> list[Ref]:
 
 
 def _bundles_routing_to(tx: Tx, job: Job) -> list[Ref]:
-    """Return the bundles that have taken over a route which still leads to this job."""
+    """Return the bundles that have taken over a route which still leads to this job, or may do so again."""
     name, routes = job_display_name(job.name), resources.labelled(tx, "route", HAS_FORMER_JOBS, "true", job.project)
-    specs = (route.spec for route in routes if any(place.job == name for place in route.spec.backends))
-    return [Ref("bundle", spec.bundle, job.project) for spec in specs]
+    return [Ref("bundle", route.spec.bundle, job.project) for route in routes if name in route.spec.possible_jobs]
 
 
 def _listing_changed(before: Job, after: Job) -> bool:

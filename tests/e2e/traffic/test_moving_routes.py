@@ -80,3 +80,14 @@ def test_a_route_moves_to_a_slow_bundle_without_a_gap_and_returns_if_that_fails(
         lan.wait(f"route/{HOST}", "Serving")
         assert [place["port"] for place in lan.get(f"route/{HOST}")["spec"]["backends"]] == [8201]
         lan.ok("delete", "bundle/old")
+
+
+def test_a_host_is_given_back_by_a_bundle_that_crashes(lan):
+    with requests_succeed(lan):
+        failed = apply(lan, old=web(lan, 8101), new=web(lan, 8201, OWN) | {"command": ["/bin/false"]})
+        assert failed.code == 8, failed.err
+        assert "rmctl undo bundle/old" in failed.err
+        assert lan.rmctl("delete", "bundle/new").code == 3
+        lan.ok("undo", "bundle/old", "--wait")
+        lan.ok("delete", "bundle/new")
+    assert lan.get(f"route/{HOST}")["spec"]["bundle"] == "old"

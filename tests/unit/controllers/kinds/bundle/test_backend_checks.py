@@ -71,6 +71,7 @@ def test_a_new_bundle_is_ready_but_not_healthy_until_it_listens(site):
     ("listens", "reason"), [(None, "is not responding"), (lambda _version: False, "its previous version either")]
 )
 def test_an_edge_that_cannot_tell_holds_up_no_rollout(site, listens, reason):
+    site.per_second = 0
     site.start(2, {})
     site.listens = listens
     site.run(2)
@@ -137,3 +138,14 @@ def test_a_late_failure_to_connect_counts_in_an_unwatched_rollout_too(site):
     site.listens = lambda version: version == 1
     site.finish()
     assert (site.count_jobs_that_ran(2), site.versions) == (1, [1, 1])
+
+
+@pytest.mark.parametrize(("first_result", "per_second"), [(None, 0), (None, 10), (lambda _version: False, 10)])
+def test_an_unreachable_release_halts_although_no_check_had_reached_its_predecessor(site, first_result, per_second):
+    site.listens, site.per_second = first_result, per_second
+    site.start(1, {"readyTimeoutSeconds": 10, "onFailure": "halt"})
+    site.release(0)
+    site.listens = lambda version: version == 1
+    site.finish()
+    assert site.rollout.phase == "stopped"
+    assert "the edge cannot connect to it" in site.rollout.halt.message

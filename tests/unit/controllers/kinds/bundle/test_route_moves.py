@@ -6,10 +6,13 @@ import pytest
 
 from rmctl.api.http.envelope import read
 from rmctl.api.http.operations import batch
+from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
+from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.proxies import CONFIG
+from tests.support.api_user import ApiUser
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.edge_traffic import list_checks
+from tests.support.edge_traffic import EdgeTraffic, Response, list_checks
 from tests.support.http_serving import a_document
 from tests.support.traffic_fleet import traffic_fleet
 
@@ -22,6 +25,8 @@ class Edge:
 
     def __init__(self, fleet):
         self.fleet, self.listening = fleet, {8101}
+        self.traffic, self.respond = EdgeTraffic(), None
+        """If set, takes a job's wire name and returns its response to each of four requests per second."""
 
     def apply(self, **entries):
         submissions = [read(a_document(name=name, spec=a_bundle(entry))) for name, entry in entries.items()]
@@ -34,6 +39,9 @@ class Edge:
             fleet.advance(1)
             config = fleet.files[fleet.get("job/rmctl-edge/primary/a").status.instance_id][CONFIG]
             fleet.facts.backend_checks("a", {id_: port in self.listening for id_, port in list_checks(config).items()})
+            if self.respond is not None:
+                self.traffic.send_each(config, [lambda job, _endpoint: self.respond(job)] * 4, fleet.clock.time)
+                fleet.facts.responses("a", self.traffic.report(fleet.clock.time))
             spec = next((route.spec for route in fleet.list("route") if str(route.ref) == ROUTE), None)
             ports = sorted(place.port for place in spec.backends) if spec and spec.is_ready else None
             seen += [ports] if seen[-1:] != [ports] else []
@@ -157,3 +165,67 @@ def test_another_bundle_takes_over_a_route_that_a_failed_release_has_removed(edg
     edge.listening.add(8201)
     edge.apply(new=web(HOST, ports=[8201]))
     assert edge.run(10)[-1] == [8201]
+
+
+def move_to_a_crashing_bundle(edge):
+    edge.apply(old=web(HOST))
+    edge.run(15)
+    edge.apply(old=web(), new=web(HOST, ports=[8201]))
+    edge.run(2)
+    edge.fleet.exit("job/new/primary/web", 1)
+
+
+def test_a_bundle_that_crashes_while_taking_a_route_over_stalls_until_it_is_fixed(edge):
+    move_to_a_crashing_bundle(edge)
+    assert edge.fleet.condition("bundle/new", "Stalled")[1] == (
+        "shop.example still leads to bundle/old: new/primary/web has crashed. "
+        "Apply a fix, or give the route back with `rmctl undo bundle/old`"
+    )
+    edge.listening.add(8201)
+    edge.apply(new=web(HOST, ports=[8201], env={"VERSION": "2"}))
+    assert edge.run(20)[-1] == [8201]
+    assert edge.fleet.condition("bundle/new")[0] == "AllRunning"
+
+
+def test_the_failed_bundle_can_be_deleted_only_once_an_undo_has_taken_the_route_back(edge):
+    move_to_a_crashing_bundle(edge)
+    user = ApiUser(edge.fleet)
+    with pytest.raises(Problem, match="which bundle/old is still serving"):
+        user.delete("bundle/new")
+    user.undo("bundle/old")
+    assert edge.run(10)[-1] == [8101]
+    assert edge.fleet.get(ROUTE).spec.bundle == "old"
+    assert "belongs to bundle/old, which claims it too" in edge.fleet.condition("bundle/new", "Stalled")[1]
+    user.delete("bundle/new")
+    assert edge.run(5) == [[8101]]
+
+
+@pytest.mark.parametrize(("response", "is_running"), [(Response(500), False), (Response(404), True)])
+def test_a_route_returns_from_a_bundle_that_fails_its_requests_until_that_is_restarted(edge, response, is_running):
+    edge.respond = lambda job: response if job.startswith("new") else Response()
+    edge.listening.add(8201)
+    edge.apply(old=web(HOST), **({"new": web(ports=[8201])} if is_running else {}))
+    edge.run(20)
+    edge.apply(old=web(), new=web(HOST, ports=[8201]))
+    for _ in range(20):
+        edge.run(1)
+        assert edge.fleet.condition("bundle/new")[0] != "AllRunning"
+    assert edge.run(70) == [[8101]]
+    assert "shop.example leads to bundle/old again" in edge.fleet.condition("bundle/new", "Stalled")[1]
+    edge.respond = lambda _job: Response()
+    restarted = a_bundle(web(HOST, ports=[8201]), restartedAt=rfc3339(edge.fleet.clock.time))
+    ApiUser(edge.fleet).apply("bundle/new", restarted)
+    assert edge.run(20)[-1] == [8201]
+    assert (edge.fleet.condition("bundle/new")[0], edge.fleet.get(ROUTE).spec.takeover) == ("AllRunning", None)
+
+
+def test_a_route_that_the_new_bundle_has_served_well_cannot_be_taken_back(edge):
+    edge.respond = lambda _job: Response()
+    edge.listening.add(8201)
+    edge.apply(old=web(HOST))
+    edge.run(20)
+    edge.apply(old=web(), new=web(HOST, ports=[8201]))
+    assert edge.run(15)[-1] == [8201]
+    assert edge.fleet.condition("bundle/new")[0] == "AllRunning"
+    with pytest.raises(Problem, match="already used by bundle/new"):
+        ApiUser(edge.fleet).undo("bundle/old")
