@@ -44,7 +44,7 @@ def apply(lan, *flags, **entries):
 
 
 @contextmanager
-def requests_succeed(lan):
+def requests_succeed(lan, statuses=(200,)):
     results = Counter()
 
     def run(stop):
@@ -58,7 +58,7 @@ def requests_succeed(lan):
 
     with in_background(run):
         yield
-    assert set(results) == {200}, results
+    assert set(results) == set(statuses), results
 
 
 def test_a_route_that_moves_to_a_dead_port_keeps_serving(lan):
@@ -91,3 +91,21 @@ def test_a_host_is_given_back_by_a_bundle_that_crashes(lan):
         lan.ok("undo", "bundle/old", "--wait")
         lan.ok("delete", "bundle/new")
     assert lan.get(f"route/{HOST}")["spec"]["bundle"] == "old"
+
+
+def test_a_host_returns_from_a_bundle_that_answers_only_errors(lan):
+    with requests_succeed(lan, statuses={200, 500}):
+        lan.ok("restart", "bundle/old", "--wait")  # the edge counts some requests meanwhile
+        failed = apply(lan, old=web(lan, 8101), new=web(lan, 8201, OWN, env={"FAILING": "1"}))
+    assert failed.code == 8, failed.err
+    assert f"{HOST} leads to bundle/old again" in failed.err
+    assert [place["port"] for place in lan.get(f"route/{HOST}")["spec"]["backends"]] == [8101]
+
+
+def test_a_failed_release_that_renames_its_host_keeps_the_old_one(lan):
+    renamed = web(lan, 8101, {"host": "new.test", "tls": False}) | {"command": ["/bin/false"]}
+    assert apply(lan, old=renamed).code == 8
+    lan.wait(f"route/{HOST}", "Serving")
+    with closing(lan.connect(lan.machines["a"].ip, HOST, TIMEOUT_SECONDS)) as connection:
+        connection.request("GET", "/")
+        assert connection.getresponse().status == 200
