@@ -26,7 +26,7 @@ from rmctl.controllers.kinds.bundle.replica_data import changed_volumes, plan_da
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
 from rmctl.controllers.kinds.bundle.route_moves import with_wait
 from rmctl.controllers.kinds.bundle.scaling import with_entries_at_zero
-from rmctl.controllers.kinds.bundle.surplus import Surplus, has_removed_active_backup
+from rmctl.controllers.kinds.bundle.surplus import MAX_NAMED, Surplus, has_removed_active_backup
 from rmctl.controllers.kinds.bundle.traffic import (
     plan_routes,
     route_condition,
@@ -61,6 +61,7 @@ from rmctl.resources.model import updated
 from rmctl.resources.names import Ref, job_display_name, job_ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.image_pin import ImagePin
+from rmctl.resources.records.messages import abridged
 from rmctl.resources.validation import Invalid
 from rmctl.resources.values import changed
 from rmctl.store.specs.generations import record_images
@@ -122,7 +123,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     if plan.added:
         expected = tuple(plan.added.get(job.key.wire, job) for job in expected)
     current_document = partial(held_document, bundle, broken=stops_placing)
-    retained = (*expected, *map(KeptJob.of, plan.surplus.jobs))
+    retained = (*(job for job in expected if job.key.wire not in plan.withheld), *map(KeptJob.of, plan.surplus.jobs))
     unchanged = plan.held.difference(plan.added) | {job.name for job in plan.surplus.jobs}
     documents = {**update.documents, **{name: current_document(jobs[name]) for name in unchanged}}
     addressing = with_addresses(retained, documents, unchanged, jobs, view.peers, current_document)
@@ -235,7 +236,7 @@ def _with_cause(bundle: Bundle, view: BundleView, plan: RolloutPlan) -> RolloutP
         plan.failed,
         bundle,
         cause,
-        has_held_jobs=bool(plan.held),
+        has_held_jobs=bool(plan.held or plan.withheld),
         is_condemned=plan.rollout.is_condemned,
         is_guarded=view.change.guarded,
     )
@@ -261,6 +262,9 @@ def _status(
     ready = with_entries_at_zero(ready, bundle, view.jobs)
     if plan.surplus.jobs:
         ready = updated(ready, message=f"{ready.message}; {plan.surplus.describe()}")
+    if plan.withheld:
+        withheld = abridged([job_display_name(name) for name in plan.withheld], MAX_NAMED)
+        ready = updated(ready, message=f"{ready.message}; {withheld} will be added once the rollout is complete")
     if view.left_behind:
         ready = updated(ready, message=f"{ready.message}; {bundle_status.describe_left_behind(view.left_behind)}")
     if ready.status != "True":

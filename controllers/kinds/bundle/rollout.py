@@ -10,11 +10,12 @@ from typing import Literal
 from rmctl.controllers.kinds.bundle.addresses import hold_reason
 from rmctl.controllers.kinds.bundle.backend_checks import as_seen_by_edge, describe_unreachable, is_edge_expected
 from rmctl.controllers.kinds.bundle.stranded_jobs import rescue_stranded_jobs
-from rmctl.controllers.kinds.bundle.surplus import RECHECK_SECONDS, Surplus, keep_surplus
+from rmctl.controllers.kinds.bundle.surplus import RECHECK_SECONDS, Surplus, keep_surplus, with_removed_cron_jobs
 from rmctl.controllers.kinds.bundle.traffic_verdicts import judge_traffic, watches_requests
 from rmctl.controllers.kinds.bundle.view import BundleView, Peers
 from rmctl.controllers.kinds.bundle.wrong_ports import with_port_deadline
 from rmctl.controllers.messages import counted
+from rmctl.controllers.workloads.dependencies import progress_of
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
 from rmctl.controllers.workloads.expansion.members import PROBES
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
@@ -39,6 +40,7 @@ from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, fingerprint
 from rmctl.resources.commands import quoted
 from rmctl.resources.instants import earliest
+from rmctl.resources.job_classes import is_finite
 from rmctl.resources.kinds.bundle import Bundle, Rollout
 from rmctl.resources.kinds.failover import Role, other_role
 from rmctl.resources.kinds.job import Job, JobSpec
@@ -72,6 +74,8 @@ class RolloutPlan:
     """The held jobs that were stopped before their turn. The rollout does not wait for them."""
     added: Mapping[str, ExpectedJob] = field(default_factory=dict)
     """The held jobs that are written with the last good version: they do not exist yet, or are falling back."""
+    withheld: tuple[str, ...] = ()
+    """The added cron jobs that are not created yet."""
 
     @property
     def rolling(self) -> bool:
@@ -105,6 +109,7 @@ class _Draft:
     """The last good version of the jobs that receive it if they are held."""
     remark: str = ""
     """Why jobs are not falling back."""
+    added_cron_jobs: frozenset[str] = frozenset()
 
     @property
     def is_new(self) -> bool:
@@ -236,6 +241,29 @@ def _mark_condemned_jobs(draft: _Draft) -> _Draft:
     return changed(draft, members=members)
 
 
+def _mark_open_steps(draft: _Draft) -> _Draft:
+    """A bundle of nothing but runs is ready while they are running, unless an undo is waiting to see them succeed."""
+    awaited = draft.view.awaited_entries
+    if not awaited:
+        return draft
+    specs = (*draft.desired.values(), *(job.spec for job in draft.jobs.values()))
+    if not draft.view.change.undo and all(is_finite(spec, awaited) and not spec.is_cron for spec in specs):
+        return draft
+
+    def is_open(member: RolloutMember) -> bool:
+        spec = draft.desired[member.name]
+        if member.group not in awaited or not is_finite(spec, awaited):
+            return False
+        if member.state == "missing":
+            return spec.active
+        job = draft.jobs[member.name]
+        if member.state == "outdated":
+            return job.spec.active
+        return job.spec.active and job.status.cancellation is None and progress_of(job) != "completed"
+
+    return changed(draft, members=[changed(m, is_open_step=True) if is_open(m) else m for m in draft.members])
+
+
 def _excuse_ended_jobs(draft: _Draft) -> _Draft:
     """A job that is past its end time takes any spec, and cannot fail it."""
     ended = frozenset(name for name, spec in draft.desired.items() if spec.is_over(draft.now))
@@ -338,6 +366,15 @@ def _limit_renamed_entries_to_canaries(draft: _Draft) -> _Draft:
     return changed(draft, members=members, policy=policy, good={**held, **draft.good})
 
 
+def _hold_added_cron_jobs(draft: _Draft) -> _Draft:
+    """An added cron job waits like a changed one. Having no earlier version, it is not created until then."""
+    added = {m.name for m in draft.members if m.state == "missing" and draft.desired[m.name].is_cron}
+    if not added or not draft.policy.watches_new_groups:
+        return draft
+    members = [changed(m, state="outdated", is_cron=True) if m.name in added else m for m in draft.members]
+    return changed(draft, members=members, added_cron_jobs=frozenset(added))
+
+
 STEPS: tuple[Callable[[_Draft], _Draft], ...] = (
     # First, because the edge is not awaited for a standby replica that goes second.
     _order_replicas,
@@ -349,6 +386,7 @@ STEPS: tuple[Callable[[_Draft], _Draft], ...] = (
     _judge_traffic,
     _reserve_standby,
     _mark_condemned_jobs,
+    _mark_open_steps,
     # Before the fallback, because it may lift the halt.
     _excuse_ended_jobs,
     _rescue_stranded_jobs,
@@ -359,6 +397,8 @@ STEPS: tuple[Callable[[_Draft], _Draft], ...] = (
     # After the steps above, because it asks what the batch would be without the missing jobs.
     _add_jobs_with_good_version,
     _limit_renamed_entries_to_canaries,
+    # Last, because the steps above expect an outdated job to exist or to have a last good version.
+    _hold_added_cron_jobs,
 )
 
 
@@ -367,10 +407,12 @@ def _conclude(draft: _Draft, expected: Sequence[ExpectedJob]) -> RolloutPlan:
     batch = draft.batch_of(members)
     rollout = _status_of(draft, batch)
     surplus = keep_surplus(draft.bundle, expected, draft.jobs, rollout, draft.view.obstacles, draft.now)
+    if batch.holds_cron_jobs:
+        surplus = with_removed_cron_jobs(surplus, draft.bundle, draft.view.jobs)
     recheck_at = draft.now + RECHECK_SECONDS if surplus.jobs else None
     if rollout.halt is not None and draft.before.halt is None and draft.view.good_version is None:
         recheck_at = draft.now  # the stored halt makes the next reconcile read the version to fall back to
-    held = batch.held | draft.held
+    held = (batch.held - draft.added_cron_jobs) | draft.held
     spared = draft.spared - draft.ended
     plan = RolloutPlan(
         rollout,
@@ -380,6 +422,7 @@ def _conclude(draft: _Draft, expected: Sequence[ExpectedJob]) -> RolloutPlan:
         surplus=surplus,
         is_stopped=rollout.is_in_doubt,
         added={name: job for name, job in draft.good.items() if name in held},
+        withheld=tuple(sorted(batch.held & draft.added_cron_jobs)),
     )
     if batch.held and not policy.all_at_once and (problem := _unschedulable_backup(members, draft.jobs)):
         plan = changed(plan, backup_problem=problem)

@@ -96,6 +96,17 @@ def keep_surplus(
     return Surplus((*(jobs[name] for name in sorted(protected)), *others), until, needed.enqueue)
 
 
+def with_removed_cron_jobs(surplus: Surplus, bundle: Bundle, jobs: Sequence[Job]) -> Surplus:
+    """They go in the commit that creates the added ones, so a renamed job never runs under both names."""
+    entries = {entry.job_name for entry in bundle.spec.jobs}
+    removed = [job for job in jobs if job.spec.is_cron and job.spec.entry not in entries and job not in surplus.jobs]
+    kept = [job for job in removed if job.spec.active and not job.deleting]
+    if not kept:
+        return surplus
+    until = surplus.until if surplus.jobs else "the rollout is complete"
+    return Surplus((*surplus.jobs, *kept), until, surplus.enqueue)
+
+
 def _protected_until(bundle: Bundle, job: Job, now: float) -> float | None:
     """The job's status does not show a protection that has only just been set."""
     protection = job.status.protection or protection_in_force(job, Budget.of(bundle), now, None)

@@ -79,7 +79,7 @@ class BundleView:
     is_awaited: bool = False
     """Whether a job in another bundle is waiting for this one. Read only with `deleteAfterSeconds`."""
     awaited_entries: frozenset[str] = frozenset()
-    """The entries that any bundle awaits as `completed`. Read only if a job has failed, or may fall back."""
+    """The entries that any bundle awaits as `completed`. Read only during a change, or if a job has failed."""
     left_behind: Sequence[SavedResults] = ()
     """The incomplete copies of the jobs' results. Read only with `deleteAfterSeconds`."""
     data_nodes: Mapping[str, Node] = field(default_factory=dict)
@@ -139,7 +139,6 @@ def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
     view = changed(
         EMPTY_VIEW,
         jobs=jobs,
-        awaited_entries=read_awaited_in(bundle, reader) if any(job.status.verdict for job in jobs) else frozenset(),
         templates=templates,
         domains=domains,
         peers=neighbours,
@@ -154,9 +153,11 @@ def observe(bundle: Bundle, reader: FleetReader) -> BundleView:
         clock_jump=reader.clock_jump,
         good_version=read_good_version(bundle, jobs, reader),
     )
+    if view.change.trail is not None or bundle.status.rollout.is_active or any(job.status.verdict for job in jobs):
+        view = changed(view, awaited_entries=read_awaited_in(bundle, reader))
     good = view.good_version
     if good is not None and is_fallback_enabled(bundle) and is_startable(good, bundle.project, reader):
-        view = changed(view, can_fall_back=True, awaited_entries=read_awaited_in(bundle, reader))
+        view = changed(view, can_fall_back=True)
     if (
         (routes := reader.owned(Route, bundle.uid))
         or any(job.spec.address for job in jobs)

@@ -73,6 +73,8 @@ class RolloutMember:
     """True if the rollout never waits for the job: it runs to completion, is stopped, or its node is lost."""
     is_cron: bool = False
     """A cron job cannot prove a version, so it receives one only after the services have."""
+    is_open_step: bool = False
+    """True for a step that is awaited as `completed`, such as a migration, until it has completed with the version."""
     in_reserve: bool = False
     """True for a standby that must keep its old instance, so that a fallback can switch to it."""
     stopped: bool = False
@@ -154,6 +156,8 @@ class RolloutBatch:
     next_check: float | None = None
     canaries: tuple[str, ...] = ()
     """During a canary pause, the labels of the jobs that have the new version."""
+    holds_cron_jobs: bool = False
+    """True until the changed services and steps have passed."""
 
 
 def next_batch(
@@ -170,9 +174,11 @@ def next_batch(
     release = [] if halt is not None or retrying else [member.name for member in rollout.choose()]
     release = release or [member.name for member in rollout.outdated() if member.splits_gang]
     release += [member.name for member in rollout.outdated() if member.skips_turn and member.name not in release]
-    if not retrying:
-        release += [member.name for member in rollout.due_cron_jobs() if member.name not in release]
-    return rollout.after_release(release).batch(tuple(release), halt, retrying)
+    holds_cron_jobs = bool(retrying) or not rollout.are_cron_jobs_due()
+    if not holds_cron_jobs:
+        release += [member.name for member in rollout.outdated() if member.is_cron and member.name not in release]
+    batch = rollout.after_release(release).batch(tuple(release), halt, retrying)
+    return changed(batch, holds_cron_jobs=holds_cron_jobs and batch.progress.is_active)
 
 
 def _is_idle(members: Sequence[RolloutMember], policy: Policy, previous: RolloutProgress) -> bool:
@@ -336,12 +342,14 @@ class _Rollout:
                 : self.free_slots(group, group_members, sum(not self.is_skipped(member) for member in down))
             ]
 
-    def due_cron_jobs(self) -> list[RolloutMember]:
-        """Return the outdated cron jobs once every changed service has passed, which also ends a crash's halt."""
-        outdated = self.outdated()
-        if not all(member.exempt for member in outdated) or any(member.server_errors for member in self.members):
-            return []
-        return [member for member in outdated if member.is_cron] if all(map(self.has_passed, self.watched())) else []
+    def are_cron_jobs_due(self) -> bool:
+        """Return True once every changed service and step has passed, which also ends a crash's halt."""
+        if not all(member.exempt for member in self.outdated()) or any(member.server_errors for member in self.members):
+            return False
+        return not self.open_steps() and all(map(self.has_passed, self.watched()))
+
+    def open_steps(self) -> list[RolloutMember]:
+        return [m for m in self.members if m.is_open_step and m.group in self.groups and m.name not in self.ignored]
 
     def position(self, member: RolloutMember) -> tuple[bool, bool, bool]:
         """A restart does not take the turn from a job that is trying the new version, even if it has to wait."""
@@ -415,12 +423,15 @@ class _Rollout:
         settling = [member for member in self.watched() if member.state == "ready" and not self.has_passed(member)]
         guards_surplus = self.policy.has_surplus and halt is not None and bool(retrying)
         is_condemned = any(member.server_errors for member in self.members)
-        if not (held or unready or settling or guards_surplus or is_condemned):
+        steps = self.open_steps()
+        if not (held or unready or settling or steps or guards_surplus or is_condemned):
             return RolloutBatch(RolloutProgress(target=self.progress.target), release)
         postponed = self.postponed | {m.name for m in self.members if m.untried and self.awaits_retrial(m)}
         awaited = self.awaited([*unready, *settling])
         reason: SuspensionReason | None = None
-        if halt is None and not unready:
+        if halt is None and steps and not (unready or settling) and all(m.is_cron for m in self.outdated()):
+            reason = "Busy"
+        elif halt is None and not unready:
             reason = "MinReady" if settling else "Canary"
         elif halt is None and all(member.awaits_edge for member in unready):
             reason = "Edge"
@@ -444,7 +455,7 @@ class _Rollout:
         checks += [self.now + EVIDENCE_POLL_SECONDS for member in unready if member.awaits_edge]
         checks += [at for at in self.deadlines(awaited).values() if at > self.now]
         canaries = tuple(member.label for member in self.watched()) if reason == "Canary" else ()
-        waiting_for = next(iter((*unready, *settling)), None)
+        waiting_for = next(iter((*unready, *settling, *steps)), None)
         return RolloutBatch(progress, release, held, waiting_for, min(checks, default=None), canaries)
 
     def passes_at(self, member: RolloutMember) -> float:

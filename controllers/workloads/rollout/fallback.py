@@ -71,11 +71,15 @@ def plan_fallback(rollout: HaltedRollout) -> Fallback:
     specs = {name: spec for name, spec in specs.items() if name not in with_data}
     if culprit.failure == "oneCrash":
         return Fallback(remark="another failure will make it fall back" if specs else "")
-    remark = ""
+    remarks = []
     if with_data:
         labels = _describe_jobs(with_data, rollout.members)
-        remark = f"{labels} will not fall back, because the new version may have converted or moved the data"
-    return Fallback(culprit.halt if specs else None, specs, remark)
+        remarks.append(f"{labels} will not fall back, because the new version may have converted or moved the data")
+    if (specs or rollout.progress.fallen_back) and (added := _list_added_services(rollout)):
+        state = "is" if len(added) == 1 else "are"
+        labels = _describe_jobs(added, rollout.members)
+        remarks.append(f"{labels} {state} still running the new version, having none to fall back to")
+    return Fallback(culprit.halt if specs else None, specs, "; ".join(remarks))
 
 
 def with_fallback(progress: P, fallback: Fallback) -> P:
@@ -163,6 +167,12 @@ def _list_earlier_specs(rollout: HaltedRollout) -> dict[str, JobSpec]:
             # With the time of its current run, an instance that the update has not replaced yet keeps running.
             specs[member.name] = updated(good, restarted_at=job.status.restarted_at)
     return specs
+
+
+def _list_added_services(rollout: HaltedRollout) -> list[str]:
+    current = (m for m in rollout.members if m.state not in ("missing", "outdated") and m.name not in rollout.good)
+    jobs = (rollout.jobs[member.name] for member in current if member.group in rollout.progress.groups)
+    return [job.name for job in jobs if is_serving(job) and not is_finite(job.spec, rollout.awaited)]
 
 
 def _is_live_service(job: Job, good: JobSpec, rollout: HaltedRollout) -> bool:

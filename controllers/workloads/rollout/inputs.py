@@ -264,6 +264,8 @@ def describe_wait(batch: RolloutBatch, policy: Policy, owner: Bundle | NodeServi
     if batch.progress.is_paused:
         names = ", ".join(batch.canaries[:MAX_NAMED]) + (", …" if len(batch.canaries) > MAX_NAMED else "")
         return f"paused after the canary{names and f' on {names}'}: run {quoted('promote', owner.ref)} to continue"
+    if member is not None and member.is_open_step and (member.exempt or member.state == "ready"):
+        return f"waiting for {member.label} to complete"
     if member is None or (member.state in ("missing", "unready") and not (member.serving and member.detail)):
         return ""
     if member.unheard_node and member.state == "ready":  # otherwise the edge has more to say

@@ -110,6 +110,58 @@ def test_two_crashes_make_every_updated_service_fall_back_and_the_cron_job_never
     assert first_alert(shop.fleet, SHOP)[0] == "RolloutFailed"
 
 
+def cron(version, name):
+    return entry(version, name, schedule={"cron": "* * * * *"})
+
+
+def cron_jobs(shop):
+    uid = shop.fleet.get(SHOP).uid
+    with shop.fleet.store.read() as tx:
+        jobs = list(resources.children(tx, uid))
+    return sorted(job.spec.entry for job in jobs if job.ref.kind == "job" and job.spec.is_cron and not job.deleting)
+
+
+def test_a_failed_release_neither_adds_nor_removes_cron_jobs_and_names_its_added_service(shop):
+    shop.deploy(entry(1), cron(1, "bill"))
+    shop.apply(entry(2), cron(2, "invoice"), entry(2, "worker"))
+    shop.crash()
+    shop.fleet.advance(70, 5)
+    assert cron_jobs(shop) == ["bill"]
+    assert shop.running == [1, 1, 2]
+    message = shop.fleet.condition(SHOP)[1]
+    assert "shop/primary/worker is still running the new version" in message
+    assert "shop/primary/bill is no longer in the spec, but keeps running" in message
+    assert "shop/primary/invoice will be added once the rollout is complete" in message
+    shop.user.undo(SHOP)
+    assert (cron_jobs(shop), shop.rollout.phase) == (["bill"], "idle")
+
+
+@pytest.mark.parametrize(("web", "fields"), [(2, {}), (1, {}), (2, {"resiliencePolicy": {}})])
+def test_cron_jobs_are_swapped_in_one_step_once_the_migration_has_completed(shop, web, fields):
+    def release(step, web, name, code):
+        migrate = entry(step, "migrate", {"onRuntimeFailure": "drop"}, runToCompletion=True)
+        shop.apply(migrate, entry(web, after={"migrate": "completed"}), cron(step, name), **fields)
+        shop.fleet.advance(10)
+        waiting = cron_jobs(shop)
+        for role in ("backup", "primary") if fields else ("primary",):
+            shop.fleet.exit(f"job/shop/{role}/migrate", code)
+        for _ in range(20):
+            shop.fleet.advance(1)
+            assert len(cron_jobs(shop)) == 1
+        return waiting + cron_jobs(shop)
+
+    assert release(1, 1, "bill", 0) == ["bill", "bill"]
+    assert release(2, web, "invoice", 1) == ["bill", "bill"]
+    assert release(3, web, "invoice", 0) == ["bill", "invoice"]
+    assert shop.rollout.phase == "idle"
+
+
+def test_cron_jobs_do_not_wait_if_nothing_else_has_changed(shop):
+    shop.deploy(entry(1), cron(1, "bill"))
+    shop.apply(entry(1), cron(1, "invoice"))
+    assert (cron_jobs(shop), shop.rollout.phase) == (["invoice"], "idle")
+
+
 def test_a_lone_job_that_crashes_once_keeps_the_version_and_then_its_cron_job_gets_it(shop):
     report = {"name": "report", "schedule": {"cron": "0 0 1 1 *"}}
     shop.deploy(entry(1), entry(1, **report))

@@ -68,6 +68,21 @@ def test_a_failed_migration_returns_to_the_last_one_that_completed(fleet, user, 
     assert fleet.condition(SHOP)[0] == "AllRunning"
 
 
+@pytest.mark.parametrize("bundle", ["shop", "db"])
+@pytest.mark.parametrize(("code", "reasons"), [(0, ("AllRunning", "Completed")), (1, ("RolloutFailed",))])
+def test_an_undo_is_unfinished_until_the_migration_that_it_repeats_has_ended(fleet, user, bundle, code, reasons):
+    deploy = release if bundle == "shop" else release_both
+    deploy(fleet, user, 1)
+    deploy(fleet, user, 2, code=1)
+    user.undo(f"bundle/{bundle}")
+    fleet.advance(20)
+    reason, message = fleet.condition(f"bundle/{bundle}")
+    assert reason == "RollingOut"
+    assert f"waiting for {bundle}/primary/migrate to complete" in message
+    finish(fleet, bundle, code)
+    assert fleet.condition(f"bundle/{bundle}")[0] in reasons
+
+
 def test_applying_the_old_file_runs_the_old_step(fleet, user):
     release(fleet, user, 1)
     release(fleet, user, 2, stopGraceSeconds=5)
