@@ -71,7 +71,7 @@ def find_reversals(tx: Tx, live: AnyResource, named: Collection[Ref], *, automat
         changes = {}
     reversals = []
     for ref, change in changes.items():
-        if ref not in named and (others := [str(user.ref) for user in _users(tx, ref) if user.uid != live.uid]):
+        if ref not in named and (others := [str(user.ref) for user in list_users(tx, ref) if user.uid != live.uid]):
             problem = f"its rollout was caused by {ref}, which is also used by {abridged(others, MAX_NAMED_USERS)}"
             raise conflict(live.ref, problem, hint=command("undo", *targets))
         reversals.append(_reversal(ref, change))
@@ -110,7 +110,7 @@ def _template_refs(owner: Owner) -> list[Ref]:
     return [Ref("template", name, owner.project or PROJECT) for name in names]
 
 
-def _users(tx: Tx, template: Ref) -> Iterator[Owner]:
+def list_users(tx: Tx, template: Ref) -> Iterator[Owner]:
     for user in (resources.find(tx, ref) for ref in referrers.find(tx, template)):
         if isinstance(user, Bundle | NodeService) and not user.deleting and template in _template_refs(user):
             yield user
@@ -119,7 +119,7 @@ def _users(tx: Tx, template: Ref) -> Iterator[Owner]:
 def list_halted(tx: Tx, live: AnyResource) -> list[Owner]:
     """Return the resource itself, or a template's users, if their rollouts have halted."""
     owners = [live] if isinstance(live, Bundle | NodeService) else []
-    users = _users(tx, live.ref) if isinstance(live, Template) else owners
+    users = list_users(tx, live.ref) if isinstance(live, Template) else owners
     return [user for user in users if user.status.rollout.halt is not None]
 
 

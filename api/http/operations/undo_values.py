@@ -37,7 +37,7 @@ def without_retired_values(tx: Tx, ref: Ref, current: Document, earlier: Documen
             kept.setdefault(name, set()).add(key)
     return spec, [
         f"secret {name} keeps the newer value of {abridged(sorted(keys), MAX_NAMED_KEYS)}, because the earlier one "
-        "is no longer stored; to revert it, apply the compose file with that value"
+        "can no longer be restored; to revert it, apply the compose file with that value"
         for name, keys in kept.items()
     ]
 

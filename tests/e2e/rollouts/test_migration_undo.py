@@ -56,6 +56,25 @@ def test_an_undo_runs_no_older_migration(fleet: Fleet, tmp_path: Path) -> None:
     assert (log.read_text().split(), version_of(fleet, "shop/web-2")) == (["1", "2", "bad", "2"], "1")
 
 
+@pytest.mark.night
+def test_an_undo_waits_for_the_migration_that_it_repeats(fleet: Fleet, tmp_path: Path) -> None:
+    log = tmp_path / "migrations"
+
+    def release(version: str) -> int:
+        step = migrate(version, log) | {"command": ["sh", "-c", f"sleep 3; {MIGRATE}"], "runToCompletion": True}
+        cron = a_job_entry(f"cron-{version}", command=["true"], schedule={"cron": "0 0 1 1 *"}, requirements=SMALL)
+        return apply(fleet, shop=[step, web(version, "migrate"), cron])
+
+    assert (release("1"), release("bad")) == (0, 8)
+    jobs = fleet.rmctl("get", "jobs", "-o", "name").out
+    assert "cron-1" in jobs
+    assert "cron-bad" not in jobs
+    log.write_text("2\n")  # the failed migration has changed the schema
+    undone = fleet.rmctl("undo", "bundle/shop", "--wait")
+    assert undone.code == 8, undone.err
+    assert "shop/primary/migrate: exit 1" in undone.err
+
+
 def test_undoing_a_failed_migration_does_not_update_the_bundle_that_awaits_it(fleet: Fleet, tmp_path: Path) -> None:
     log = tmp_path / "migrations"
     for version, code in (("1", 0), ("bad", 8)):

@@ -191,9 +191,18 @@ def test_a_finished_rotation_stands_but_a_setting_is_restored(server: Server, is
         assert server.values_after_housekeeping() == {"new", "one", "two"}
     assert server.undo(1) == (
         {"A": server.digest("new"), "SETTING": server.digest("one")},
-        ["secret shop-compose keeps the newer value of A, because the earlier one is no longer stored"],
+        ["secret shop-compose keeps the newer value of A, because the earlier one can no longer be restored"],
     )
     assert server.apply({"A": "old", "SETTING": "one"}).outcome == "configured"
+
+
+def test_an_undo_of_nothing_but_a_finished_rotation_is_refused(server: Server) -> None:
+    server.apply({"A": "old"})
+    server.apply({"A": "typo"})
+    server.observe()
+    with pytest.raises(Problem, match=r"would change nothing: .* apply the compose file with that value") as refusal:
+        server.undo(1)
+    assert refusal.value.code == 409
 
 
 def test_a_setting_is_deleted_with_its_generation(server: Server) -> None:
@@ -211,7 +220,11 @@ def test_destroyed_values_are_not_restored(server: Server, keys: list[str] | Non
     server.files.put("default", NAME, "A@0123456789ab", "from a restored directory")
     server.store.write(lambda tx: earlier_values.destroy(tx, server.files, "default", NAME, keys))
     assert set(server.files.values("default", NAME).values()) == left
-    assert server.undo(1)[0]["A"] == server.digest("new")
+    if keys is None:
+        with pytest.raises(Problem, match=r"would change nothing: .* keeps the newer value of A, SETTING"):
+            server.undo(1)
+    else:
+        assert server.undo(1)[0]["A"] == server.digest("new")
 
 
 @pytest.mark.parametrize("server", [pytest.param("encrypted", marks=pytest.mark.needs("postgres"))], indirect=True)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from rmctl.api.http.problems import Problem
 from tests.fixtures.controller_fleets import api_user, four_cpu_fleet  # noqa: F401
 from tests.support.builders import a_bundle, a_job_entry
 
-SHOP, DB, APP = "bundle/shop", "bundle/db", "bundle/app"
+SHOP, DB, APP, TEMPLATE = "bundle/shop", "bundle/db", "bundle/app", "template/app"
 STEP = {"onRuntimeFailure": "drop", "essential": False, "requiredCapacity": 0.25}
 
 
@@ -101,8 +102,55 @@ def release_both(fleet, user, version, code=0):
 def test_a_step_that_only_another_bundle_awaits_is_kept_too(fleet, user):
     for version in (1, 2):
         release_both(fleet, user, version)
-    result = user.undo(DB)
-    assert (result["outcome"], result["keptFields"]) == ("unchanged", ["jobs[migrate].env"])
+    with pytest.raises(Problem, match="would change nothing: the undo keeps migrate, which has run"):
+        user.undo(DB)
+
+
+def with_template(**step):
+    jobs = (migrate(0, template="app"), web(0, template="app"))
+    step_entry, web_entry = ({key: value for key, value in job.items() if key != "env"} for job in jobs)
+    return a_bundle(step_entry | step, web_entry)
+
+
+def release_template(fleet, user, version, code=0, undo_within=None):
+    user.apply(TEMPLATE, {"env": {"V": str(version)}}, undo_within)
+    if version == 1:
+        user.apply(SHOP, with_template())
+    finish(fleet, "shop", code)
+
+
+def test_the_undo_of_a_template_is_refused_until_its_completed_migration_has_its_own_values(fleet, user):
+    for version in (1, 2):
+        release_template(fleet, user, version)
+    with pytest.raises(Problem, match="would run an older version of shop/migrate") as refusal:
+        user.undo(TEMPLATE)
+    assert refusal.value.code == 409
+    user.apply(SHOP, with_template(env={"V": "2"}))
+    user.undo(TEMPLATE)
+    fleet.advance(20)
+    assert (started(fleet, "migrate"), started(fleet, "web")) == ([1, 2], [1, 2, 1])
+
+
+def test_a_templates_failed_migration_returns_only_to_the_last_one_that_completed(fleet, user):
+    for version, code in ((1, 0), (2, 0), (3, 1)):
+        release_template(fleet, user, version, code)
+    with pytest.raises(Problem, match="older version of shop/migrate"):
+        user.undo(TEMPLATE, 1)
+    user.undo(SHOP)
+    finish(fleet, "shop")
+    assert (started(fleet, "migrate"), started(fleet, "web")) == ([1, 2, 3, 2], [1, 2])
+
+
+def test_neither_an_automatic_undo_nor_a_fallback_runs_a_templates_old_migration(fleet, user):
+    release_template(fleet, user, 1)
+    release_template(fleet, user, 2, undo_within=600)
+    for _ in range(2):
+        fleet.exit("job/shop/primary/web", 1)
+        fleet.advance(10)
+    for undo in (user.settle_guards, lambda: user.undo(SHOP)):
+        with pytest.raises(Problem, match="older version of shop/migrate"):
+            undo()
+    assert (started(fleet, "migrate"), started(fleet, "web")[-1]) == ([1, 2], 1)
 
 
 @pytest.mark.parametrize("crashes", [False, True])
