@@ -43,6 +43,11 @@ def switch(fleet: TrafficFleet, role: Any, *, force: bool = False) -> None:
 
 
 def first_alert(fleet: TrafficFleet, name: str) -> tuple[str, int]:
+    item, step = first_alert_item(fleet, name)
+    return item.get("reason", ""), step
+
+
+def first_alert_item(fleet: TrafficFleet, name: str) -> tuple[dict[str, Any], int]:
     """Return what a default alert reports about the resource as it is now, and after how many half minutes."""
     watch = AlertStage()
     watch.now = fleet.clock.time - 600
@@ -51,8 +56,8 @@ def first_alert(fleet: TrafficFleet, name: str) -> tuple[str, int]:
     for step in range(1, 150):
         watch.now = fleet.clock.time + step * 30
         for item in (item for effect in watch.run() for item in effect.request["items"]):
-            return item["reason"], step
-    return "", 0
+            return item, step
+    return {}, 0
 
 
 def label(tx: Tx, name: str) -> None:

@@ -7,10 +7,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import httpx2
 import pytest
 
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.fleet import CliResult, Fleet, a_fleet
+from tests.support.html_pages import Page
 from tests.support.http_serving import a_document
 from tests.support.waiting import until
 
@@ -63,6 +65,8 @@ def test_a_crashing_worker_takes_the_whole_release_back_and_the_old_file_restart
     versions = "shop/primary/web, shop/primary/worker are running generation 1, while generation 2 is wanted"
     until(lambda: fleet.rmctl("get", "bundle/shop").out, lambda text: versions in text)
     assert versions in " ".join(fleet.rmctl("why", "bundle/shop").out.split())
+    with fleet.opened("bundle/shop") as url, httpx2.Client(follow_redirects=True, trust_env=False) as browser:
+        assert versions in Page(browser.get(url, headers={"Accept": "text/html"}).text).text
     assert shop.get()["spec"]["jobs"][0]["env"]["VERSION"] == "2"
     until(lambda: (shop.versions_of("web"), shop.versions_of("worker")), lambda seen: seen == ([1, 2, 1], [1, 2, 2, 1]))
     assert {job for job, version in shop.starts() if version == 2} == {"web", "worker"}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import runpy
 import socket
 import subprocess
@@ -13,16 +14,19 @@ from types import SimpleNamespace
 from typing import Any
 
 import httpx2
+import psutil
 import pytest
+from ruamel.yaml import YAML
 
 from tests.support.lan import a_lan
 from tests.support.live_channel import ROLES, LiveChannel
-from tests.support.traffic_clients import FLOATING
+from tests.support.traffic_clients import FLOATING, in_background
 from tests.support.video import (
     AUDIO_TRACKS,
     EXAMPLE,
     FRAME_RATE,
     Damage,
+    Viewer,
     audio_timestamps,
     damage_of,
     frame_numbers,
@@ -91,6 +95,40 @@ def test_a_pushed_srt_feed_reaches_both_replicas() -> None:
         with channel.watched() as viewer:
             lan.ok("switch", "feed", "--to", "backup")
             viewer.watch(5)
+
+
+@ON_A_LAN
+@pytest.mark.night
+def test_a_viewer_misses_no_frame_when_a_lone_encoder_falls_back_by_handover() -> None:
+    """The sibling crashes only once the encoder has the new version, so the encoder is handed over twice."""
+    with a_lan() as lan:
+        channel = LiveChannel(lan)
+        channel.tolerate_load()
+        channel.start_source()
+        manifest = channel.directory / "channel.yaml"
+        bundle = YAML(typ="safe").load(manifest.read_text())
+        del bundle["spec"]["resiliencePolicy"], bundle["spec"]["failover"]
+        (encode,) = bundle["spec"]["jobs"]
+
+        def release(version: str, script: str) -> int:
+            sibling = {"jobName": "titles", "command": ["sh", "-c", script], "after": {"encode": "ready"}}
+            bundle["spec"]["jobs"] = [encode | {"env": {"VERSION": version}}, sibling]
+            manifest.write_text(json.dumps(bundle))
+            return lan.rmctl("apply", "-f", str(manifest), "--wait").code
+
+        assert release("1", "exec sleep 1000") == 0
+        viewer = Viewer(channel.get)
+        with in_background(viewer.run):
+            viewer.watch(2)
+            first = channel.job("primary")["pid"]
+            assert release("2", "exit 1") == 8
+            versions = "encode, news/primary/titles are running generation 1, while generation 2 is wanted"
+            until(lambda: lan.rmctl("get", "bundle/news").out, lambda text: versions in text)
+            viewer.watch(3)
+        pid = channel.job("primary")["pid"]
+        assert pid != first
+        assert psutil.Process(pid).environ()["VERSION"] == "1"
+    assert viewer.damage() == Damage(lost=0, repeated=0)
 
 
 def recording(start: float, seconds: float, *options: str) -> bytes:

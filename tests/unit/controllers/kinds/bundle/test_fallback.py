@@ -11,7 +11,7 @@ from tests.support.api_user import ApiUser
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.disruptions import protect
 from tests.support.elastic_fleet import ref_of
-from tests.support.failover_bundle import first_alert
+from tests.support.failover_bundle import first_alert_item
 from tests.support.routed_site import SHOP, Site
 from tests.support.traffic_fleet import traffic_fleet
 
@@ -107,7 +107,9 @@ def test_two_crashes_make_every_updated_service_fall_back_and_the_cron_job_never
     assert shop.fleet.get(SHOP).spec.jobs[0].env == {"VERSION": "2"}
     for type_ in ("Ready", "Stalled"):
         assert "are running generation 1, while generation 2 is wanted" in shop.fleet.condition(SHOP, type_)[1]
-    assert first_alert(shop.fleet, SHOP)[0] == "RolloutFailed"
+    alert, _ = first_alert_item(shop.fleet, SHOP)
+    assert alert["reason"] == "RolloutFailed"
+    assert "are running generation 1, while generation 2 is wanted" in alert["message"]
 
 
 def cron(version, name):
