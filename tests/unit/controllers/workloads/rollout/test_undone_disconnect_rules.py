@@ -6,6 +6,7 @@ import pytest
 
 from rmctl.api.http.operations.undo import undo_all
 from rmctl.api.http.operations.undo_step import UndoRequest
+from rmctl.api.http.problems import Problem
 from rmctl.api.http.queries import WriteOptions
 from tests.fixtures.controller_fleets import api_user  # noqa: F401
 from tests.fixtures.traffic_fleets import three_node_traffic_fleet  # noqa: F401
@@ -93,7 +94,11 @@ def test_an_undo_keeps_a_rule_that_comes_from_a_template(fleet, user, undone):
     user.apply(BUNDLE, version("1", template="t"))
     user.apply(TEMPLATE, {"command": ["run"], "onDisconnect": "hold"})
     lose_node(fleet)
-    user.undo(undone)
+    if undone == TEMPLATE:
+        with pytest.raises(Problem, match="would change nothing: the undo keeps onDisconnect: hold"):
+            user.undo(undone)
+    else:
+        user.undo(undone)
     assert fleet.get(WEB).spec.on_disconnect == "hold"
     assert count_instances(fleet) == 1
 
