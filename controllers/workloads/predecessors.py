@@ -16,8 +16,9 @@ from rmctl.resources.spec_index import deleting_in
 
 def find_predecessor(job: Job, siblings: Sequence[Job], reader: Reader) -> Job | None:
     """Call this for a job that has never run. Any removed entry may be its old name, since a rename looks the same."""
-    if job.deleting:
-        return None
+    protections = [other for other in siblings if other.status.protection is not None]
+    if job.deleting or (job.spec.may_run_twice and not protections and job.status.wait is None):
+        return None  # the usual case, which must stay cheap in a large bundle
     replica = [other for other in siblings if other.spec.role == job.spec.role]
     if any(other.status.ever_ran for other in replica if other.spec.entry == job.spec.entry):
         return None

@@ -125,6 +125,8 @@ def list_breaking(failed: Sequence[Job], jobs: Sequence[Job], awaited: Collectio
 
     A job that has only followed finite work into failure does not, or that work would break the bundle through it.
     """
+    if not failed:
+        return []
     has_failed_work = any(job.status.verdict and is_finite(job.spec, awaited) for job in jobs)
 
     def has_followed_work(job: Job) -> bool:
