@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from rmctl.cli import messages
 from rmctl.cli.errors import UsageError
-from rmctl.resources.installation import SERVER_DATA, is_loopback
+from rmctl.resources import installation
 
 MAX_SOCKET_PATH_BYTES = 107
 NO_SERVER = "unix:/dev/null/rmctl.testing"
@@ -29,7 +29,7 @@ class ServerAddress(NamedTuple):
 
     @property
     def is_local(self) -> bool:
-        return self.scheme == "unix" or is_loopback(self.host.strip("[]"))
+        return self.scheme == "unix" or installation.is_loopback(self.host.strip("[]"))
 
 
 def parse_address(text: str) -> ServerAddress:
@@ -52,7 +52,7 @@ def parse_address(text: str) -> ServerAddress:
         raise UsageError(messages.SERVER_ADDRESS.format(text=text))
     host = match[1]
     if not scheme:
-        scheme = "http" if is_loopback(host.strip("[]")) else "https"
+        scheme = "http" if installation.is_loopback(host.strip("[]")) else "https"
     return ServerAddress(scheme, host, int(match[2]))
 
 
@@ -80,4 +80,5 @@ def find_installed_server() -> ServerAddress | None:
 
     It is never the default, because a script that has just started a server of its own would reach the fleet instead.
     """
-    return ServerAddress("unix", f"{SERVER_DATA}/rmctl.sock") if os.access(SERVER_DATA, os.F_OK) else None
+    data = installation.SERVER_DATA
+    return ServerAddress("unix", f"{data}/rmctl.sock") if os.access(data, os.F_OK) else None
