@@ -171,6 +171,7 @@ spec:
     - jobName: work
       command: [sh, -c, "mkfifo gate && read -r word <gate"]
       readiness: {exec: [test, -p, gate], periodSeconds: 0.1}
+      restartOn: failure
       requirements: {requiredCapacity: 0.1, onRuntimeFailure: avoidSpare}
 """
 

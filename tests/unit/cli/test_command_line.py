@@ -131,7 +131,7 @@ def test_a_job_reference_may_omit_the_kind_and_the_primary_role(args: list[str])
 
 def test_a_misspelled_kind_is_not_treated_as_a_bundle_name() -> None:
     def unknown(word: str) -> KindName:
-        raise UnknownKind(word, "bundle")
+        raise UnknownKind(word.partition("/")[0], "bundle")
 
     assert usage_error(lambda: targets(["bundel/encode"], unknown)) == 'unknown kind "bundel" (did you mean bundle?)'
 

@@ -59,6 +59,7 @@ def test_a_long_grace_period_neither_halts_a_rollout_nor_ends_the_permit(fleet):
     fleet.advance(880, step=20)
     assert (rollout(fleet).halt, fleet.get(WORKER).status.disruption is not None) == (None, True)
     finish(fleet)
+    fleet.advance(5)  # the watch
     assert (rollout(fleet).is_active, fleet.condition(WORKER)[0]) == (False, "Running")
 
 
