@@ -52,6 +52,11 @@ def may_repeat(spec: JobSpec) -> bool:
     return states_replace or spec.requeues or (spec.tasks is not None and bool(spec.tasks.retries))
 
 
+def runs_once(spec: JobSpec, awaited: Collection[str]) -> bool:
+    """Return True for finite work that must not start again while the outcome of its last attempt is unknown."""
+    return is_finite(spec, awaited) and not may_repeat(spec)
+
+
 def completes_on_success(spec: JobSpec, awaited: Collection[str]) -> bool:
     """Return True if exit code 0 completes the job, and False if it is a failure like any other exit."""
     if "restart_on" in spec.model_fields_set:

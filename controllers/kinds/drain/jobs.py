@@ -13,6 +13,7 @@ from rmctl.controllers.workloads.expansion.bundle_jobs import run_fingerprint
 from rmctl.resources import conditions
 from rmctl.resources.commands import Name, quoted
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.job_classes import runs_once
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain, DrainedJob, DrainJobState, ObstacleReason
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_entry import SecretKey, WholeSecret
@@ -26,6 +27,7 @@ from rmctl.resources.secret_references import describe_absence
 RETRY_SECONDS = 30.0
 """Delay before a drain retries a failed move."""
 UNCONFIRMED = "was told to stop while its node was not responding, and may run until the node returns"
+AWAITED = "may have finished, so it is not restarted before its node returns or is given up"
 REQUEUED = "is preemptible and fits on no other node, so it returns to the queue"
 DEPARTED_STATES: frozenset[DrainJobState] = frozenset({"migrated", "moved", "terminated"})
 
@@ -93,6 +95,12 @@ class ObservedJob:
         if status is None or status.phase != "stopping" or (last := status.last_exit) is None:
             return False
         return last.cause in ("evicted", "reclaimed") and last.node == node and last.at >= since
+
+    @property
+    def may_have_finished(self) -> bool:
+        """True for finite work that is not evicted from a silent node."""
+        job = self.job
+        return job is not None and job.status.phase == "running" and runs_once(job.spec, self.budget.awaited_entries)
 
     @property
     def is_dropped_by_eviction(self) -> bool:
@@ -195,6 +203,8 @@ def evicted_job(observed: ObservedJob, previous: DrainedJob | None, node: Node |
     is_unknown = node is not None and node.status.is_missing
     if observed.job is not None and observed.job.spec.tasks is not None:
         return entry(observed, "terminated", UNCONFIRMED if is_unknown else "had any unfinished tasks evicted")
+    if is_unknown and observed.may_have_finished:
+        return entry(observed, "stuck", AWAITED)
     eviction = UNCONFIRMED if is_unknown else "was evicted"
     dropped = observed.is_dropped_by_eviction
     if not dropped and (problem := observed.start_problem):

@@ -9,7 +9,7 @@ from rmctl.controllers.kinds.job.gang import attempts as gang
 from rmctl.controllers.kinds.job.gang import placement as gang_placement
 from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.moves import progress as moves
-from rmctl.controllers.kinds.job.place import lost_instance, placement
+from rmctl.controllers.kinds.job.place import late_outcome, lost_instance, placement
 from rmctl.controllers.kinds.job.replace import cron
 from rmctl.controllers.kinds.job.start import running
 from rmctl.controllers.kinds.job.stop import stopping
@@ -50,6 +50,8 @@ def run_wanted(builder: DecisionBuilder) -> DecisionBuilder:
         return placement.reconcile_unplaced(stopping.await_exits(builder, live))
     if live:
         return stopping.wait_for_stop(builder, live)
+    if (succeeded := late_outcome.accept_success(builder)) is not None:
+        builder = cron.after_end(succeeded)
     if builder.status.requeuing:
         requeued = exits.with_last_exit(builder).with_status(requeuing=False)
         return placement.join_backlog(requeued.transition(queue_fields.lose_place))

@@ -30,7 +30,7 @@ def keep_or_give_up(array: ArrayState) -> None:
         node = away.get(slot.node)
         if node is None or slot.state in ("placed", "ended") or (life := _life(array, slot, node)) == "unheard":
             continue
-        if life == "ended" or slot.state != "open":
+        if life == "ended" or not (slot.state == "open" or _may_have_finished(array, slot)):
             ended.append(slot)
         elif is_assigning and may_repeat(array.job.spec) and array.ledger.would_retry_lost(slot):
             replaceable.append(slot)
@@ -52,6 +52,12 @@ def _life(array: ArrayState, slot: Slot, node: NodeState) -> Life:
     if awaits_report(array.job.spec, array.view.job, node, array.builder.now):
         return "presumedLost"
     return life_of(loss, is_silent=True)
+
+
+def _may_have_finished(array: ArrayState, slot: Slot) -> bool:
+    """A drain's command may never have reached the slot, so it says nothing about the outcome of its tasks."""
+    is_leaving = slot.state in ("closing", "evicting", "killing")
+    return is_leaving and bool(slot.attempts) and array.may_assign and not may_repeat(array.job.spec)
 
 
 def _list_replaced(array: ArrayState, lost: Sequence[Slot]) -> Sequence[Slot]:

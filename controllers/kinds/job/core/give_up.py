@@ -6,7 +6,7 @@ from rmctl.controllers.kinds.job.core import instances
 from rmctl.controllers.kinds.job.core.restart_policy import recent_restarts, restart_limit
 from rmctl.controllers.kinds.job.core.view import JobView, NodeState
 from rmctl.controllers.workloads.disruption.policy import co_located, is_same_group
-from rmctl.resources.job_classes import is_finite, may_repeat
+from rmctl.resources.job_classes import is_finite, may_repeat, runs_once
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.records.allocation import Allocation
 
@@ -33,7 +33,7 @@ def find_deadline(job: Job, view: JobView, allocation: Allocation, *, is_protect
 
 def awaits_report(spec: JobSpec, view: JobView, node: NodeState, now: float) -> bool:
     """Finite work waits even if its lost node is sure to have stopped it, since it may have succeeded before that."""
-    return is_finite(spec, view.awaited_entries) and not may_repeat(spec) and instances.is_expected_back(node, now)
+    return runs_once(spec, view.awaited_entries) and instances.is_expected_back(node, now)
 
 
 def _would_run_again(job: Job, view: JobView, lost_at: float) -> bool:

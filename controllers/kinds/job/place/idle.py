@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from rmctl.controllers.kinds.job.core import messages, queue_fields, restart_fields, retries
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.core.instances import InstanceId
-from rmctl.controllers.kinds.job.core.restart_policy import completes
 from rmctl.controllers.kinds.job.core.transitions import (
     back_to_failed,
     to_backoff,
     to_completed,
     to_dormant,
-    to_failed,
     to_pending_without_backoff,
     to_scheduled,
 )
@@ -20,9 +17,8 @@ from rmctl.controllers.messages import dormant, fix_and_restart, next_try, scale
 from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import COMPLETED, condition
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.job_classes import JobClass, classify, is_finite
-from rmctl.resources.kinds.job import LastExit, Verdict
-from rmctl.resources.model import updated
+from rmctl.resources.job_classes import JobClass, classify
+from rmctl.resources.kinds.job import Verdict
 from rmctl.resources.reasons import JobReason
 from rmctl.resources.status.fallback_directories import fallback_clause
 
@@ -66,10 +62,6 @@ def _failed(builder: DecisionBuilder, verdict: Verdict) -> DecisionBuilder:
         ready = condition("Ready", False, "Cancelled", f"was {verdict.message}")
         cancelled = builder.blocked_by("Cancelled", verdict.message).transition(back_to_failed)
         return cancelled.report(ready, stalled=("Cancelled", f"it {ready.message}"))
-    if (node := _find_late_success(builder)) is not None:
-        outcome = "which has since reported exit 0, so a restart would repeat finished work"
-        verdict = updated(verdict, message=f"given up with {node}, {outcome}")
-        builder = builder.transition(to_failed, verdict)
     retry = builder.status.retry if builder.job.spec.active else None
     outlook = "will not be restarted" if retry is None else next_try(retry, "dropped")
     ready = condition("Ready", False, "Dropped", f"has failed and {outlook}: {verdict.message}")
@@ -80,17 +72,6 @@ def _failed(builder: DecisionBuilder, verdict: Verdict) -> DecisionBuilder:
     if retry is None:
         return dropped.report(ready, stalled=stalled)
     return dropped.report(ready, placed_on=dropped.kept_on, stalled=stalled, next_reconcile=retry.at)
-
-
-def _find_late_success(builder: DecisionBuilder) -> str | None:
-    """Return the node of a given-up attempt that has turned out to have succeeded. The failure stays final."""
-    last = builder.status.last_exit
-    spec = builder.job.spec
-    awaited = builder.view.awaited_entries
-    if last is None or last.cause != "nodeLost" or not is_finite(spec, awaited):
-        return None
-    row = builder.view.instance(str(InstanceId(builder.job.uid, builder.status.run_generation, last.attempt)))
-    return row.node if row is not None and not row.alive and completes(spec, LastExit.of(row), awaited) else None
 
 
 def ended(builder: DecisionBuilder, detail: str) -> DecisionBuilder:

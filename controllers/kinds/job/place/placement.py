@@ -30,7 +30,7 @@ from rmctl.controllers.kinds.job.core.restart_policy import (
 from rmctl.controllers.kinds.job.core.transitions import to_pending
 from rmctl.controllers.kinds.job.core.view import RECONNECT_SECONDS, Sibling
 from rmctl.controllers.kinds.job.gate.gate import skip_restored_ids
-from rmctl.controllers.kinds.job.place import launches, member_turns, port_reuse, queueing, scheduling
+from rmctl.controllers.kinds.job.place import late_outcome, launches, member_turns, port_reuse, queueing, scheduling
 from rmctl.controllers.kinds.job.place.departure import plan_departure
 from rmctl.controllers.kinds.job.place.full_instance import advise_drain
 from rmctl.controllers.kinds.job.place.idle import decide_if_idle
@@ -403,6 +403,7 @@ def _wait_for_named_reservation(builder: DecisionBuilder) -> DecisionBuilder | N
 GATES: tuple[Callable[[DecisionBuilder], DecisionBuilder | None], ...] = (
     decide_if_idle,
     _wait_for_bundle,
+    late_outcome.wait_for_node,
     _wait_for_older_instance,
     _wait_for_program_check,
     _wait_for_pool,

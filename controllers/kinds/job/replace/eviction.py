@@ -12,6 +12,7 @@ from rmctl.controllers.kinds.job.gate import gate
 from rmctl.controllers.kinds.job.place import tenure
 from rmctl.controllers.kinds.job.stop.warning import has_warning
 from rmctl.controllers.workloads.disruption.policy import Request
+from rmctl.resources.job_classes import runs_once
 from rmctl.resources.names import job_ref
 from rmctl.resources.records.allocation import OLD_AGENT, Allocation
 from rmctl.resources.records.event import Event
@@ -74,7 +75,7 @@ def leave_drained_node(builder: DecisionBuilder) -> DecisionBuilder:
     Leaving does not count as a restart. A node service stays until its machine is terminated.
     """
     allocation = live_allocation(builder)
-    if allocation is None or allocation.service:
+    if allocation is None or allocation.service or _may_have_finished(builder, allocation.node):
         return builder
     due = math.inf
     if isinstance(builder.wanted_state, Running) and _is_stuck(builder, allocation.node):
@@ -95,6 +96,12 @@ def leave_drained_node(builder: DecisionBuilder) -> DecisionBuilder:
         event = Event("JobUpdated", f"has not started and is leaving {allocation.node}, which is draining")
         return gate.end_instance(builder, Request("notRunning"), event=event).builder
     return builder
+
+
+def _may_have_finished(builder: DecisionBuilder, node: str) -> bool:
+    """No stop can reach a silent node, so finite work is evicted only if it is still running when the node returns."""
+    is_awaited = builder.wanted_life == "unheard" and builder.view.node(node).terminating_since is None
+    return is_awaited and runs_once(builder.job.spec, builder.view.awaited_entries)
 
 
 def begins_at(builder: DecisionBuilder, node: str, *, is_warned: bool = True) -> float:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rmctl.api.http.problems import Problem
-from rmctl.controllers.fleet import drains
+from rmctl.controllers.fleet import drains, interruptions
 from rmctl.resources.instants import rfc3339
 from tests.support.api_user import ApiUser
 from tests.support.array_fleet import array_fleet
@@ -18,6 +18,7 @@ PROBE = {"readiness": {"exec": ["true"]}}
 PORT = {"requiredHostPorts": ["8080/tcp"]}
 YEARLY = {"schedule": {"cron": "0 3 1 7 *"}}
 LIMITED = {"timeLimitSeconds": 9999}
+DROP = {"onRuntimeFailure": "drop"}
 END = {"endDateTime": rfc3339(10**9)}
 COMPOSE = {"image": "app:1", "stopGraceSeconds": 10, "requirements": {"essential": False}}
 
@@ -151,6 +152,98 @@ def test_a_service_does_not_wait_for_the_finite_work_beside_it(fleet, shares):
         start(fleet, entry("web", image="app:1"), bundle={"network": "private"}, image="app:1", **LIMITED)
     silence(fleet, 200)
     assert (phase(fleet, WEB), fleet.get(WEB).status.node) == ("running", "b")
+
+
+def force_drain(fleet):
+    fleet.write(lambda tx: drains.request(tx, "a", {"force": True, "reason": "x", "timeoutMs": 0}))
+
+
+def return_with_success(fleet, agent, instance):
+    if agent.slots:
+        agent.run(*agent.slots.values(), 0)
+    else:
+        agent.report(instance, state="exited", code=0, cause="exited")
+    fleet.reconnect(agent)
+    fleet.advance(20, step=5)
+
+
+def has_succeeded(fleet):
+    status = fleet.get(JOB).status
+    if status.schedule is not None:
+        return [run.outcome for run in status.schedule.runs] == ["succeeded"]
+    return status.phase == "completed"
+
+
+WORK = {"cron": YEARLY, "task": {"tasks": 1}, "limited": LIMITED, "drop": LIMITED | {"requirements": DROP}}
+
+
+@pytest.mark.parametrize("silent_seconds", [0, 30], ids=["silence unnoticed", "known to be silent"])
+@pytest.mark.parametrize("kind", WORK)
+def test_an_eviction_that_is_not_delivered_does_not_repeat_finite_work(fleet, kind, silent_seconds):
+    start(fleet, **WORK[kind])
+    fleet.join("b")
+    agent, instance = fleet.agents["a"], fleet.get(JOB).status.instance_id
+    fleet.disconnect("a")
+    fleet.advance(silent_seconds, step=15)
+    force_drain(fleet)
+    fleet.advance(300, step=30)
+    assert (phase(fleet, "node/a"), started_on_b(fleet)) == ("lost", [])
+    return_with_success(fleet, agent, instance)
+    assert has_succeeded(fleet)
+    assert (started_on_b(fleet), phase(fleet, "drain/a")) == ([], "done")
+
+
+@pytest.mark.parametrize("silent_seconds", [0, 30], ids=["silence unnoticed", "known to be silent"])
+@pytest.mark.parametrize("end", ["deadline", "return"])
+def test_evicted_work_without_an_outcome_runs_again(fleet, end, silent_seconds):
+    start(fleet, **LIMITED)
+    fleet.join("b")
+    agent = fleet.agents["a"]
+    fleet.disconnect("a")
+    fleet.advance(silent_seconds, step=15)
+    force_drain(fleet)
+    fleet.advance(120, step=30)
+    if silent_seconds:
+        assert [job.status for job in fleet.get("drain/a").status.jobs] == ["stuck"]
+    if end == "return":
+        fleet.reconnect(agent)
+    fleet.advance(1800 if end == "deadline" else 30, step=300)
+    assert started_on_b(fleet) == ["j"]
+
+
+@pytest.mark.parametrize("kind", ["task", "limited"])
+def test_a_spot_notice_for_a_silent_node_does_not_discard_a_success(fleet, kind):
+    start(fleet, **WORK[kind])
+    fleet.join("b")
+    agent, instance = fleet.agents["a"], fleet.get(JOB).status.instance_id
+    fleet.disconnect("a")
+    fleet.advance(20, step=10)
+    notice = {"kind": "spot-interruption", "deadline": rfc3339(fleet.clock.time + 20)}
+    fleet.write(lambda tx: interruptions.record(tx, "a", notice))
+    fleet.advance(15, step=5)
+    return_with_success(fleet, agent, instance)
+    assert (phase(fleet), started_on_b(fleet)) == ("completed", [])
+
+
+@pytest.mark.parametrize("requirements", [DROP, {}], ids=["drop", "restart"])
+def test_a_migration_whose_peers_have_left_completes_when_its_node_returns(fleet, requirements):
+    def apply(version):
+        step = entry(image=f"app:{version}", requirements=requirements)
+        web = entry("web", image=f"app:{version}", after={"j": "completed"})
+        fleet.apply(BUNDLE, a_bundle(entry("db", image="db:1"), step, web, network="private"))
+        fleet.advance(5)
+
+    apply(1)
+    fleet.exit(JOB, 0)
+    fleet.advance(30, step=10)
+    apply(2)
+    instance = fleet.get(JOB).status.instance_id
+    agent = silence(fleet, 200)
+    assert started_on_b(fleet) == ["db", "web"]
+    return_with_success(fleet, agent, instance)
+    fleet.advance(60, step=10)
+    assert (phase(fleet), started_on_b(fleet)) == ("completed", ["db", "web", "web"])
+    assert fleet.condition(BUNDLE)[0] == "AllRunning"
 
 
 # Moves

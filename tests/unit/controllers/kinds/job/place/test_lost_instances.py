@@ -442,12 +442,11 @@ def test_the_protection_of_a_lost_instance_holds_back_the_move_of_its_database(f
     assert waits_for(fleet, "job/db/primary/j") == "Protected"
 
 
-def test_a_success_that_is_reported_too_late_is_not_to_be_repeated_unknowingly(fleet):
+def test_a_success_that_is_reported_after_the_deadline_still_completes_the_job(fleet):
     start(fleet, **ONCE)
     instance, agent = fleet.get(JOB).status.instance_id, lose(fleet)
     fleet.advance(1800, step=600)
     agent.report(instance, state="exited", code=0, cause="exited")
     come_back(fleet, agent)
-    assert phase(fleet) == "dropped"
-    for name in (JOB, "bundle/b"):
-        assert "a restart would repeat finished work" in fleet.condition(name, "Stalled")[1]
+    assert (phase(fleet), fleet.get(JOB).status.verdict) == ("completed", None)
+    assert fleet.condition("bundle/b")[0] == "Completed"
