@@ -24,7 +24,7 @@ from rmctl.resources.records.messages import abridged
 
 P = TypeVar("P", bound=RolloutProgress)
 Failure = Literal["requests", "unreachable", "start", "oneCrash"]
-"""`start`: the job has crashed twice in a row, or is overdue. Only `oneCrash` leaves room for doubt."""
+"""`start`: the job has crashed twice in a row, or has failed its probe. Only `oneCrash` leaves room for doubt."""
 
 
 class Fallback(NamedTuple):
@@ -69,12 +69,13 @@ def plan_fallback(rollout: HaltedRollout) -> Fallback:
         specs = {name: spec for name, spec in specs.items() if entry_of(spec) == culprit.halt.group}
     with_data = [name for name, spec in specs.items() if _may_have_converted_data(rollout.jobs[name], spec)]
     specs = {name: spec for name, spec in specs.items() if name not in with_data}
-    if culprit.failure == "oneCrash":
-        return Fallback(remark="another failure will make it fall back" if specs else "")
     remarks = []
     if with_data:
         labels = _describe_jobs(with_data, rollout.members)
         remarks.append(f"{labels} will not fall back, because the new version may have converted or moved the data")
+    if culprit.failure == "oneCrash":
+        is_promised = bool(specs) and culprit.halt.job not in with_data
+        return Fallback(remark="another failure will make it fall back" if is_promised else "; ".join(remarks))
     if (specs or rollout.progress.fallen_back) and (added := _list_added_services(rollout)):
         state = "is" if len(added) == 1 else "are"
         labels = _describe_jobs(added, rollout.members)
@@ -117,7 +118,9 @@ def _find_failure(member: RolloutMember, rollout: HaltedRollout) -> Failure | No
     if not is_watched or member.untried or not runs_its_spec(job):
         return None
     if member.failure is not None and member.name not in progress.excused:
-        if job.status.consecutive_failures > 1 or describe_overdue(job.spec, job.status) is not None:
+        last = job.status.last_exit
+        has_failed_probe = last is not None and last.cause == "probeFailed"
+        if job.status.consecutive_failures > 1 or has_failed_probe or describe_overdue(job.spec, job.status):
             return "start"
         return "oneCrash"
     halt = progress.halt

@@ -175,6 +175,28 @@ def test_a_lone_job_that_crashes_once_keeps_the_version_and_then_its_cron_job_ge
     assert shop.fleet.get("job/shop/primary/report").spec.env == {"VERSION": "2"}
 
 
+def test_a_job_that_is_stopped_for_missing_its_grace_period_gets_no_second_one(shop):
+    shop.deploy(entry(1))
+    shop.apply(entry(2))
+    shop.fleet.wait(lambda: shop.running == [2], 30)
+    status = shop.fleet.get(WEB).status
+    shop.fleet.agents[status.node].report(status.instance_id, state="exited", signal=15, cause="probeFailed")
+    shop.fleet.advance(30)
+    assert sorted(start.spec.env["VERSION"] for start in shop.starts) == ["1", "1", "2"]
+
+
+def test_no_fallback_is_promised_to_a_job_with_data(shop):
+    def worker(version):
+        return entry(version, "worker", image=f"app:{version}", container={"volumes": {"/data": "uploads"}})
+
+    shop.deploy(entry(1), worker(1))
+    shop.apply(entry(2), worker(2))
+    shop.crash("job/shop/primary/worker", times=1)
+    message = shop.fleet.condition(SHOP, "Stalled")[1]
+    assert "worker will not fall back" in message
+    assert "another failure" not in message
+
+
 @pytest.mark.parametrize(
     ("remedy", "running", "starts"), [("old file", [1, 1], 0), ("undo", [1, 1], 0), ("fix", [3, 3], 2)]
 )
