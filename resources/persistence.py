@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
-from rmctl.resources.job_classes import declares_finite
+from rmctl.resources.job_classes import JobClass, classify
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.volume import Volume
@@ -38,9 +38,12 @@ def keeps_by_default(bundle: Bundle, job: JobSpec) -> bool:
     """Return True if the job's volumes are persistent although its bundle does not say so.
 
     Finite work is left out, since its volumes would keep a cloud instance for good. A step that is only awaited is not:
-    another bundle's `after` must not decide whether data is kept.
+    another bundle's `after` must not decide whether data is kept. A job that is never restarted and serves nobody, such
+    as a training, is left out too.
     """
-    return persistence_of(bundle) is Persistence.DEFAULT and not declares_finite(job)
+    job_class = classify(job, awaited=())
+    is_one_shot = job_class is JobClass.PLAIN and job.requirements.on_runtime_failure == "drop"
+    return persistence_of(bundle) is Persistence.DEFAULT and job_class is not JobClass.FINITE and not is_one_shot
 
 
 def will_persist(volume: Volume | None, bundle: Bundle, job: JobSpec) -> bool:

@@ -111,4 +111,6 @@ def _gives_up_data(bundle: Bundle) -> bool:
 
 def _is_service(spec: JobSpec) -> bool:
     is_finite = spec.runs_to_completion or spec.schedule is not None
-    return not (is_finite or spec.node_service)
+    serves = spec.readiness or spec.liveness or spec.routed or spec.address
+    is_one_shot = spec.requirements.on_runtime_failure == "drop" and not serves
+    return not (is_finite or is_one_shot or spec.node_service)

@@ -25,6 +25,7 @@ from tests.support.shop_volume import DATA, doctor
 pytestmark = pytest.mark.slow
 SECOND, OWN = f"{DB}-2", "volume/shop/primary/db/data"
 SPOT, ON_DEMAND = a_tier(launchMode="spot", idleSeconds=60), a_tier("od", idleSeconds=60)
+DROP = {"requirements": {"requiredCapacity": 1, "onRuntimeFailure": "drop"}}
 CACHE = {"persistentVolumes": False}
 
 
@@ -104,9 +105,10 @@ def test_a_shared_volume_stays_persistent_when_only_finite_work_still_mounts_it(
     [
         (shop(deleteAfterSeconds=10), None),
         (shop(service("db", "data", runToCompletion=True)), None),
+        (shop(service("db", "data") | DROP), None),
         (shop(), "preview"),
     ],
-    ids=["deleteAfterSeconds", "runToCompletion", "preview"],
+    ids=["deleteAfterSeconds", "runToCompletion", "drop", "preview"],
 )
 def test_temporary_work_gets_spot_and_leaves_nothing_for_good(fleet, spec, owner_kind) -> None:
     fleet.apply("pool/local", a_pool(tiers=[SPOT, ON_DEMAND]))
@@ -124,10 +126,10 @@ def test_temporary_work_gets_spot_and_leaves_nothing_for_good(fleet, spec, owner
 @pytest.mark.parametrize(
     "spec",
     [
-        shop(service("db", "data") | {"requirements": {"requiredCapacity": 1, "onRuntimeFailure": "drop"}}),
+        shop(service("db", "data", readiness={"exec": ["true"]}) | DROP),
         shop(service("db", "data"), service("report", after={"db": "completed"})),
     ],
-    ids=["drop", "awaited"],
+    ids=["drop with a probe", "awaited"],
 )
 def test_data_is_kept_unless_the_job_itself_says_that_it_is_finite(fleet, user, own_machine, spec) -> None:
     user.apply(SHOP, spec)
