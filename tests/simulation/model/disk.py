@@ -38,7 +38,8 @@ CREATE TRIGGER sim_final BEFORE UPDATE ON effects WHEN OLD.state IN ('applied', 
 CREATE TRIGGER sim_request BEFORE UPDATE ON effects WHEN NEW.fingerprint <> OLD.fingerprint
   BEGIN SELECT violated('the request of effect ' || OLD.key || ' changed'); END;
 CREATE TRIGGER sim_version BEFORE UPDATE ON resources
-  WHEN NEW.resource_version <= OLD.resource_version OR NEW.generation < OLD.generation
+  WHEN NEW.resource_version < OLD.resource_version OR NEW.generation < OLD.generation
+  OR (NEW.resource_version = OLD.resource_version AND NEW.owner IS OLD.owner)  -- a new owner takes a second statement
   BEGIN SELECT violated(OLD.kind || '/' || OLD.name || ' went back'); END;
 CREATE TRIGGER sim_room BEFORE UPDATE ON node_scalars
   WHEN NEW.resource <> 'vcpu' AND NEW.allocated > OLD.allocated AND NEW.allocated > NEW.capacity

@@ -35,7 +35,8 @@ CREATE TRIGGER sim_final BEFORE UPDATE ON effects FOR EACH ROW WHEN (OLD.state I
 CREATE TRIGGER sim_request BEFORE UPDATE ON effects FOR EACH ROW WHEN (NEW.fingerprint <> OLD.fingerprint)
   EXECUTE FUNCTION sim_violated('the request of an effect changed');
 CREATE TRIGGER sim_version BEFORE UPDATE ON resources FOR EACH ROW
-  WHEN (NEW.resource_version <= OLD.resource_version OR NEW.generation < OLD.generation)
+  WHEN (NEW.resource_version < OLD.resource_version OR NEW.generation < OLD.generation
+  OR (NEW.resource_version = OLD.resource_version AND NEW.owner IS NOT DISTINCT FROM OLD.owner))
   EXECUTE FUNCTION sim_violated('a resource went back');
 CREATE TRIGGER sim_room BEFORE UPDATE ON node_scalars FOR EACH ROW
   WHEN (NEW.resource <> 'vcpu' AND NEW.allocated > OLD.allocated AND NEW.allocated > NEW.capacity)
