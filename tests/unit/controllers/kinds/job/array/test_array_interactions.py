@@ -97,7 +97,7 @@ def test_a_slot_without_tasks_is_not_held_on_a_lost_node(fleet: ArrayFleet) -> N
 
 def test_a_lost_slot_is_stopped_if_its_node_returns_without_reconnecting(fleet: ArrayFleet) -> None:
     fleet.hold_tasks()
-    fleet.submit(1)
+    fleet.submit(1, onDisconnect="replace")
     fleet.join("b")
     agent = fleet.agents.pop("a")  # its heartbeats stop, but its stream stays open
     fleet.advance(20, step=10)
