@@ -15,6 +15,7 @@ from rmctl.controllers.workloads.expansion.traffic_fields import backend_port, p
 from rmctl.controllers.workloads.peers import is_listed_as_ready
 from rmctl.controllers.workloads.rollout.batches import RolloutMember
 from rmctl.resources.canonical_json import digest_of
+from rmctl.resources.conditions import find
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_entry import container_port
@@ -39,11 +40,15 @@ def with_checks(bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleVie
     for entry, route, index in list_routes(bundle.spec, expected):
         before = stored.get(route_name(route.claim))
         earlier = {} if before is None else before.checks
-        if route.protocol != "tcp" or route.redirect or (view.check_results is None and not earlier):
+        if route.protocol != "tcp" or route.redirect:
+            continue
+        former = None if before is None else _find_former_index(before, entry, route, expected)
+        # A new edge serves a host for some seconds before it reports its first check.
+        is_leaving_served_port = former not in (None, index) and _is_served_by_haproxy(route, view)
+        if view.check_results is None and not earlier and not is_leaving_served_port:
             continue
         checks[route.claim] = {}
         move = None
-        former = None if before is None else _find_former_index(before, entry, route, expected)
         if before is not None and former is not None and former != index:
             move = PortMove(before.port, former, _try_port(bundle, before, route, index, view, now))
             tried = [name for name, trial in move.trials.items() if trial.state != "NotReady"]
@@ -64,6 +69,11 @@ def with_checks(bundle: Bundle, expected: Sequence[ExpectedJob], view: BundleVie
             check = _with_result(check, view.check_results, bundle, now)
             checks[route.claim][name] = _with_listeners(check, job, place, own_index)
     return changed(view, checks=checks, port_moves=moves) if checks else view
+
+
+def _is_served_by_haproxy(route: RouteEntry, view: BundleView) -> bool:
+    stored = (each for each in view.routes if route.host and each.spec.claim == route.claim)
+    return any((ready := find(each.status.conditions, "Ready")) and ready.reason == "Serving" for each in stored)
 
 
 def _has_answered_unchecked(route: RouteEntry, view: BundleView) -> bool:

@@ -62,6 +62,18 @@ def web(*routes, ports=(8101, 8102), **fields):
     return a_job_entry(routes=list(routes), requirements=requirements, **fields)
 
 
+def test_a_port_is_not_changed_on_trust_before_a_new_edge_has_reported_any_check(edge):
+    edge.apply(shop=web(HOST))
+    edge.fleet.advance(5)
+    assert edge.fleet.condition(ROUTE)[0] == "Serving"
+    edge.apply(shop=web(HOST | {"port": 8102}))
+    edge.fleet.advance(2)
+    assert edge.fleet.condition("bundle/shop")[0] == "RollingOut"
+    assert edge.run(5) == [[8101]]
+    edge.listening.add(8102)
+    assert edge.run(5)[-1] == [8102]
+
+
 @pytest.mark.parametrize("first", [{}, {"port": 8101}])
 def test_a_dead_port_stalls_the_bundle_and_gets_no_requests_until_it_listens(edge, first):
     edge.apply(shop=web(HOST | first))
