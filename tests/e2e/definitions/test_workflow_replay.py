@@ -125,10 +125,12 @@ def test_a_run_can_be_resumed_any_number_of_times(site: WorkflowSite) -> None:
     assert [(run["state"], run["attempt"]) for run in runs] == [*[("waiting", 1)] * 21, ("succeeded", 1)]
 
 
-def test_a_result_with_a_masked_secret_causes_a_warning(site: WorkflowSite) -> None:
+def test_a_result_with_a_secret_can_be_replayed_and_is_not_shown(site: WorkflowSite) -> None:
     site.start("login", '    note(ctx.step("token", lambda: os.environ["TOKEN"]))\n')
     assert (site.settled("login")["state"], site.log("login")) == ("succeeded", ["hunter2-hunter2"])
-    assert 'a replay of step "token" will lack a secret' in site.rmctl("describe", "task/login")
+    shown = site.rmctl("describe", "task/login") + site.rmctl("runs", "-o", "json")
+    assert "WorkflowReplayDiffers" not in shown
+    assert "hunter2" not in shown
 
 
 def test_a_failure_stops_a_concurrent_step_that_runs_in_a_thread(site: WorkflowSite) -> None:
