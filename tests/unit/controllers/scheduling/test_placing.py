@@ -96,10 +96,14 @@ def test_affinity_rules_apply_within_one_replica() -> None:
 @pytest.mark.parametrize(
     ("flags", "forbid"),
     [
-        ({}, Forbid()),
+        ({}, Forbid(nodes=frozenset({"a", "b"}))),
+        ({"sameNode": "allow"}, Forbid()),
         ({"sameNode": "forbid"}, Forbid(nodes=frozenset({"a", "b"}))),
-        ({"sameAz": "forbid"}, Forbid(zones=frozenset({"za", "zb"}), zone_clouds=frozenset({"local-servers"}))),
-        ({"sameCloud": "forbid"}, Forbid(clouds=frozenset({"local-servers"}))),
+        (
+            {"sameNode": "allow", "sameAz": "forbid"},
+            Forbid(zones=frozenset({"za", "zb"}), zone_clouds=frozenset({"local-servers"})),
+        ),
+        ({"sameNode": "allow", "sameCloud": "forbid"}, Forbid(clouds=frozenset({"local-servers"}))),
     ],
 )
 def test_backup_avoids_every_node_of_the_primary(flags: dict[str, str], forbid: Forbid) -> None:

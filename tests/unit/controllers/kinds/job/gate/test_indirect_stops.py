@@ -429,6 +429,7 @@ def test_a_drain_and_an_update_do_not_switch_back_and_forth(fleet):
     apply(fleet, process("web", vcpu=3), **FAILOVER)
     protect(fleet, WEB)
     apply(fleet, process("web", vcpu=3, env={"V": "2"}), **FAILOVER)
+    fleet.advance(5)  # the backup's watch
     drain(fleet, "job/shop/backup/web")
     protect(fleet, WEB, None)
     fleet.advance(5)
@@ -458,6 +459,7 @@ def test_the_address_stays_until_an_updated_job_is_stopped(fleet):
 
     agent.execute = slow_after_the_switch
     live_channel(fleet, env={"V": "2"})
+    fleet.advance(5)  # the backup's watch
     fleet.advance(8)
     assert (delays, holders, active_role(fleet, SHOP)) == ([], [old.node], ("backup", "Planned"))
     assert fleet.get("address/ingest").status.holders == (fleet.get("job/shop/backup/web").status.node,)
@@ -474,6 +476,7 @@ def test_the_address_leaves_a_demoted_job_whose_update_takes_too_long(fleet):
     is_slow = lambda command: isinstance(command, CheckProgram) and fleet.get(WEB).spec.is_standby
     agent.execute = lambda command: Deferred("slow", 1.0) if is_slow(command) else execute(command)
     live_channel(fleet, env={"V": "2"})
+    fleet.advance(5)  # the backup's watch
     fleet.advance(12)
     assert fleet.get("address/ingest").status.holders == (fleet.get("job/shop/backup/web").status.node,)
 
