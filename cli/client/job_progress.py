@@ -8,7 +8,17 @@ from dataclasses import dataclass
 from rmctl.cli.output.progress import LineProgress, Progress
 from rmctl.cli.views.deploy_lines import describe_crash, describe_result, describe_step, last_exit
 from rmctl.cli.views.summary import ScopeMessage
-from rmctl.cli.views.wire import Document, is_status_stale, namespace, project_and_name, ready, spec, status, title
+from rmctl.cli.views.wire import (
+    Document,
+    condition,
+    is_status_stale,
+    namespace,
+    project_and_name,
+    ready,
+    spec,
+    status,
+    title,
+)
 from rmctl.resources.durations import format_duration
 
 
@@ -95,7 +105,9 @@ class JobProgress:
     def report_if_missing(self, job: Document, *, was_started: bool) -> None:
         """Print the line of a job that was never seen changing."""
         row = self._rows[project_and_name(job)]
-        if not row.is_reported and ready(job).status == "True":
+        # An undo after a fallback restarts nothing, so the bundle can be ready before the job's status has caught up.
+        is_unaffected = status(job).get("phase") == "running" and condition(job, "Ready").get("status") == "True"
+        if not row.is_reported and (ready(job).status == "True" or (is_status_stale(job) and is_unaffected)):
             self._print(row, describe_result(job, 0.0 if was_started else None))
 
     def _report_change(self, row: _Row) -> None:
