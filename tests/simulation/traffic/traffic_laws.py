@@ -44,6 +44,8 @@ class TrafficLaws(Laws):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._routes: dict[str, Route] = {}
+        self._claims: dict[str | None, set[str]] = {}
+        """By bundle UID."""
         self._front: Address | None = None
         self._unlisted_at: dict[str, float] = {}
         self._forced: set[str] = set()
@@ -61,10 +63,14 @@ class TrafficLaws(Laws):
         match note:
             case ResourceWritten(resource=Bundle() as bundle, before=before):
                 self._former_roles.add((bundle.uid, active_role(before)))
+                self._claims[bundle.uid] = (
+                    set() if bundle.deleting else {each.claim for _, each in bundle.spec.routes()}
+                )
             case ResourceWritten(resource=Route() as route):
                 before, self._routes[route.uid] = self._routes.get(route.uid, route), route
-                if (before.owner, before.spec.bundle) != (route.owner, route.spec.bundle):
-                    self.world.fail(LimitPassed(f"{route.ref} passes from {before.spec.bundle} to {route.spec.bundle}"))
+                is_claimed = before.spec.claim in self._claims.get(before.owner, ())
+                if before.owner != route.owner and is_claimed and before.spec.takeover is None:  # that one may return
+                    self.world.fail(LimitPassed(f"{route.ref} is taken from {before.spec.bundle}, which claims it"))
                 self._note_table()
                 for place in route.spec.backends:
                     self._routed[str(place)].add((route.project, route.spec.bundle))
