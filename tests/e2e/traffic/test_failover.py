@@ -13,6 +13,7 @@ import pytest
 from rmctl.api.http.problems import Problem
 from rmctl.cli.views.losses import loss_lines
 from rmctl.controllers.fleet import drains
+from rmctl.controllers.kinds.bundle.traffic import HANDOVER_RECHECK_SECONDS
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.resources.records.floating import Rank
 from tests.fixtures.traffic_fleets import three_node_traffic_fleet  # noqa: F401
@@ -190,6 +191,7 @@ def test_a_host_moves_between_bundles(fleet: TrafficFleet) -> None:
     run(fleet, {}, routes=[{"host": HOST}])
     fleet.apply("bundle/next", a_bundle(a_job_entry(requirements=PORT, routes=[{"host": HOST}])))
     run(fleet, {})
+    fleet.advance(HANDOVER_RECHECK_SECONDS)  # until then, the old bundle keeps serving it
     assert fleet.get(f"route/{HOST}").spec.bundle == "next"
     fleet.delete("bundle/next")
     assert (fleet.list("route"), fleet.get("bundle/next")) == ((), None)
