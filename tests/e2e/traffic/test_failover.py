@@ -75,6 +75,7 @@ def test_each_update_begins_with_the_standby_and_switches_once(fleet: TrafficFle
     run(fleet)
     for version, expected in (("2", ("backup", 2, "Planned")), ("3", ("primary", 3, "Planned"))):
         run(fleet, env={"V": version})
+        fleet.advance(6)  # the standby is watched before the switch
         assert (active(fleet), fleet.is_running()) == (expected, True)
 
 
