@@ -93,7 +93,7 @@ FLEETS = {
     ),
     "batch": finite_fleet(
         finite_work("once", NO_RETRY, runToCompletion=True),
-        others={"retried": finite_work("again", runToCompletion=True)},
+        others={"retried": finite_work("again", runToCompletion=True, onDisconnect="replace")},
     ),
     "array": finite_fleet(
         finite_work("once", NO_RETRY | ONE_PER_NODE, count=2, tasks={"total": 3}),
