@@ -56,7 +56,12 @@ def sleeper(vcpu: float) -> Any:
 
 def start_sites(lan: Lan, instances: Instances) -> str:
     """Run the sites on one new instance, and return its node."""
-    before = instances.boot()
+    before, stated = instances.boot(), lan.get("pool/default")["spec"]["tiers"]
+    limited = [
+        stated[0],
+        stated[1] | {"maxNodes": len(before) + 2},
+    ]  # the last one is not spent on keeping members apart
+    lan.ok("patch", "pool/default", "--patch", json.dumps({"spec": {"tiers": limited}}))
     for number, (site, count) in enumerate(REPLICAS.items(), 1):
         route = {"host": host_of(site), "certificate": {"secret": "lan"}}
         lan.apply("bundle", site, a_site(route, port=f"8{number}01+", count=count, migrationStrategy="overlap"))
@@ -64,6 +69,7 @@ def start_sites(lan: Lan, instances: Instances) -> str:
     for site in REPLICAS:
         lan.ok("wait", f"bundle/{site}")
         lan.wait(f"route/{host_of(site)}", "Serving")
+    lan.ok("patch", "pool/default", "--patch", json.dumps({"spec": {"tiers": stated}}))
     return nodes[-1]
 
 
