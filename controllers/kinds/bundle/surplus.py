@@ -26,6 +26,7 @@ from rmctl.controllers.workloads.rollout.inputs import is_exempt, is_exempt_afte
 from rmctl.placement import Placed, place
 from rmctl.resources import conditions
 from rmctl.resources.instants import rfc3339
+from rmctl.resources.job_classes import declares_finite
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.pool import Pool
@@ -179,7 +180,7 @@ def _may_serve(bundle: Bundle, job: Job, jobs: Collection[Job]) -> bool:
 
     A job that is not ready is not kept while it makes a peer wait as the last ready job.
     """
-    if job.deleting or job.spec.runs_to_completion or job.spec.schedule is not None:
+    if job.deleting or declares_finite(job.spec):
         return False
     if is_serving(job) or is_unheard(job) or is_handing_over(job):
         return True

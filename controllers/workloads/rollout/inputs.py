@@ -29,6 +29,7 @@ from rmctl.resources.canonical_json import fingerprint
 from rmctl.resources.commands import quoted
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import latest
+from rmctl.resources.job_classes import declares_finite
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec, JobStatus, LastExit
 from rmctl.resources.kinds.node import Node
@@ -124,7 +125,7 @@ def is_restart(current: JobSpec, desired: JobSpec) -> bool:
 
 def is_exempt(spec: JobSpec) -> bool:
     """Return True if the job is not expected to have a ready instance."""
-    return spec.runs_to_completion or spec.schedule is not None or not spec.active
+    return declares_finite(spec) or not spec.active
 
 
 def is_exempt_after_change(job: Job, desired: JobSpec) -> bool:
