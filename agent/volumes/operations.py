@@ -185,7 +185,9 @@ class CopyOperations:
 
     async def _back_up(self, request: BackUp) -> Snapshot:
         name, instance = request.copy.name, self._supervisor.find(request.dump_instance)
-        async with self._using(name), self._open_repository(request.repository, name) as helper:
+        # A survey can precede the job's first start, and Podman gives a new volume to the first container's user.
+        mounted = "" if request.survey else name
+        async with self._using(name), self._open_repository(request.repository, mounted, "backup") as helper:
             if not request.survey:
                 self._copies.note(name, size_bytes=await helper.measure())
             if request.prepare_only and not request.survey:
@@ -226,7 +228,7 @@ class CopyOperations:
                 if request.snapshot or request.source:
                     await self._copies.update(name, state="filling")
             if request.repository is not None:
-                async with self._open_repository(request.repository, name, filling=True) as helper:
+                async with self._open_repository(request.repository, name, "fill") as helper:
                     self._report_progress(helper, name, "wchar")
                     snapshot = await restic.get_snapshot(helper, request.snapshot, request.own)
                     await restic.restore(helper, snapshot, request.directory)
@@ -308,9 +310,9 @@ class CopyOperations:
             self._copies.note(name)
 
     def _open_repository(
-        self, repository: Repository, copy: str = "", *, filling: bool = False
+        self, repository: Repository, copy: str = "", purpose: restic.Purpose = "read"
     ) -> AbstractAsyncContextManager[Helper]:
-        return restic.open_repository(self.helpers, repository, self._supervisor.authorize_path, copy, filling=filling)
+        return restic.open_repository(self.helpers, repository, self._supervisor.authorize_path, copy, purpose)
 
     def _report_progress(self, helper: Helper, name: str, counter: str) -> None:
         async def report(counters: Mapping[str, int]) -> None:

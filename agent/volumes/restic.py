@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import PurePosixPath
-from typing import Any
+from typing import Any, Literal
 from urllib.parse import quote, unquote
 
 import anyio
@@ -112,6 +112,8 @@ Note = Callable[[int], None]
 """Receives the number of bytes that have been backed up."""
 FindOmission = Callable[[], Awaitable[completeness.Omission]]
 
+Purpose = Literal["read", "fill", "backup"]
+
 log = structlog.get_logger()
 
 
@@ -121,7 +123,7 @@ class ReadFailed(OperationFailed):
 
 @asynccontextmanager
 async def open_repository(
-    helpers: Helpers, repository: Repository, share: Callable[[str], str], copy: str = "", *, filling: bool = False
+    helpers: Helpers, repository: Repository, share: Callable[[str], str], copy: str, purpose: Purpose
 ) -> AsyncIterator[Helper]:
     """Yield a helper whose restic uses the repository. `share` authorizes and resolves a path on the node."""
     try:
@@ -132,9 +134,9 @@ async def open_repository(
     variables = VARIABLES[""] | VARIABLES[scheme]
     if missing := [key for key in variables if not repository.values.get(key)]:
         raise OperationFailed(f"the backup secret has no {' or '.join(missing)}, which {url} requires")
-    is_backup = bool(copy) and not filling
+    is_backup = purpose == "backup"
     binds = [] if scheme else [f"{share(url)}:/repository:{'rw' if is_backup else 'ro'}"]
-    async with helpers.open(copy, writable=filling, tool=RESTIC, binds=binds, online=bool(scheme)) as helper:
+    async with helpers.open(copy, writable=purpose == "fill", tool=RESTIC, binds=binds, online=bool(scheme)) as helper:
         helper.env = {variable: repository.values[key] for key, variable in variables.items()}
         helper.env["RESTIC_REPOSITORY"] = url if scheme else "/repository"
         if scheme == "sftp":
