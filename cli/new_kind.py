@@ -40,7 +40,7 @@ class {name}Status(Status):
     spec={name}Spec,
     status={name}Status,
     watch=lambda resource: [resource.spec.path],
-    independent_children=True,  # a child that must wait does not hold up the others
+    every=600,  # rmctl cannot see changes outside it, so check them every ten minutes
     derive_ready=True,  # a child that becomes ready updates Ready without a call of this function
     plan=True,  # `rmctl plan` calls this function, with ctx.dry_run set
     logs="operators",  # who may read its output with `rmctl logs`

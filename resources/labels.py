@@ -39,9 +39,7 @@ PERSONAL_LABEL = "rmctl/personal"
 OWNER_KIND_LABEL = "rmctl/owner-kind"
 OWNER_NAME_LABEL = "rmctl/owner-name"
 """These two are set on the children of a custom resource."""
-INDEPENDENT_LABEL = "rmctl/independent"
-"""Set on the children of a kind with `independent_children`, which are not paused along with their owner."""
-CHILD_LABELS = (OWNER_KIND_LABEL, OWNER_NAME_LABEL, INDEPENDENT_LABEL)
+CHILD_LABELS = (OWNER_KIND_LABEL, OWNER_NAME_LABEL)
 RELEASED_LABEL = "rmctl/released"
 """Set on a former child that any owner may adopt, until one does or a person applies it."""
 KEEP_ANNOTATION = "rmctl/keep"

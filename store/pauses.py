@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from sqlalchemy import bindparam, select
 
-from rmctl.resources.labels import INDEPENDENT_LABEL
+from rmctl.resources.labels import OWNER_KIND_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.registry import KINDS
 from rmctl.resources.resource import ManagedResource
@@ -48,7 +48,9 @@ def find_pause(tx: Tx, resource: ManagedResource[Any, Any]) -> tuple[Ref, str] |
     """If the resource, an ancestor or its group is paused, return the paused resource and the reason."""
     if PAUSED in resource.annotations:
         return resource.ref, resource.annotations[PAUSED]
-    keys: list[Ref | str] = [] if resource.owner is None or INDEPENDENT_LABEL in resource.labels else [resource.owner]
+    keys: list[Ref | str] = []
+    if resource.owner is not None and follows_owner(resource.ref.kind, resource.labels):
+        keys.append(resource.owner)
     keys += [Ref(kind, name) for kind in GROUPS if isinstance(name := getattr(resource.spec, kind, None), str)]
     for start in keys:
         key: Ref | str | None = start
@@ -60,10 +62,15 @@ def find_pause(tx: Tx, resource: ManagedResource[Any, Any]) -> tuple[Ref, str] |
     return None
 
 
+def follows_owner(kind: str, labels: Container[str]) -> bool:
+    """A custom resource's pause covers only the pull requests among its children, or they would go on merging."""
+    return OWNER_KIND_LABEL not in labels or kind == "pull-request"
+
+
 def _annotations_of(tx: Tx, key: Ref | str) -> tuple[Ref, Mapping[str, Any], str | None] | None:
     """Read a resource's annotations, and the owner whose pause covers it. The rest of the row may be corrupt."""
     if (cached := RESOURCES.peek(tx, key)) is not None:
-        return cached.ref, cached.annotations, None if INDEPENDENT_LABEL in cached.labels else cached.owner
+        return cached.ref, cached.annotations, cached.owner if follows_owner(cached.ref.kind, cached.labels) else None
     rows = (
         tx.execute(_by_name, {"k": key.kind, "n": key.name})
         if isinstance(key, Ref)
@@ -73,8 +80,8 @@ def _annotations_of(tx: Tx, key: Ref | str) -> tuple[Ref, Mapping[str, Any], str
     if row is None:
         return None
     annotations = json.loads(row.annotations) if PAUSED in row.annotations else {}
-    is_independent = f'"{INDEPENDENT_LABEL}":' in row.labels
-    return Ref(row.kind, row.name, row.project), annotations, None if is_independent else row.owner
+    labels = [OWNER_KIND_LABEL] if f'"{OWNER_KIND_LABEL}":' in row.labels else []
+    return Ref(row.kind, row.name, row.project), annotations, row.owner if follows_owner(row.kind, labels) else None
 
 
 def paused_with(tx: Tx, resource: ManagedResource[Any, Any]) -> tuple[Ref, ...]:

@@ -309,7 +309,7 @@ def release(tx: Tx, child: AnyResource, owner: AnyResource) -> None:
         declarations.put(tx, child.uid, declared._replace(former_owner=str(owner.ref)))
         managed_fields.put(tx, child.uid, str(owner.ref), {})  # or its next writer would have a conflict
     events.add(tx, child.ref, child.uid, Event("Released", f"was released by {owner.ref}"))
-    queue.enqueue(tx, child.ref)  # it may have been paused along with its owner
+    queue.enqueue(tx, child.ref)  # a pull request may have been paused along with its owner
 
 
 def replace_status(

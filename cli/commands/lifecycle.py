@@ -287,9 +287,8 @@ def pause(
 ) -> int:
     """Stop reconciling resources. Running jobs keep running; jobs that exit are not restarted. Deletions still proceed.
 
-    Pausing a bundle also pauses its jobs; pausing a pool also pauses everything in it. Pausing a custom resource also
-    pauses its children, unless they are independent, as a git-sync's are. `rmctl pause server` stops the server from
-    starting any effect.
+    Pausing a bundle also pauses its jobs; pausing a pool also pauses everything in it. Pausing a custom resource does
+    not pause its children, except pull requests. `rmctl pause server` stops the server from starting any effect.
     """
     session: Session = context.obj
     if what == [SERVER]:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from sqlalchemy import bindparam, select
 from sqlalchemy.dialects.sqlite import insert
 
-from rmctl.resources.canonical_json import canonical
+from rmctl.resources.canonical_json import canonical, without
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import declarations as table
 from rmctl.store.db.tables import resources
@@ -26,8 +26,6 @@ class Declaration(NamedTuple):
     owner_generation: int
     written_at: list[float]
     """The times of the latest writes under `owner_generation`."""
-    undone_under: int | None = None
-    """The owner's generation when it first noticed that the write was undone."""
     is_pruned: bool = False
     former_owner: str = ""
     """The `KIND/NAME` of the owner that has released the child. Version 0.6.0 did not record it."""
@@ -43,13 +41,17 @@ _upsert = prepared(_insert.on_conflict_do_update(index_elements=["uid"], set_={"
 
 def find(tx: Tx, uid: str) -> Declaration | None:
     text = tx.execute(_find, {"u": uid}).scalar_one_or_none()
-    return None if text is None else Declaration(**json.loads(text))
+    return None if text is None else _parse(text)
 
 
 def list_of_children(tx: Tx, owner_uid: str) -> dict[str, Declaration]:
     """Return the declarations of an owner's children, by UID."""
-    return {row.uid: Declaration(**json.loads(row.document)) for row in tx.execute(_of_children, {"o": owner_uid})}
+    return {row.uid: _parse(row.document) for row in tx.execute(_of_children, {"o": owner_uid})}
 
 
 def put(tx: Tx, uid: str, declaration: Declaration) -> None:
     tx.defer(_upsert, {"uid": uid, "document": canonical(declaration._asdict())})
+
+
+def _parse(text: str) -> Declaration:
+    return Declaration(**without(json.loads(text), "undone_under"))  # stored before 0.8.0

@@ -7,9 +7,17 @@ from typing import Any
 
 from rmctl import Context, Definition, Result, Spec, resource_manager
 from rmctl.api.http.owners.write_path import ApiWritePath
+from rmctl.api.http.queries import WriteOptions
+from rmctl.api.http.resources import writes
+from rmctl.api.http.resources.patches import read_patch
+from rmctl.api.http.write_rules.references import References
 from rmctl.controllers.definitions.server.reconciler import DefinitionReconciler
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.names import Ref
+from rmctl.resources.registry import stored_kind
 from rmctl.store.auth.secrets import SecretFiles
+from rmctl.store.db.transaction import Tx
+from rmctl.store.pauses import PAUSED
 from rmctl.testing import ThreadRunners
 from tests.support.api_user import ApiUser
 from tests.support.elastic_fleet import ElasticFleet
@@ -94,3 +102,10 @@ async def reconcile(ctx, app):
     return ctx.settled()
 """
 """A similar kind for real servers. It has no timer, so only a subscription or a child wakes it."""
+
+
+def resume(tx: Tx, ref: Ref) -> None:
+    """Send the patch of `rmctl resume`."""
+    body = {"metadata": {"annotations": {PAUSED: None}}}
+    patch = read_patch("application/merge-patch+json", body, stored_kind(ref.kind))
+    writes.change(tx, ref, patch, WriteOptions("rmctl"), References(tx))

@@ -78,7 +78,6 @@ class Cause(_Arguments):
 class Traits(_Arguments):
     """What the runner knows about the definition. It sends this first, unless every field has its default."""
 
-    independent_children: bool = False
     dropped_fields: list[str] = Field(default_factory=list)
 
 

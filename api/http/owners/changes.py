@@ -69,8 +69,8 @@ class _Waiting(Exception):
 def write(tx: Tx, authority: Authority, changes: Changes, decision: Decision, *, is_complete: bool) -> Outcome:
     """Raises Problem or Unresolved, in which case the transaction must not be committed.
 
-    For independent children, the first attempt validates everything. Each further one leaves out the children that
-    must wait, so a child that fails only then depends on one of them, and waits too.
+    The first attempt validates everything. Each further one leaves out the children that must wait, so a child that
+    fails only then depends on one of them, and waits too.
     """
     held: dict[Ref, Problem] = {}
 
@@ -80,14 +80,14 @@ def write(tx: Tx, authority: Authority, changes: Changes, decision: Decision, *,
     while True:
         forget_attempt = authority.journal.savepoint()
         try:
-            return attempt_on_any(tx, attempt) if changes.traits.independent_children else attempt(tx)
+            return attempt_on_any(tx, attempt)
         except _Waiting as waiting:
             problems = waiting.problems
         except Problem as problem:
             if not held or problem.ref not in changes.children:
                 raise
             problems = [problem]
-        if not changes.traits.independent_children or all(each.ref in held for each in problems):
+        if all(each.ref in held for each in problems):
             raise problems[0]
         for each in problems:
             assert each.ref is not None
@@ -133,7 +133,7 @@ class _Attempt:
         staying = list(left_out.doomed.values())
         if dropped:
             self._report_withheld(left_out, frozen, dropped)
-        elif may_prune and (self.is_complete or changes.traits.independent_children):
+        elif may_prune:
             staying = self._prune(left_out)
             if SECRET in changes.pruned:
                 removed_keys, users = owned_secrets.prune(tx, self.authority, changes.secrets)
@@ -141,8 +141,6 @@ class _Attempt:
         self.premature += pruning.list_clashes(tx, staying, written.refs)
         if self.premature:
             raise _Waiting(self.premature)
-        if changes.children or changes.pruned:
-            children.mark_independent(tx, owner, is_independent=changes.traits.independent_children)
         if RESOURCES.count_writes(tx) > writes_before:
             _check_child_count(tx, owner)
         decision = self._report(written.states, waits)
@@ -215,12 +213,11 @@ class _Attempt:
         free = (child for ref, child in changes.children.items() if ref not in self.held and ref not in frozen)
         written = children.write(tx, self.authority, free, with_data, leaving)
         self.premature += written.waits
-        if changes.traits.independent_children:
-            held = [child for ref, child in changes.children.items() if ref in self.held]
-            uncreated = [child.manifest.ref for child in held if not resources.contains(tx, child.manifest.ref)]
-            self.premature += omitted.list_renamed(left_out, written.created)
-            self.premature += omitted.list_dependents(tx, written.refs, uncreated)
-            omitted.hold_predecessors(left_out, held, uncreated)
+        held = [child for ref, child in changes.children.items() if ref in self.held]
+        uncreated = [child.manifest.ref for child in held if not resources.contains(tx, child.manifest.ref)]
+        self.premature += omitted.list_renamed(left_out, written.created)
+        self.premature += omitted.list_dependents(tx, written.refs, uncreated)
+        omitted.hold_predecessors(left_out, held, uncreated)
         return written
 
     def _scale_and_restart(self, frozen: Sequence[Ref]) -> list[Obstacle]:
@@ -255,10 +252,6 @@ class _Attempt:
     def _prune(self, left_out: Omitted) -> list[AnyResource]:
         """Return the omitted children that remain."""
         tx, changes = self.tx, self.changes
-        if left_out.waits and not changes.traits.independent_children:  # a child that is in use refuses nothing
-            in_use = pruning.find_kept(tx, left_out.doomed, self.authority.owner.project, changes.children)
-            self.premature += [wait for ref, wait in left_out.waits.items() if ref not in in_use]
-            left_out = replace(left_out, waits={})
         kept = omitted.prune(tx, self.authority, left_out, changes.children, changes.kept)
         self._report_kept({str(ref): users for ref, users in kept.items()})
         for wait in left_out.waits.values():

@@ -13,9 +13,9 @@ from rmctl.api.http.owners.authority import Authority
 from rmctl.api.http.owners.safeguards import MustWait
 from rmctl.api.http.problems import conflict
 from rmctl.resources import merge
-from rmctl.resources.canonical_json import Document, fingerprint, without
+from rmctl.resources.canonical_json import Document, fingerprint
 from rmctl.resources.commands import quoted
-from rmctl.resources.labels import INDEPENDENT_LABEL, KEEP_ANNOTATION, RELEASED_LABEL
+from rmctl.resources.labels import KEEP_ANNOTATION, RELEASED_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.registry import stored_kind
@@ -101,7 +101,7 @@ def observe(tx: Tx, authority: Authority, child: Child) -> State:
     declared = declarations.find(tx, live.uid) if live.owner == authority.owner.uid else None
     if declared is None:
         return Foreign(live)
-    return _compare(tx, authority, child, live, declared, authority.caller.name)
+    return _compare(tx, child, live, declared, authority.caller.name)
 
 
 def list_declared(tx: Tx, owner: AnyResource) -> dict[Ref, tuple[AnyResource, Declaration]]:
@@ -118,9 +118,7 @@ def compare_unedited(child: Child, live: AnyResource, declared: Declaration) -> 
     return Current(live) if live.generation == declared.generation and _has_metadata(live, child) else None
 
 
-def _compare(
-    tx: Tx, authority: Authority, child: Child, live: AnyResource, declared: Declaration, writer: str
-) -> State:
+def _compare(tx: Tx, child: Child, live: AnyResource, declared: Declaration, writer: str) -> State:
     if (state := compare_unedited(child, live, declared)) is not None:
         return state
     override = _find_override(tx, writer, child, live, declared)
@@ -129,10 +127,6 @@ def _compare(
             return Current(live)
         case Edited(contested=()) if child.force:
             return Outdated(live, declared)
-        case Undone() if INDEPENDENT_LABEL in live.labels:
-            return override
-        case Undone() if declared.undone_under not in (None, authority.owner.generation):
-            return Outdated(live, declared)  # a new spec for the owner is a new attempt
         case _:
             return override
 
@@ -205,8 +199,6 @@ def write(
                     earlier = declared.written_at if declared.owner_generation == owner.generation else []
                     if child.essential or not safeguards.is_at_rate_limit(tx, earlier):
                         due.append((child, live, safeguards.check_rate(tx, live.ref, earlier)))
-                case Undone(live, declared) if declared.undone_under is None:
-                    declarations.put(tx, live.uid, declared._replace(undone_under=owner.generation))
         except MustWait as wait:
             written.waits.append(wait)
             due.append((child, None, []))
@@ -227,15 +219,6 @@ def write(
         for warning in result.warnings:
             events.add(tx, owner.ref, owner.uid, Event("ChildWarning", prefix_warning(stored.ref, warning), "Warning"))
     return written
-
-
-def mark_independent(tx: Tx, owner: AnyResource, *, is_independent: bool) -> None:
-    """Bring the label of every declared child in line with the definition, which may have changed."""
-    for child in resources.children(tx, owner.uid):
-        is_outdated = child.owner == owner.uid and (INDEPENDENT_LABEL in child.labels) != is_independent
-        if is_outdated and declarations.find(tx, child.uid) is not None:
-            labels = without(dict(child.labels), INDEPENDENT_LABEL)
-            resources.replace(tx, child, labels=labels | {INDEPENDENT_LABEL: "true"} if is_independent else labels)
 
 
 def _adopt(tx: Tx, authority: Authority, child: Child, live: AnyResource) -> tuple[Child, State]:
@@ -281,7 +264,7 @@ def _take_over(
     if (keep := child.manifest.annotations.get(KEEP_ANNOTATION)) is not None:  # the release has removed it
         live = resources.replace(tx, live, annotations={**live.annotations, KEEP_ANNOTATION: keep})
     continued = Declaration(declared.digest, declared.generation, authority.owner.generation, [])
-    state = _compare(tx, authority, child, live, continued, former)
+    state = _compare(tx, child, live, continued, former)
     applied = rows.get(managed_fields.LAST_APPLIED_PREFIX + former, "{}")
     inherited = {former: "{}", writer: applied, managed_fields.LAST_APPLIED_PREFIX + writer: applied}
     managed_fields.put_texts(tx, live.uid, inherited)

@@ -15,7 +15,6 @@ from rmctl.resources.commands import quoted
 from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.custom import DefinedStatus
-from rmctl.resources.labels import INDEPENDENT_LABEL
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.reasons import OWNER_REASONS, OwnerReason, is_borrowed
@@ -72,8 +71,7 @@ def find_obstacle(state: State) -> Obstacle | None:
             cause = f" ({reason})" if reason else ""
             verb = "is being" if is_in_progress else "was"
             change = f"{verb} rolled back from generation {declared.generation}{cause}"
-            source = "its manifest" if INDEPENDENT_LABEL in live.labels else "its manifest or its owner's spec"
-            return overridden(f"{live.display_ref} {change}; to try again, change {source}", live.ref)
+            return overridden(f"{live.display_ref} {change}; to try again, change its manifest", live.ref)
         case Edited(live, by, contested) if contested:
             message = f"{by} also sets {', '.join(contested)} of {live.display_ref}, and is not reverted"
             return overridden(f"{message}; remove the field from the manifest, or delete {by}", live.ref)

@@ -50,6 +50,7 @@ from rmctl.api.http.write_rules.volumes import (
 )
 from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.admission.missing_references import check_blobs
+from rmctl.controllers.fleet.upgrades.pause_upgrade import lift_copied_pauses
 from rmctl.controllers.runtime.outcomes import FAILING_REASON
 from rmctl.controllers.runtime.pausing import describe_pause
 from rmctl.resources import canonical_json, conditions, merge
@@ -60,7 +61,7 @@ from rmctl.resources.durations import format_age
 from rmctl.resources.kind import Undefined
 from rmctl.resources.kinds.custom import Defined, status_of
 from rmctl.resources.kinds.manifest_rules import new_value_errors
-from rmctl.resources.labels import CHILD_LABELS, ID_LABEL, INDEPENDENT_LABEL, PERSONAL_LABEL, RELEASED_LABEL, SYSTEM
+from rmctl.resources.labels import CHILD_LABELS, ID_LABEL, OWNER_KIND_LABEL, PERSONAL_LABEL, RELEASED_LABEL, SYSTEM
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.records.messages import shortened
 from rmctl.resources.registry import BUILT_IN, BY_NAME
@@ -242,7 +243,7 @@ def _merge(
     owners = field_ownership.migrate_client_side_apply(live, managed_fields.parse_managers(rows), manager)
     others = {name: fields for name, fields in owners.items() if name != manager}
     current, hooks = field_ownership.owned_fields(live), hooks_of(live.ref.kind)
-    counts = hooks.kept_counts(current, desired, rows, manager, INDEPENDENT_LABEL in submission.system_labels)
+    counts = hooks.kept_counts(current, desired, rows, manager, OWNER_KIND_LABEL in submission.system_labels)
 
     def with_kept(fields: Document) -> Document:
         return hooks.with_kept_fields(current, scaled_counts.with_counts(fields, counts))
@@ -474,6 +475,7 @@ def _store(
         annotations = {**annotations, USER_ANNOTATION: live.user}
     document = spec if moved else None
     stored = resources.replace(tx, live, document=document, labels=labels, annotations=annotations, spec=checked.parsed)
+    lift_copied_pauses(tx, live, stored)
     deployers.check_after_write(tx, before)
     return stored, warnings + _check_updated(tx, live, stored, lookups, is_undo=is_undo)
 

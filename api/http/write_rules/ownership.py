@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rmctl.api.http.problems import conflict
 from rmctl.resources.kinds.volume import VolumeSpec
-from rmctl.resources.labels import INDEPENDENT_LABEL, KEEP_ANNOTATION, OWNER_KIND_LABEL
+from rmctl.resources.labels import KEEP_ANNOTATION, OWNER_KIND_LABEL
 from rmctl.resources.names import Ref
 from rmctl.resources.quoting import quoted
 from rmctl.resources.records.messages import abridged
@@ -12,7 +12,7 @@ from rmctl.resources.registry import BUILT_IN
 from rmctl.store import resources
 from rmctl.store.auth import secrets
 from rmctl.store.db.transaction import Tx
-from rmctl.store.pauses import PAUSED
+from rmctl.store.pauses import PAUSED, follows_owner
 from rmctl.store.resource_rows import AnyResource
 from rmctl.store.specs import declarations
 
@@ -42,7 +42,7 @@ def record_backup_secret(tx: Tx, ref: Ref, spec: object) -> None:
 
 
 def warn_of_annotations(tx: Tx, before: AnyResource | None, after: AnyResource) -> list[str]:
-    """Say what a new pause covers, and whether a new `rmctl/keep` is without effect."""
+    """Say what a new pause leaves running, and whether a new `rmctl/keep` is without effect."""
     old = {} if before is None else before.annotations
     warnings = _describe_pause(tx, after) if PAUSED in after.annotations and PAUSED not in old else []
     keep = after.annotations.get(KEEP_ANNOTATION)
@@ -57,15 +57,7 @@ def warn_of_annotations(tx: Tx, before: AnyResource | None, after: AnyResource) 
 
 def _describe_pause(tx: Tx, owner: AnyResource) -> list[str]:
     children = () if owner.ref.kind in BUILT_IN else resources.children(tx, owner.uid)
-    covered = [child for child in children if INDEPENDENT_LABEL not in child.labels]
-    independent = [child for child in children if INDEPENDENT_LABEL in child.labels]
-    warnings = []
-    if covered:
-        warnings.append(f"pausing {_names([owner])} also pauses {_names(covered)}, so jobs that exit are not restarted")
-    if independent:
-        warnings.append(f"pausing {_names([owner])} does not pause {_names(independent)}, so jobs are still restarted")
-    return warnings
-
-
-def _names(listed: list[AnyResource]) -> str:
-    return abridged([each.display_ref for each in listed], MAX_NAMED)
+    names = [child.display_ref for child in children if not follows_owner(child.ref.kind, child.labels)]
+    if not names:
+        return []
+    return [f"pausing {owner.display_ref} does not pause {abridged(names, MAX_NAMED)}, so jobs are still restarted"]

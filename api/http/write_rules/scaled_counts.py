@@ -10,12 +10,12 @@ from rmctl.store.specs import managed_fields
 
 
 def find_kept(
-    live: Document, desired: Document, rows: Mapping[str, str], manager: str, is_independent: bool
+    live: Document, desired: Document, rows: Mapping[str, str], manager: str, is_child: bool
 ) -> dict[str, int]:
     """Return the counts that an apply keeps, by entry. `rows` are the bundle's `managed_fields` rows.
 
     A count is kept unless this manifest has one, or the previous one had. Removing it from a file is a change, except
-    for an independent child: its owner is handing the count over to a scaler, and that must not stop any job.
+    for a child: its owner is handing the count over to a scaler, and that must not stop any job.
     """
     stored, wanted = entries_of(live), entries_of(desired)
     omitted = {
@@ -30,7 +30,7 @@ def find_kept(
         dropped = [old[name]["count"] for old in earlier if "count" in old.get(name, ())]
         if not dropped:
             kept[name] = count
-        elif is_independent:
+        elif is_child:
             was_scaled = count not in dropped
             default_is_higher = count == 0 or "tasks" in stored[name]
             if was_scaled or not default_is_higher:

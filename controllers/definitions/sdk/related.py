@@ -37,7 +37,6 @@ CHANGING_FIELDS = ("labels", "spec", "status", "ready", "deleting", "owned")
 class OwnerTraits:
     """What the server must know about the definition to write its children."""
 
-    independent_children: bool = False
     dropped_fields: tuple[str, ...] = ()
     """The paths of the stored spec's fields that the definition's model does not have."""
 

@@ -33,7 +33,6 @@ TWO_SERVERS = pytest.param("postgres", marks=[pytest.mark.night, pytest.mark.nee
 def site(request):
     with a_site(request.param) as site:
         site.define("stack", STACK)
-        site.define("unit", STACK.replace('"stack"', '"unit"').replace(", independent_children=True", ""))
         site.fleets[0].agent("one", "--engine=none", "--no-gpus")
         yield site
 
@@ -119,9 +118,8 @@ def test_a_plan_follows_a_child_to_its_next_owner(site):
 
 
 def test_pause_says_what_it_covers(site):
-    for kind, expected in (("stack", "does not pause"), ("unit", "also pauses")):
-        site.apply(kind, "paused", "--wait", own={f"template/{kind}": {}})
-        assert f"pausing {kind}/paused {expected} template/{kind}" in run(site, "pause", f"{kind}/paused").err
+    site.apply("stack", "paused", "--wait", own={"template/stack": {}})
+    assert "pausing stack/paused does not pause template/stack" in run(site, "pause", "stack/paused").err
 
 
 def test_a_definitions_own_reason_is_a_problem_although_rmctl_has_the_same_word(site):

@@ -61,7 +61,6 @@ def site(request):
         (site.shared / "resource-managers" / "mirror.resource_manager.py").write_text(MIRROR)
         site.define("probe", PROBE.replace("DEADLINE", "60"))
         site.define("hasty", PROBE.replace("DEADLINE", "1").replace('"probe", spec', '"hasty", spec'))
-        site.define("loose", MIRROR.replace('"mirror", spec', '"loose", independent_children=True, spec'))
         site.write("noop", "    return 7")
         site.fleets[0].agent("one", "--engine=none", "--no-gpus")
         yield site
@@ -267,23 +266,23 @@ def test_the_plan_of_a_paused_owner_shows_what_resuming_would_do(site, viewer, t
     assert result.code == 0, result
     assert "bundle/paused would change (child of mirror/paused)\n" in result.out
     assert "job/paused/primary/web  → one  restarts" in result.out
-    assert "what resuming mirror/paused would do, but not the downtime" in result.err
+    assert "what resuming mirror/paused would do\n" in result.err
     assert "rmctl/paused" in call(site, "namespaces/default/mirrors/paused").text
 
 
 @pytest.mark.night
 def test_a_pause_that_covers_only_the_owner_hides_no_downtime_and_resumes_no_parent(site, tmp_path):
     inner = repository(tmp_path / "inner", main={"bundle/loose": bundle()}, pull={})
-    site.apply("loose", "parent", "--wait", url=repository(tmp_path, main={"loose/child": {"url": inner}}))
-    site.rmctl("pause", "loose/parent")
-    assert "resuming" not in site.fleets[0].rmctl("plan", "loose/child", "--set", "ref=pull").err
-    site.rmctl("pause", "loose/child")
+    site.apply("mirror", "parent", "--wait", url=repository(tmp_path, main={"mirror/child": {"url": inner}}))
+    site.rmctl("pause", "mirror/parent")
+    assert "resuming" not in site.fleets[0].rmctl("plan", "mirror/child", "--set", "ref=pull").err
+    site.rmctl("pause", "mirror/child")
     repository(tmp_path / "inner", main={"bundle/loose": bundle("2")})
 
-    result = site.fleets[0].rmctl("plan", "loose/child")
+    result = site.fleets[0].rmctl("plan", "mirror/child")
 
     assert "downtime: loose/web" in result.out
-    assert "the plan shows what resuming loose/child would do\n" in result.err
+    assert "the plan shows what resuming mirror/child would do\n" in result.err
 
 
 @pytest.mark.night

@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
-from rmctl import Spec
+from rmctl import Spec, resource_manager
 from rmctl.api.http.operations.history import history_document
 from rmctl.api.http.operations.removal import _remove
 from rmctl.api.http.resources import writes
+from rmctl.controllers.fleet.upgrades.pause_upgrade import copy_owner_pauses
 from rmctl.resources import registry
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job_fields.protection import PROTECTED_UNTIL
@@ -26,7 +27,7 @@ from tests.support import owners
 from tests.support.api_user import CALLER
 from tests.support.disruptions import alive
 from tests.support.elastic_fleet import ref_of
-from tests.support.owners import AppUser
+from tests.support.owners import AppUser, resume
 from tests.support.shop_bundle import delay_stops
 
 KEEP = {KEEP_ANNOTATION: "true"}
@@ -46,16 +47,6 @@ def user(fleet, tmp_path):
     yield AppUser(fleet, SecretFiles(tmp_path / "secrets", lambda: "key"))
     assert memory_audit.verify(fleet.store.writer) == ()
     del registry.BY_NAME[kind.name], registry.BY_PLURAL[kind.plural]
-
-
-@pytest.fixture
-def independent(user):
-    user.redefine(independent_children=True)
-
-
-@pytest.fixture(params=[False, True], ids=["ordinary", "independent"])
-def any_kind(request, user):
-    user.redefine(independent_children=request.param)
 
 
 def sync(user, name="a", *, force=False, note="", **bundles):
@@ -100,7 +91,6 @@ def messages(fleet, name, type_):
         return [each.message for each in events.list_for(tx, uid=fleet.get(name).uid, limit=99) if each.type == type_]
 
 
-@pytest.mark.usefixtures("independent")
 class TestWaiting:
     def test_a_removed_database_keeps_running_while_the_rest_deploys(self, user, fleet):
         sync(user, db=DATABASE, b=web(), gone=web(jobName="other"))
@@ -205,24 +195,44 @@ class TestWaiting:
         assert starts(fleet) == 2
 
 
-def test_existing_children_follow_a_change_of_the_option_without_a_restart(user, fleet):
-    sync(user, b=web())
-    for is_independent, reason in ((True, "Running"), (False, "Paused")):
-        user.redefine(independent_children=is_independent)
-        wake(user)
-        annotate(user, "app/a", {PAUSED: ""})
-        assert fleet.condition("job/b/primary/web")[0] == reason
-        annotate(user, "app/a", {})
-    assert starts(fleet) == 1
+@pytest.mark.parametrize("option", [False, True])
+def test_the_option_of_earlier_definitions_is_accepted_and_has_no_effect(option):
+    def reconcile(ctx, _resource):
+        return ctx.settled()
+
+    with_option = resource_manager("app", spec=Spec, independent_children=option)(reconcile)
+    assert with_option == resource_manager("app", spec=Spec)(reconcile)
 
 
-def test_an_ordinary_kind_stores_nothing_while_a_prune_waits(user, fleet):
-    sync(user, db=DATABASE, b=web())
+def test_an_undo_survives_a_change_of_the_owners_spec_that_adds_a_sibling(user, fleet):
+    sync(user, b=web("1"))
     sync(user, b=web("2"))
-    assert bundles(fleet) == {"db": DATABASE, "b": web()}
+    user.undo("bundle/b")
+    sync(user, b=web("2"), c=web())
+    assert bundles(fleet) == {"b": web("1"), "c": web()}
 
 
-@pytest.mark.usefixtures("any_kind")
+def test_the_upgrade_copies_a_pause_down_a_tree_and_a_resume_lifts_only_the_copies(user, fleet):
+    def paused():
+        return {str(each.ref) for each in (*fleet.list("app"), *fleet.list("bundle")) if PAUSED in each.annotations}
+
+    inner = {"own": {"bundle/b": web(), "bundle/mine": web(), "bundle/later": web()}}
+    user.apply("app/top", {"own": {"app/a": inner, "app/free": {"own": {"bundle/c": web()}}}})
+    free = fleet.get("app/free")
+    fleet.write(lambda tx: resources.replace(tx, free, labels={**free.labels, "rmctl/independent": "true"}))
+    for name in ("app/top", "bundle/mine"):
+        annotate(user, name, {PAUSED: ""})
+    fleet.write(copy_owner_pauses)
+    assert paused() == {"app/top", "app/a", "bundle/b", "bundle/mine", "bundle/later"}
+    annotate(user, "bundle/later", {PAUSED: "by a person"})
+    fleet.write(lambda tx: resume(tx, ref_of("app/top")))
+    assert paused() == {"bundle/mine", "bundle/later"}
+
+    annotate(user, "app/top", {PAUSED: ""})
+    fleet.write(copy_owner_pauses)  # as at the next start
+    assert paused() == {"app/top", "bundle/mine", "bundle/later"}
+
+
 class TestRenamesAndMoves:
     def test_a_bundle_is_renamed_together_with_its_route(self, user, fleet):
         sync(user, old=ROUTED)
@@ -295,7 +305,7 @@ def test_a_manifest_may_ask_for_its_release(user, fleet):
     assert starts(fleet) == 1
 
 
-def test_a_child_that_a_paused_owner_releases_is_no_longer_paused(user, fleet):
+def test_a_paused_owners_deletion_releases_a_running_child(user, fleet):
     sync(user, b=web())
     annotate(user, "bundle/b", KEEP)
     annotate(user, "app/a", {PAUSED: ""})
@@ -360,7 +370,7 @@ def test_kept_data_goes_back_only_to_the_same_owner(user, fleet, child, how):
     assert "already exists, and was kept by app/b" in stall(fleet)
 
 
-def test_the_cause_labels_generations_and_refusals_but_rewrites_nothing(user, fleet, independent):
+def test_the_cause_labels_generations_and_refusals_but_rewrites_nothing(user, fleet):
     user.body = lambda ctx, app: owners.follow_spec(ctx, app) or ctx.cause(app.spec.note)
     sync(user, b=web("1"), note="aaa Add the shop\n\nWith a body")
     sync(user, b=web("2"), note="bbb Break it")
@@ -377,7 +387,7 @@ def test_the_cause_labels_generations_and_refusals_but_rewrites_nothing(user, fl
     assert "app/a applied generation 2: bbb Break it" in messages(fleet, "bundle/b", AUDIT)
 
 
-def test_an_undo_holds_through_unrelated_commits_even_with_force(user, fleet, independent):
+def test_an_undo_holds_through_unrelated_commits_even_with_force(user, fleet):
     commit = {"b": web("1"), "c": web("1")}
 
     def body(ctx, _):
@@ -502,11 +512,10 @@ def test_an_owner_and_a_scaler_name_each_other_and_do_not_fight(user, fleet, for
     assert (stall(fleet), fleet.condition("app/scaler", "Contested")) == ("", None)
 
 
-@pytest.mark.usefixtures("independent")
 @pytest.mark.parametrize(
     ("declared", "scaled", "kept"), [(2, 3, 3), (3, 2, 2), (2, 0, 0), (0, 2, 2), (3, None, 3), (0, None, 1)]
 )
-def test_dropping_the_count_of_an_independent_child_stops_no_job(user, fleet, declared, scaled, kept):
+def test_dropping_the_count_of_a_child_stops_no_job(user, fleet, declared, scaled, kept):
     sync(user, b=web(count=declared))
     if scaled is not None:
         user.scale("bundle/b", "web", scaled)
@@ -517,13 +526,6 @@ def test_dropping_the_count_of_an_independent_child_stops_no_job(user, fleet, de
     assert before.items() <= alive(fleet).items()
 
 
-def test_dropping_the_count_of_an_ordinary_child_returns_to_one(user, fleet):
-    sync(user, b=web(count=3))
-    sync(user, b=web())
-    assert bundles(fleet) == {"b": web()}
-
-
-@pytest.mark.usefixtures("independent")
 def test_an_undo_does_not_merely_take_back_a_scalers_start_from_zero(user, fleet):
     sync(user, b=web())
     user.apply("app/scaler", {"scale": {"b": 0}})

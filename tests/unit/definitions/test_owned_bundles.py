@@ -14,7 +14,6 @@ from rmctl.resources.status.incidents import find_incidents, state_of
 from rmctl.store import resources
 from rmctl.store.auth.secrets import SecretFiles
 from rmctl.store.maintenance import memory_audit
-from rmctl.store.pauses import PAUSED
 from tests.fixtures.controller_fleets import one_node_fleet  # noqa: F401
 from tests.support import owners
 from tests.support.api_user import CALLER
@@ -58,14 +57,16 @@ def protect(user):
 
 @pytest.mark.parametrize("force", [False, True])
 @pytest.mark.parametrize("first", [web("1"), web("2", env={"REMOVED": "later"})], ids=["changed", "removed"])
-def test_an_undo_holds_until_the_owners_spec_changes(user, fleet, force, first):
+def test_an_undo_holds_until_its_manifest_changes(user, fleet, force, first):
     own(user, first, force=force)
     own(user, web("2"), force=force)
     user.undo("bundle/b")
     assert fleet.get("bundle/b").document == first
     assert fleet.condition("app/a", "Stalled")[1].startswith("bundle/b was rolled back from generation 2")
     own(user, web("2"), force=force, note="again")
-    assert fleet.get("bundle/b").document == web("2")
+    assert fleet.get("bundle/b").document == first
+    own(user, web("3"), force=force)
+    assert fleet.get("bundle/b").document == web("3")
 
 
 def test_a_child_is_being_rolled_back_until_it_is_ready(user, fleet):
@@ -184,7 +185,11 @@ def test_scaling_down_deletes_no_volume(user, fleet):
 
 @pytest.mark.parametrize(
     "change",
-    [{"prune": ["app"], "withData": True}, {"scale": {"b": 1}}, {"own": {"app/middle": {"own": {"bundle/b": web()}}}}],
+    [
+        {"prune": ["app"], "withData": True},
+        {"scale": {"b": 1}},
+        {"own": {"app/middle": {"own": {"bundle/b": web(count=1)}}}},
+    ],
     ids=["prune", "scale", "own"],
 )
 def test_a_protected_job_is_removed_only_after_its_protection(user, fleet, change):
@@ -236,15 +241,6 @@ def test_a_cascade_reaches_every_level_and_releases_a_volume(user, fleet, is_for
     assert [each.ref for kind in ("app", "bundle", "job") for each in fleet.list(kind)] == []
     assert fleet.get("volume/v").owner is None
     assert not fleet.get("volume/v").deleting
-
-
-def test_a_pause_reaches_every_level_and_ends_even_if_the_definition_fails(user, fleet):
-    own_nested(user, web())
-    annotate(user, "app/a", {PAUSED: ""})
-    assert fleet.condition(JOB)[1].startswith("is paused along with app/a")
-    user.body = lambda *_: 1 / 0
-    annotate(user, "app/a", {})
-    assert fleet.condition(JOB)[0] == "Running"
 
 
 def test_a_restart_happens_once_per_reconcile_and_is_limited(user, fleet):

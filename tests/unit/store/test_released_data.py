@@ -23,6 +23,7 @@ from sqlalchemy import select
 
 from rmctl.cli.demo.fake_github import FakeGitHub, Pull
 from rmctl.controllers.definitions.shipped.pulls import connection
+from rmctl.controllers.fleet.upgrades.pause_upgrade import copy_owner_pauses
 from rmctl.controllers.fleet.upgrades.volume_upgrade import create_existing_volumes
 from rmctl.controllers.kinds.job.core.view import RECONNECT_SECONDS
 from rmctl.controllers.manager import Manager
@@ -57,6 +58,7 @@ from rmctl.store.specs import blobs, generations, texts, undo_guards
 from rmctl.store.store import Store
 from tests.support import postgres
 from tests.support.fake_environment import FrozenClock
+from tests.support.owners import resume
 from tests.support.released_data import forgetting_kinds, unpack
 from tests.support.released_definitions import ReleasedDefinitions
 from tests.support.stores import ON_POSTGRES
@@ -533,6 +535,63 @@ def test_a_repository_merges_its_waiting_pull_request_once_it_is_approved(
     assert (merged.uid, ready_reason(merged)) == (child.uid, "Merged")
     assert pull.merges == [{"sha": pull.head, "merge_method": "squash", "answered": 200}]
     assert pull.reruns == 1
+
+
+def pause_as_released(tx: Tx, *refs: Ref) -> None:
+    for ref in refs:
+        live = resources.get(tx, ref)
+        resources.replace(tx, live, annotations={**live.annotations, pauses.PAUSED: "maintenance"})
+
+
+@only_0025
+@each_backend
+def test_the_children_of_a_paused_owner_stay_paused_until_it_is_resumed_and_none_restarts(
+    upgraded: Upgraded, definitions: ReleasedDefinitions
+) -> None:
+    stall = Ref("stall", "market", "default")
+
+    def list_paused(tx: Tx) -> set[str]:
+        children = (each for owner in (KIOSK, stall) for each in resources.descendants(tx, resources.get(tx, owner)))
+        return {each.display_ref for each in children if pauses.find_pause(tx, each)}
+
+    def generations_of_children() -> dict[Ref, int]:
+        return {each.ref: each.generation for owner in (KIOSK, stall) for each in children_of(upgraded, owner).values()}
+
+    before = upgraded.jobs(), generations_of_children()
+    upgraded.store.write(lambda tx: pause_as_released(tx, KIOSK, stall))
+    upgraded.store.write(copy_owner_pauses)
+    upgraded.reconcile_everything()
+    assert upgraded.store.write(list_paused) == {*("bundle/intranet", "note/intranet-home", "note/intranet-news")}
+    assert "rmctl/independent" not in children_of(upgraded, stall)["market"].labels
+
+    upgraded.store.write(lambda tx: (resume(tx, KIOSK), resume(tx, stall)))
+    assert upgraded.store.write(list_paused) == set()
+    assert {KIOSK, stall} <= set(definitions.run_for(2))
+    upgraded.reconcile_everything()
+    assert (upgraded.jobs(), generations_of_children()) == before
+
+
+@only_0025
+@pytest.mark.parametrize("backend", ["sqlite"])
+@pytest.mark.parametrize("is_copied", [False, True], ids=["paused after the upgrade", "paused before it"])
+def test_a_paused_repository_merges_nothing(
+    upgraded: Upgraded, definitions: ReleasedDefinitions, forge: FakeGitHub, is_copied: bool
+) -> None:
+    pull = forge.pulls["acme/site", 12]
+    pull.approvals = ("ada", "bob")
+    pull.updated_at = upgraded.clock.time
+    upgraded.store.write(lambda tx: pause_as_released(tx, REPOSITORY))
+    if is_copied:
+        upgraded.store.write(copy_owner_pauses)
+    (child,) = children_of(upgraded, REPOSITORY).values()
+    upgraded.store.write(lambda tx: queue.enqueue(tx, child.ref))
+    definitions.run_for(10)
+    (child,) = children_of(upgraded, REPOSITORY).values()
+    assert (ready_reason(child), pull.merges) == ("Paused", [])
+
+    upgraded.store.write(lambda tx: resume(tx, REPOSITORY))
+    definitions.run_for(10)
+    assert len(pull.merges) == 1
 
 
 @only_0023

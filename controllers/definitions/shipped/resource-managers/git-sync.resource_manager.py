@@ -108,7 +108,6 @@ class Commit:
     status=GitSyncStatus,
     every=POLL_SECONDS,
     deadline=300,
-    independent_children=True,
     plan=["ref"],
     logs="operators",
 )
