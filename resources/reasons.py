@@ -97,6 +97,7 @@ CommonReason = (
         Literal["ReconcileFailed"], Meaning("blocked", is_frozen=True, explains_deletion=True, for_owner="JobNotReady")
     ]
     | Annotated[Literal["NoDefinition", "DefinitionUnusable"], Meaning("needsOperator", explains_deletion=True)]
+    | Annotated[Literal["RunHeldBack"], Meaning("blocked", explains_deletion=True)]
     | Annotated[Literal["Paused"], Meaning("needsOperator", is_frozen=True)]
 )
 # Of two jobs whose reasons have the same nature, the one with the earlier reason speaks for their owner.

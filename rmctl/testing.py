@@ -515,8 +515,9 @@ class _Workflows:
             if isinstance(verdict := find_verdict(tx, step), JobFailed | JobUnwanted):
                 finish(tx, step, verdict)
         for run_id in workflow_runs.due(tx):
-            if (run := workflow_runs.by_id(tx, run_id)) and run.workflow in self._workflows:
-                return workflow_runs.begin(tx, run_id)
+            run = workflow_runs.by_id(tx, run_id)
+            if run and run.workflow in self._workflows and (begun := workflow_runs.begin(tx, run_id)):
+                return begun
         return None
 
     def _ask(self, run: RunRecord, mask: SecretMask, request: Document) -> Document:

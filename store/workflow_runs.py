@@ -17,7 +17,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.workflow_run import ACTIVE, ENGINE, FINAL, Completion, RunRecord, RunRequest
 from rmctl.resources.resource import ManagedResource
-from rmctl.store import events, pauses, queue, resources
+from rmctl.store import events, pauses, queue, resources, run_order
 from rmctl.store.db.sealed_keys import is_sealed_key
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import resources as resources_table
@@ -44,6 +44,11 @@ def ensure(tx: Tx, owner: ManagedResource[Any, Any], request: RunRequest) -> Run
     EffectMismatch if the key was recorded with a different workflow or input.
     """
     latest = find_matching(tx, owner.uid, request)
+    if latest is not None and latest.generation is not None and latest.generation < owner.generation:
+        # The new spec wants this run too, so it is no longer an earlier one.
+        tx.write(update(table).where(table.c.run_id == latest.run_id).values(generation=owner.generation))
+        latest = replace(latest, generation=owner.generation)
+        _notify_pending(tx, latest)
     if latest is not None and latest.state != "interrupted":
         return latest
     if latest is not None:
@@ -60,6 +65,7 @@ def ensure(tx: Tx, owner: ManagedResource[Any, Any], request: RunRequest) -> Run
         state="pending",
         epoch=0,
         created_at=tx.now,
+        generation=owner.generation,
     )
     put(tx, run)
     return run
@@ -139,6 +145,7 @@ def put(tx: Tx, run: RunRecord) -> None:
             created_at=run.created_at,
             engine=run.engine,
             forked_from=run.forked_from,
+            generation=run.generation,
         )
     )
     message = f"{run.workflow} {run.key}: attempt {run.attempt}, run {run.run_id}"
@@ -160,9 +167,10 @@ def list_sealed_keys(tx: Tx, uid: str, plain: str | None) -> list[str]:
 
 
 def is_retriable(tx: Tx, run: RunRecord) -> bool:
-    """Return True if the run has failed, and is its request's latest attempt."""
+    """Return True if the run has failed, is its request's latest attempt, and has no successor."""
     latest = find(tx, run.uid, run.key)
-    return run.state == "failed" and latest is not None and latest.run_id == run.run_id
+    is_latest = latest is not None and latest.run_id == run.run_id
+    return run.state == "failed" and is_latest and run_order.find_successor(tx, run) is None
 
 
 def by_id(tx: Tx, run_id: str) -> RunRecord | None:
@@ -283,18 +291,32 @@ def change(tx: Tx, run: RunRecord, **values: Any) -> None:
         events.add(tx, run.owner, run.uid, Event("WorkflowStateChanged", message, severity))  # type: ignore[arg-type]
     if state == "pending":
         tx.notify(RunDue(run.run_id))
+    elif state != "running":
+        _notify_pending(tx, run)
     owner = resources.by_uid(tx, run.uid)
     if owner is not None and state != "running":
         queue.enqueue(tx, owner.ref)
 
 
+def _notify_pending(tx: Tx, run: RunRecord) -> None:
+    """Notify the schedulers of the runs that this one may have held back."""
+    statement = select(table.c.run_id).where(
+        table.c.uid == run.uid, table.c.workflow == run.workflow, table.c.state == "pending"
+    )
+    for run_id in tx.execute(statement.order_by(*_OLDEST_FIRST)).scalars().all():
+        tx.notify(RunDue(run_id))
+
+
 def begin(tx: Tx, run_id: str) -> RunRecord | None:
     """Mark a run as running in a new process, which gets the next epoch.
 
-    Returns None if the run is not due, if it belongs to another server, or if effects are on hold.
+    Returns None if the run is not due, if it belongs to another server, if effects are on hold, or if another
+    generation's run is in its way.
     """
     run = by_id(tx, run_id)
     if run is None or run.state not in ("pending", "running") or run.waits_for_job or pauses.find_hold(tx) is not None:
+        return None
+    if run_order.explain_wait(tx, run) is not None:
         return None
     values = {"state": "running", "epoch": run.epoch + 1, "engine": run.engine or ENGINE, "error": None}
     other = select(servers.c.id).where(servers.c.id == table.c.server, servers.c.id != tx.server)
@@ -376,4 +398,5 @@ def _record(row: Any) -> RunRecord:
         completed_at=row.completed_at,
         engine=row.engine,
         forked_from=row.forked_from,
+        generation=row.generation,
     )

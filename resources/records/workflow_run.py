@@ -43,7 +43,8 @@ class RunRecord:
 
     `epoch` counts the processes that have executed the attempt. `waits_for` names the step that needs an operator's
     decision or, in a running run, a job step. `engine` is ENGINE once the run has started, or `dbos` if its steps have
-    yet to be imported. `forked_from` is the ID of the run whose completed steps are reused.
+    yet to be imported. `forked_from` is the ID of the run whose completed steps are reused. `generation` is the
+    owner's latest generation that has requested the run, or None for a run from before 0.8.0.
     """
 
     run_id: str
@@ -63,6 +64,7 @@ class RunRecord:
     completed_at: float | None = None
     engine: str | None = None
     forked_from: str | None = None
+    generation: int | None = None
 
     @property
     def waits_for_job(self) -> bool:

@@ -584,6 +584,7 @@ workflow_runs = Table(
     Column("engine", Text),
     Column("forked_from", Text),
     Column("server", Text),
+    Column("generation", Integer),
     UniqueConstraint("uid", "request_key", "attempt"),
     Index("ix_workflow_runs_state", "state"),
 )

@@ -39,6 +39,7 @@ CHECKSUMS = {
     "0024_release_verdicts.py": "c115f2be16ad4491",
     "0025_definition_logs.py": "9e56d48af41b3813",
     "0026_data_defaults.py": "65670941f8f57fc8",
+    "0027_run_generations.py": "b22b276160bdc576",
 }
 
 

@@ -20,7 +20,7 @@ from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import command
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.records.workflow_run import ACTIVE, RunRecord, StepRecord
-from rmctl.store import changes, resources, workflow_runs, workflow_steps
+from rmctl.store import changes, resources, run_order, workflow_runs, workflow_steps
 from rmctl.store.db.transaction import Tx
 
 CONTROLS = ("resume", "cancel", "fork")
@@ -89,6 +89,7 @@ def control_run(tx: Tx, body: Document, reason: str, by: str) -> Document:
                 message = f'run "{display_id}" is {run.state}; only a waiting run can be resumed'
                 retry = f"to retry its failed step, run `{command('runs fork', run.run_id, '--reason', 'WHY')}`"
                 raise Problem(409, "Conflict", message, hint=retry if run.state == "failed" else "")
+            _check_not_superseded(tx, run, display_id)
             _check_outcome(tx, run, body)
             value = outcomes.encode(body.get("value"), [])
             workflow_steps.resolve(tx, run, happened=not body.get("absent", False), result=value)
@@ -103,6 +104,12 @@ def control_run(tx: Tx, body: Document, reason: str, by: str) -> Document:
     stored = workflow_runs.by_id(tx, run.run_id)
     assert stored is not None
     return run_document(tx, stored)
+
+
+def _check_not_superseded(tx: Tx, run: RunRecord, display_id: str) -> None:
+    if (successor := run_order.find_successor(tx, run)) is not None:
+        message = f'run "{display_id}" is for generation {run.generation}, and would overwrite the work of {successor}'
+        raise Problem(409, "Conflict", message, hint="to go back, apply the earlier spec again")
 
 
 def _check_outcome(tx: Tx, run: RunRecord, body: Document) -> None:
@@ -125,6 +132,7 @@ def fork_run(tx: Tx, run: RunRecord, display_id: str) -> RunRecord:
     if newest.state == "succeeded" and run.run_id != newest.run_id:
         message = f'run "{display_id}": attempt {newest.attempt} has superseded it, and has succeeded'
         raise Problem(409, "Conflict", message)
+    _check_not_superseded(tx, newest, display_id)
     return workflow_runs.create_attempt(tx, newest, newest.attempt + 1)
 
 
@@ -145,7 +153,7 @@ def run_document(tx: Tx, run: RunRecord) -> Document:
         "steps": [_step_document(step) for step in steps],
         "cutOff": [step.name for step in steps if step.was_cut_off(run)] or None,
         "waitsFor": run.waits_for,
-        "error": run.error,
+        "error": run_order.explain_wait(tx, run) or run.error,
         "createdAt": rfc3339(run.created_at),
         "completedAt": None if run.completed_at is None else rfc3339(run.completed_at),
     }

@@ -12,7 +12,7 @@ from rmctl.resources.durations import format_duration
 from rmctl.resources.names import display_ref
 from rmctl.resources.records.messages import shortened
 from rmctl.resources.records.workflow_run import ACTIVE, RunRecord, StepRecord
-from rmctl.store import resources, workflow_runs, workflow_steps
+from rmctl.store import resources, run_order, workflow_runs, workflow_steps
 from rmctl.store.db.transaction import Tx
 
 MAX_RUNS = 100
@@ -89,7 +89,7 @@ def _run(tx: Tx, run: RunRecord) -> RunRow:
         LOOKS.get(run.state, "idle"),
         run.created_at,
         format_duration((run.completed_at or tx.now) - run.created_at),
-        shortened(run.error or waiting_note),
+        shortened(run_order.explain_wait(tx, run) or run.error or waiting_note),
         f"{HOME}/runs/{run.run_id}",
     )
 
@@ -118,7 +118,7 @@ def _step(step: StepRecord, start: float, end: float, now: float) -> StepRow:
 
 
 def _commands(tx: Tx, run: RunRecord, steps: tuple[StepRecord, ...]) -> tuple[str, ...]:
-    if run.state == "waiting":
+    if run.state == "waiting" and run_order.find_successor(tx, run) is None:
         pending_step = next((step for step in steps if step.name == run.waits_for), None)
         approved = command("runs resume", run.run_id, "--reason", "WHY")
         resume = approved if pending_step is not None and pending_step.checkpoint else f"{approved} --value JSON"

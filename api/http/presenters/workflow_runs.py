@@ -10,7 +10,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.records.workflow_run import RunRecord, StepJob
 from rmctl.resources.status.endings import has_ended_for_good
 from rmctl.resources.status.health import health_of
-from rmctl.store import job_steps, pauses, resources, workflow_runs, workflow_steps
+from rmctl.store import job_steps, pauses, resources, run_order, workflow_runs, workflow_steps
 from rmctl.store.db.transaction import Tx
 
 
@@ -34,7 +34,7 @@ def resume_commands(tx: Tx, owner_uid: str) -> tuple[str, ...]:
     """Return a resume command for each run that is waiting for user input."""
     commands = []
     for run in workflow_runs.list_active(tx, owner_uid):
-        if run.state == "waiting":
+        if run.state == "waiting" and run_order.find_successor(tx, run) is None:
             value = () if _is_at_checkpoint(tx, run) else ("--value", "JSON")
             commands.append(command("runs resume", run.run_id[:8], *value, "--reason", "WHY"))
     return tuple(commands)
@@ -51,8 +51,8 @@ def _wait_reason(tx: Tx, run: RunRecord) -> str:
         cut_off = (step.job for step in steps if step.job is not None and step.was_cut_off(run))
         left = (f"bundle/{job.bundle} has not stopped: {why}" for job in cut_off if (why := _explain_leftover(tx, job)))
         return "; ".join(filter(None, (run.error, next(left, None))))
-    if run.error:
-        return run.error
+    if reason := run_order.explain_wait(tx, run) or run.error:
+        return reason
     if run.waits_for_job:
         return _describe_jobs(tx, run)
     if run.state == "waiting" and _is_at_checkpoint(tx, run):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 from pydantic import Field, ValidationError
 
@@ -33,6 +33,8 @@ MAX_EVENT_BYTES = 64 * 1024
 MAX_FILES = 100
 JITTER = (0.8, 1.2)
 MAX_REQUEUE_SECONDS = 365 * 86_400.0
+HELD_BACK_SECONDS = 900.0
+HELD_BACK: Final = "RunHeldBack"
 NOT_REPORTED = condition("Ready", None, "NotReported", "the definition did not report this condition")
 
 
@@ -93,6 +95,22 @@ def decision_of(
         events=tuple(Event(event.type, event.message, event.severity) for event in response.events),  # type: ignore[arg-type]
         requeue_after=None if after is None else min(after, MAX_REQUEUE_SECONDS),
     )
+
+
+def report_held_back(decision: Decision, runs: Sequence[RunRecord], now: float) -> Decision:
+    """Stall a resource whose run has long been waiting for an earlier generation's, or set a timer for that."""
+    if not runs:
+        return decision
+    run = min(runs, key=lambda each: each.created_at)
+    remaining = run.created_at + HELD_BACK_SECONDS - now
+    if remaining > 0:
+        after = remaining if decision.requeue_after is None else min(decision.requeue_after, remaining)
+        return replace(decision, requeue_after=after)
+    assert isinstance(decision.status, DefinedStatus)
+    message = run.error or ""
+    new = (condition("Ready", False, HELD_BACK, message), condition("Stalled", True, HELD_BACK, message))
+    others = (each for each in decision.status.conditions if each.type not in ("Ready", "Stalled"))
+    return replace(decision, status=updated(decision.status, conditions=(*new, *others)))
 
 
 def explain_blocked_deletion(
@@ -165,7 +183,8 @@ def awaiting_children(resource: ManagedResource[Any, Any], children: Sequence[Ma
 def merge_conditions(resource: ManagedResource[Any, Any], new: tuple[Condition, ...]) -> tuple[Condition, ...]:
     """Merge new conditions with the existing ones. Existing conditions from an older generation become Unknown."""
     replaced = {entry.type for entry in new}
-    old = [entry for entry in resource.status.conditions if entry.type not in replaced and entry.type != "Stalled"]
+    lasting = (entry for entry in resource.status.conditions if entry.type != "Stalled" and entry.reason != HELD_BACK)
+    old = [entry for entry in lasting if entry.type not in replaced]
     retained = tuple(entry if entry.observed_generation == resource.generation else _outdated(entry) for entry in old)
     merged = (*new, *retained)
     if conditions.find(merged, "Ready") is None:

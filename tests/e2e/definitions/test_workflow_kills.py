@@ -124,3 +124,65 @@ def test_a_run_survives_a_server_kill_at_every_step(fleet: Fleet) -> None:
     assert (listed["state"], listed["attempt"], listed["processes"]) == ("succeeded", 1, 7)
     assert [step["state"] for step in listed["steps"]] == ["done"] * 3
     assert seen_in(fleet.directory) == list("aabbcc")
+
+
+RELEASE = """
+from rmctl import Spec, condition_false, condition_true, resource_manager
+
+
+class ReleaseSpec(Spec):
+    directory: str
+    version: str
+
+
+@resource_manager("release", spec=ReleaseSpec)
+def reconcile(ctx, resource):
+    key = f"publish:{resource.metadata.generation}"
+    run = ctx.workflows.ensure(key=key, workflow="publish", input=resource.spec.model_dump())
+    if run.succeeded:
+        return ctx.settled(conditions=[condition_true("Ready", "Published")])
+    return ctx.settled(conditions=[condition_false("Ready", run.state.title(), run.error)])
+"""
+PUBLISH = """
+import time
+from pathlib import Path
+
+from rmctl import workflow
+
+
+@workflow("publish")
+def publish(ctx, params):
+    directory, version = Path(params["directory"]), params["version"]
+
+    def build():
+        while version == "v1" and not (directory / "go").exists():
+            time.sleep(0.05)
+
+    def push():
+        with (directory / "pushed").open("a") as file:
+            print(version, file=file)
+
+    ctx.step("build", build)
+    ctx.step("push", push)
+    return {}
+"""
+
+
+def test_a_fast_run_writes_after_the_slow_one_of_an_earlier_spec(fleet: Fleet) -> None:
+    def apply(version: str) -> None:
+        spec = {"directory": str(fleet.directory), "version": version}
+        document = {"apiVersion": "rmctl/v1", "kind": "release", "metadata": {"name": "r"}, "spec": spec}
+        applied = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(document))
+        assert applied.code == 0, applied.err
+
+    (fleet.directory / ".rm" / "resource-managers" / "release.resource_manager.py").write_text(RELEASE)
+    (fleet.directory / ".rm" / "workflows" / "publish.workflow.py").write_text(PUBLISH)
+    fleet.server("--config", str(fleet.directory / "server.toml"))
+    apply("v1")
+    until(lambda: "running" in fleet.rmctl("runs").out)
+    apply("v2")
+    until(lambda: "of generation 1 to finish" in fleet.rmctl("runs").out)
+    assert "rmctl runs cancel" in fleet.rmctl("why", "release/r").out
+    (fleet.directory / "go").touch()
+    assert fleet.rmctl("wait", "release/r", "--timeout", "300s").code == 0
+    assert (fleet.directory / "pushed").read_text().split() == ["v1", "v2"]

@@ -29,6 +29,7 @@ from rmctl.controllers.kinds.job.core.view import RECONNECT_SECONDS
 from rmctl.controllers.manager import Manager
 from rmctl.controllers.registry import CONTROLLERS, WATCHES
 from rmctl.resources.names import Ref
+from rmctl.resources.records.workflow_run import RunRequest
 from rmctl.resources.registry import BUILT_IN
 from rmctl.resources.version import VERSION
 from rmctl.resources.wire import status_document
@@ -705,6 +706,19 @@ def test_an_effect_and_a_run_that_were_stored_masked_are_found(
     upgraded.store.write(lambda tx: queue.enqueue(tx, stall))
     assert stall in definitions.run_for(1)
     assert upgraded.store.write(describe) == (recorded_effects, runs, [])
+
+
+@only_0025
+def test_a_stored_run_has_no_generation_and_delays_nothing(upgraded: Upgraded) -> None:
+    def resume_and_request_another(tx: Tx) -> list[bool]:
+        stall = resources.get(tx, Ref("stall", "market", "default"))
+        (stored,) = workflow_runs.list_of(tx, stall.uid)
+        workflow_steps.resolve(tx, stored, happened=True)
+        stall = resources.replace(tx, stall, document={"url": "https://other.example"})
+        later = workflow_runs.ensure(tx, stall, RunRequest("later", stored.workflow, {}))
+        return [workflow_runs.begin(tx, run.run_id) is not None for run in (later, stored)]
+
+    assert upgraded.store.write(resume_and_request_another) == [True, True]
 
 
 @only_0025

@@ -42,8 +42,8 @@ import os
 import sqlalchemy as sa
 from alembic import op
 
-revision = "0027"
-down_revision = "0026"
+revision = "0028"
+down_revision = "0027"
 
 
 def upgrade() -> None:
@@ -88,7 +88,7 @@ def newer(tmp_path: Path) -> Path:
     """The migrations directory of a release with one more schema version."""
     directory = tmp_path / "migrations"
     shutil.copytree(ROOT / "migrations", directory, ignore=shutil.ignore_patterns("__pycache__"))
-    (directory / "versions" / "0027_for_the_test.py").write_text(SECOND)
+    (directory / "versions" / "0028_for_the_test.py").write_text(SECOND)
     return directory
 
 
@@ -126,20 +126,20 @@ def test_an_interrupted_upgrade_completes_and_the_older_release_then_rejects_it(
     data: Path, newer: Path, clock: FakeClock
 ) -> None:
     killed = run(OPEN, data, newer, DIE="1")
-    assert (killed.returncode, schema(data)) == (-9, "0026")
+    assert (killed.returncode, schema(data)) == (-9, "0027")
     (backup,) = backup_files(data)
     assert str(backup) in killed.stdout
     verified = backups.verify(backup)
-    assert (verified.schema, verified.rows["resources"]) == ("0026", 3)
+    assert (verified.schema, verified.rows["resources"]) == ("0027", 3)
 
     Store.open(data, clock, WATCHES, migrations=newer).close()
-    assert schema(data) == "0027"
+    assert schema(data) == "0028"
 
     before = {path.name: path.read_bytes() for path in data.iterdir() if path.name.startswith("state.db")}
     with pytest.raises(Refused) as caught:
         Store.open(data, clock, WATCHES)
-    assert "schema 0027" in str(caught.value)
-    assert "up to 0026" in str(caught.value)
+    assert "schema 0028" in str(caught.value)
+    assert "up to 0027" in str(caught.value)
     assert str(max(backup_files(data))) in str(caught.value)
     assert {path.name: path.read_bytes() for path in data.iterdir() if path.name.startswith("state.db")} == before
 
@@ -154,7 +154,7 @@ def test_an_older_release_rejects_a_newer_database_without_touching_it_or_its_wa
     assert run(leave, data, newer).returncode == -9
     files = [data / "state.db", data / "state.db-wal"]
     before = [path.read_bytes() for path in files]
-    with pytest.raises(Refused, match="schema 0027"):
+    with pytest.raises(Refused, match="schema 0028"):
         Store.open(data, clock, WATCHES)
     assert [path.read_bytes() for path in files] == before
     newer_again = Store.open(data, clock, WATCHES, migrations=newer)
@@ -293,7 +293,7 @@ def test_a_database_that_lost_nothing_opens(data: Path, clock: FakeClock, treat:
 
 def test_the_install_path_may_contain_special_characters(newer: Path, tmp_path: Path) -> None:
     directory = newer.rename(tmp_path / "a%2Fb #c?")
-    assert Schema(directory).head == "0027"
+    assert Schema(directory).head == "0028"
 
 
 def test_a_restored_file_is_the_newest_backup(data: Path, clock: FakeClock, tmp_path: Path) -> None:
@@ -317,10 +317,10 @@ def test_a_restored_file_is_the_newest_backup(data: Path, clock: FakeClock, tmp_
 def test_nothing_is_migrated_without_a_backup(data: Path, newer: Path, clock: FakeClock) -> None:
     (data / "backups").write_text("a file stands in the way")
     with pytest.raises(
-        Refused, match="cannot migrate the database from schema 0026 to 0027, because the backup failed"
+        Refused, match="cannot migrate the database from schema 0027 to 0028, because the backup failed"
     ):
         Store.open(data, clock, WATCHES, migrations=newer)
-    assert schema(data) == "0026"
+    assert schema(data) == "0027"
 
 
 def test_a_new_database_needs_no_backup(tmp_path: Path, clock: FakeClock) -> None:
