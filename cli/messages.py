@@ -12,6 +12,7 @@ DRAIN_IN_DIRECTORY = f"a drain in a directory needs spec.startAt, or each apply 
 INTERRUPTION_IN_DIRECTORY = f"each apply of the directory would repeat this interruption; {_NAME_THE_FILE}"
 DANGLING_LINK = "is a link to something that does not exist; repair or delete the link"
 BLANK_FILE = "is blank, as after a failed write, so nothing is pruned; delete the file, or put a comment in it"
+NOT_A_MANIFEST = 'is not a manifest; move it out of "{directory}", or into a hidden directory'
 LINKED_SUBMODULE = "leads to an empty directory, such as a submodule that is not fetched"
 OUTSIDE_CHECKOUT = "is not in the checkout: it is missing, or leads outside"
 TOO_LARGE = "larger than {limit} bytes ({mib} MiB)"

@@ -13,6 +13,7 @@ from rmctl.cli.manifests import manifest
 from rmctl.cli.manifests.documents import load
 from rmctl.cli.manifests.files import EmptyDirectory
 from rmctl.resources import merge, registry
+from rmctl.resources.documents.variables import Variables
 from rmctl.resources.kind import Kind
 from rmctl.resources.names import KIND, to_display_name
 from rmctl.resources.records.messages import abridged
@@ -46,14 +47,14 @@ class NoManifests(InvalidManifest):
     """The directory is missing, or has no manifest files."""
 
 
-def read_manifests(checkout: Path | str, directory: str = ".") -> list[Manifest]:
+def read_manifests(checkout: Path | str, directory: str = ".", variables: Variables | None = None) -> list[Manifest]:
     """Read a directory and its subdirectories, and validate the specs of built-in kinds. Raises InvalidManifest.
 
     The checkout need not be trusted: no environment variable and no path outside it is read. Compose files and
-    blank files are refused, and `from` in `files` must name a small text file.
+    blank files are refused, and `from` in `files` must name a small text file. `variables` replace `${var.NAME}`.
     """
     try:
-        loaded = load([directory], recursive=True, checkout=Path(checkout).resolve(), prunes=True)
+        loaded = load([directory], recursive=True, checkout=Path(checkout).resolve(), prunes=True, variables=variables)
     except EmptyDirectory as error:
         raise NoManifests(error.message) from None
     except BadManifest as error:

@@ -21,6 +21,7 @@ from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.manifests.compose_options import ComposeOptions
 from rmctl.cli.manifests.documents import load
 from rmctl.cli.manifests.manifest import API_VERSION, Manifest
+from rmctl.cli.manifests.variables import parse_flags
 from rmctl.cli.output.terminal import safe, warn
 from rmctl.cli.views.changes import volume_name
 from rmctl.cli.views.wire import job_entries, metadata, name, spec
@@ -77,11 +78,19 @@ def load_manifests(
     names_only: bool = False,
     offline: bool = False,
     prunes: bool = False,
+    variables: Sequence[str] | None = None,
 ) -> list[Manifest]:
-    """Load the files of a command's -f flags. Raises BadManifest."""
+    """Load the files of a command's -f flags. `variables` are its --var flags. Raises BadManifest."""
     if not offline:
         options = options._replace(deployment=ServerDeployment(session))
-    manifests = load(files, recursive=recursive, compose=options, names_only=names_only, prunes=prunes)
+    manifests = load(
+        files,
+        recursive=recursive,
+        compose=options,
+        names_only=names_only,
+        prunes=prunes,
+        variables=parse_flags(variables),
+    )
     if any(manifest.is_compose for manifest in manifests):
         warn_of_project_flag(session, options)
     return manifests

@@ -293,6 +293,8 @@ def job_topic(project: str, owners: Sequence[str]) -> Topic:
 def stalled_condition(document: Document) -> Document:
     """Return the Stalled condition if it is true for the current spec, otherwise an empty dict."""
     stall = condition(document, "Stalled")
+    if document.get("kind") == "git-sync" and stall.get("reason") == "Syncing":  # the new commit may be the fix
+        return {}
     return stall if ready(document).stalled and _is_current(stall, document) else {}
 
 

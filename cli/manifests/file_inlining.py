@@ -90,6 +90,14 @@ def inline_files(
     return blobs
 
 
+def list_local_paths(spec: Any) -> Iterator[str]:
+    """Yield each `from`, as it is written."""
+    for _, files, _ in _all_files(spec):
+        for entry in files.values():
+            if isinstance(entry, dict) and isinstance(entry.get("from"), str):
+                yield entry["from"]
+
+
 def _all_files(spec: Any) -> Iterator[tuple[str, dict[str, Any], int]]:
     """Yield the path and value of `files`, and the size limit of a text, for a template or each job of a bundle."""
     if not isinstance(spec, dict):

@@ -9,9 +9,9 @@ from rmctl.resources.documents.text import Parsed, Position
 from rmctl.resources.records.messages import abridged
 
 MAX_NAMED_VALUES = 5
-PARAMETER_FIELDS = {"parameters", "matrix", "list"}
+PARAMETER_FIELDS = {"parameters", "matrix", "list", "variables"}
 PARENT_FIELDS = {"items", "spec", "job", "jobs", "tasks"}
-KINDS = ("bundle", "template", "nodeservice", "list")
+KINDS = ("bundle", "template", "nodeservice", "gitsync", "list")
 
 
 def find_changed_literals(parsed: Parsed) -> Iterator[tuple[Position, str]]:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import posixpath
-from typing import Annotated, Self
+from typing import Annotated, Any, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
 from rmctl import Spec, Status
 from rmctl.git import check_ref, check_url, is_ssh_url
+from rmctl.resources.documents.variables import check_variables
 from rmctl.resources.errors import InvalidField
 from rmctl.resources.kinds.job_entry import JobName
 from rmctl.resources.quoting import quoted
@@ -33,6 +34,8 @@ class GitSyncSpec(Spec):
     """Short for `ref: refs/heads/BRANCH`."""
     directory: Annotated[str, Field(max_length=1024), AfterValidator(check_directory)] = "."
     """The directory whose manifests are deployed, including those in its subdirectories."""
+    variables: Annotated[dict[str, Any], AfterValidator(check_variables)] | None = None
+    """The values of `${var.NAME}` in the manifests' specs: strings, numbers or Booleans, and no secrets."""
     secret: JobName | None = None
     """A secret with the key `token` for HTTPS, or with `sshKey` and `knownHosts` for SSH."""
     force: bool = False

@@ -82,6 +82,41 @@ def test_ci_plans_a_pull_request_and_waits_for_its_commit(site, repository, tmp_
     assert wait_for(site, fixed).code == 0
 
 
+def test_two_projects_share_a_directory_and_a_plan_uses_the_same_values(site, repository):
+    def shop(version):
+        return bundle("shop", version + " of ${var.host}, $${var.host}")
+
+    def printed(project):
+        return site.rmctl("exec", "-n", project, "shop/web", "--", "printenv", "V").strip()
+
+    fleet = site.fleets[0]
+    repository.commit({"shop.json": shop("1")})
+    for project in ("staging", "default"):
+        sync = manifest("git-sync", "prod", url=repository.url, variables={"host": project})
+        applied = fleet.rmctl("apply", "-n", project, "-f", "-", "--wait", stdin=json.dumps(sync))
+        assert applied.code == 0, applied.err
+    assert [printed("staging"), printed("default")] == ["1 of staging, ${var.host}", "1 of default, ${var.host}"]
+
+    directory = ("-R", "-f", str(repository.directory))
+    assert fleet.rmctl("validate", *directory).code == 2
+    assert fleet.rmctl("validate", *directory, "--var", "host=x").code == 0
+    assert fleet.rmctl("diff", *directory, "--var", "host=default").code == 0
+    assert "bundle/shop would not change" in site.rmctl("plan", *directory, "--var", "host=default")
+    assert "--var host=x" in fleet.rmctl("plan", "-n", "lab", *directory, "--var", "host=x").err
+    site.rmctl("apply", "-n", "lab", *directory, "--var", "host=x", "--wait")
+    assert printed("lab") == "1 of x, ${var.host}"
+
+    site.rmctl("scale", "shop/web", "2")
+    repository.propose(1, {"other.json": bundle("other", "${var.host}")})
+    plan = site.rmctl("plan", "git-sync/prod", "--set", "ref=refs/pull/1/head")
+    assert "bundle/other would be created" in plan
+    assert "bundle/shop would change" not in plan
+    commit = repository.commit({"other.json": bundle("other")})
+    site.rmctl("reconcile", "git-sync/prod")
+    assert wait_for(site, commit).code == 0
+    assert site.rmctl("get", "bundle/shop", "-o", "jsonpath={.spec.jobs[0].count}").strip() == "2"
+
+
 @pytest.mark.night
 def test_the_shipped_kind_is_planned_and_takes_over_from_a_copy_of_the_example(site, repository, tmp_path):
     def plan_removal():

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from rmctl.cli.client.waiting import stalled_condition
 from rmctl.controllers.providers import git_sandbox
 from rmctl.testing import Invalid, Trial
 from tests.support.git_server import a_served_repository
@@ -344,3 +345,127 @@ def test_a_replacement_in_another_repository_shows_whether_a_sync_was_renamed(
         repository.commit({"prod/old.json": None, **nested(second, "new", "apps")})
         assert ("git-sync/old" not in sync(trial)) is is_pruned
         assert ("--cascade=orphan" not in ready(trial)) is is_pruned
+
+
+@pytest.fixture
+def other(trial, repository):
+    trial.apply("other", {"url": repository.url, "directory": "other"})
+    trial.run()
+
+
+def running(trial):
+    return {name.removeprefix("bundle/") for key in ("prod", "other") for name in sync(trial, key)}
+
+
+@pytest.mark.usefixtures("other")
+@pytest.mark.parametrize("typo", ["{", {**bundle("z"), "kind": "bundel"}, manifest("nonesuch", "z")])
+@pytest.mark.parametrize(("source", "before", "after"), [("prod/b", "abc", "acd"), ("other/c", "abc", "abd")])
+def test_a_rename_beside_an_invalid_sync_never_runs_twice(trial, repository, typo, source, before, after):
+    renamed = {f"{source}.json": None, "prod/d.json": bundle("d"), "other/none.yaml": "# nothing"}
+    repository.commit({**renamed, "prod/a.json": bundle("a", "2"), "other/typo.json": typo})
+    for _ in range(2):
+        assert running(trial) == set(before)
+    assert versions(trial)["bundle/a"] == "2"
+    assert trial.get("prod").condition("Stalled") == "True/CreateWaiting"
+    assert ready(trial).startswith("CreateWaiting: bundle/d is not created while ")
+    assert "other/typo.json" in ready(trial)
+    repository.commit({"other/typo.json": {"kind": "List", "items": []}})
+    assert running(trial) == set(after)
+
+
+@pytest.mark.usefixtures("other")
+def test_a_rename_out_of_an_emptied_directory_waits_and_prunes_nothing_meanwhile(trial, repository):
+    repository.commit({"other/c.json": None, "prod/d.json": bundle("d"), "prod/b.json": None})
+    assert running(trial) == set("abc")
+    assert "git-sync/other keeps bundle/c" in ready(trial)
+    repository.commit({"other/c.json": {"kind": "List", "items": []}})
+    assert running(trial) == set("ad")
+
+
+def test_an_invalid_sync_without_bundles_delays_no_new_bundle(trial, repository):
+    repository.commit({"prod/d.json": bundle("d"), "other/c.json": "{"})
+    trial.apply("other", {"url": repository.url, "directory": "other"})
+    assert running(trial) == set("abd")
+
+
+@pytest.mark.parametrize("problem", ["{", manifest("bundle", "z", jobs=[{"jobName": "no-template"}])])
+def test_a_new_commit_does_not_restart_the_clock_of_a_stalled_sync(trial, repository, problem):
+    def since():
+        conditions = trial.get("prod").document["status"]["conditions"]
+        return {each["type"]: (each["status"], each["lastTransitionTime"]) for each in conditions}
+
+    repository.commit({"prod/z.json": problem})
+    sync(trial)
+    before = since()
+    assert stalled_condition(trial.get("prod").document)
+    repository.commit({})
+    trial.clock.advance(120)
+    trial.wake("prod")
+    trial.run(passes=1)
+    assert (trial.get("prod").condition("Stalled"), since()) == ("True/Syncing", before)
+    assert not stalled_condition(trial.get("prod").document)  # so `wait` goes on
+    trial.run()
+    assert since() == before
+
+
+def test_a_manual_scale_survives_unrelated_commits(trial, repository):
+    scaled = bundle("a", count=3)
+    trial.put(scaled)
+    repository.commit({"prod/b.json": bundle("b", "2"), "prod/d.json": bundle("d")})
+    assert sync(trial)["bundle/a"].spec == scaled["spec"]
+
+
+def test_a_jobs_own_file_deploys_and_any_other_file_stops_the_sync(trial, repository):
+    config = "services: {{ broken"
+    repository.commit({"prod/a.json": bundle("a", files={"app.yaml": {"from": "app.yaml"}}), "prod/app.yaml": config})
+    assert sync(trial)["bundle/a"].spec["jobs"][0]["files"] == {"app.yaml": config}
+    without_kind = {key: value for key, value in bundle("b").items() if key != "kind"}
+    for content, message in (
+        ({"extends": []}, 'prod/b.json:1:1: is not a manifest; move it out of "prod", or into a hidden directory'),
+        (without_kind, "prod/b.json:1:1: kind: required"),
+    ):
+        repository.commit({"prod/b.json": content})
+        assert sync(trial).keys() == {"bundle/a", "bundle/b"}
+        assert message in ready(trial)
+
+
+def test_variables_fill_the_specs_and_a_new_value_deploys_the_same_commit(trial, repository):
+    def deploy(**fields):
+        trial.apply("prod", {"url": repository.url, "directory": "prod", **fields})
+        return sync(trial)["bundle/a"].spec["jobs"][0]
+
+    repository.commit({"prod/a.json": bundle("a", "v${var.count}", count="${var.count}")})
+    for count in (3, 2):
+        assert deploy(variables={"count": count}) == {
+            "jobName": "web",
+            "command": ["serve", f"v{count}"],
+            "count": count,
+        }
+    assert deploy(variables={"cuont": 1})["count"] == 2
+    assert 'prod/a.json:13:11: spec.jobs[0].command[1]: unknown variable "count"; defined: cuont' in ready(trial)
+
+
+def test_a_siblings_directory_is_read_with_its_own_variables(trial, repository):
+    repository.commit({"other/c.json": bundle("c", count="${var.count}")})
+    trial.apply("other", {"url": repository.url, "directory": "other", "variables": {"count": 2}})
+    trial.run()
+    repository.commit({"prod/b.json": None, "prod/d.json": bundle("d")})
+    assert running(trial) == set("acd")
+
+
+def test_a_commit_may_give_a_nested_sync_a_variable_and_use_it(trial, repository):
+    inner = manifest("git-sync", "other", url=repository.url, directory="other", variables={})
+    repository.commit({"prod/other.json": inner})
+    assert running(trial) == {*"abc", "git-sync/other"}
+    inner["spec"]["variables"] = {"count": 2}
+    files = {"prod/other.json": inner, "other/c.json": bundle("c", count="${var.count}"), "prod/d.json": bundle("d")}
+    repository.commit(files)
+    trial.wake("prod")
+    trial.run(passes=2)
+    assert "bundle/d" in trial.children("prod")
+
+
+@pytest.mark.parametrize("variables", [{"a.b": 1}, {"a": [1]}, {"a": "x" * 1025}])
+def test_invalid_variables_are_rejected(trial, repository, variables):
+    with pytest.raises(Invalid, match=r"spec.variables(.a)?: expected a"):
+        trial.apply("prod", {"url": repository.url, "variables": variables})

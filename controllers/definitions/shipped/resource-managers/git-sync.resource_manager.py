@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import posixpath
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import PurePosixPath
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rmctl import (
     Context,
@@ -63,9 +64,24 @@ class Changes(NamedTuple):
     moved: Sequence[Object]
     prune_problems: Mapping[str, str]
     """Why a kind cannot be pruned yet."""
+    uncreated: Mapping[str, str]
+    """Why a bundle cannot be created yet, by `KIND/NAME`."""
+    is_stalled: bool
+    """Whether only a commit can end that wait."""
 
 
-_directories: dict[tuple[str, str, str], Directory] = {}
+class Siblings(NamedTuple):
+    """What the other syncs' directories hold. `homes` maps each `KIND/NAME` to the sync that declares it."""
+
+    homes: Mapping[str, str]
+    unknown_home: str = ""
+    """Why an omitted child may be in a directory that cannot be read."""
+    stuck: str = ""
+    """Names a sync that keeps its bundles although this commit may have renamed them, and says why."""
+    has_invalid: bool = False
+
+
+_directories: dict[tuple[str, str, str, str], Directory] = {}
 
 
 class Commit:
@@ -77,14 +93,14 @@ class Commit:
         self._checkout: Checkout | None = None
         self.revision = revision
 
-    def read(self, directory: str) -> Directory:
-        key = (self._url, self.revision.commit, directory)
-        _directories[key] = _directories.pop(key) if key in _directories else self._read(directory)
+    def read(self, directory: str, variables: Mapping[str, Any] | None) -> Directory:
+        key = (self._url, self.revision.commit, directory, json.dumps(variables))
+        _directories[key] = _directories.pop(key) if key in _directories else self._read(directory, variables)
         if len(_directories) > MAX_CACHED_DIRECTORIES:
             del _directories[next(iter(_directories))]
         return _directories[key]
 
-    def _read(self, directory: str) -> Directory:
+    def _read(self, directory: str, variables: Mapping[str, Any] | None) -> Directory:
         try:
             checkout = self._checkout = self._checkout or self._remote.check_out(self.revision)
         except GitFailed as error:
@@ -95,7 +111,7 @@ class Commit:
             if PurePosixPath(path).is_relative_to(directory) or PurePosixPath(directory).is_relative_to(path):
                 return Directory(checkout.subject, problem=f"{path}: is a submodule, which is not fetched")
         try:
-            return Directory(checkout.subject, read_manifests(checkout.path, directory))
+            return Directory(checkout.subject, read_manifests(checkout.path, directory, variables))
         except NoManifests as error:
             return Directory(checkout.subject, problem=str(error), reason="NoManifests")
         except InvalidManifest as error:
@@ -132,8 +148,15 @@ def reconcile(ctx: Context, sync: Sync) -> Result:
 
 def announce(ctx: Context, sync: Sync, commit: str) -> Result:
     """Store the hash first, because a refused commit stores no status, and `wait` must know which commit stalled."""
-    syncing = condition_unknown("Ready", "Syncing", f"is fetching commit {commit[:SHORT_HASH_LENGTH]}")
-    return ctx.requeue(sync.status.model_copy(update={"latest_commit": commit}), conditions=[syncing])
+    message = f"is fetching commit {commit[:SHORT_HASH_LENGTH]}"
+    conditions = [condition_unknown("Ready", "Syncing", message)]
+    # A failing sync stays so until the commit is deployed, or each commit would restart the delay of an alert.
+    before = {(each.type, each.status): each.reason for each in sync.conditions}
+    if before.get(("Ready", "False")) not in (None, "WaitingForChild"):
+        conditions = [condition_false("Ready", "Syncing", message)]
+    if ("Stalled", "True") in before:
+        conditions.append(condition_true("Stalled", "Syncing", message))
+    return ctx.requeue(sync.status.model_copy(update={"latest_commit": commit}), conditions=conditions)
 
 
 def deploy(ctx: Context, sync: Sync, changes: Changes) -> Result:
@@ -141,7 +164,8 @@ def deploy(ctx: Context, sync: Sync, changes: Changes) -> Result:
     label = f"{changes.commit[:SHORT_HASH_LENGTH]} {subject}".strip()
     ctx.cause(label)
     behind = []
-    for manifest in changes.directory.manifests:
+    manifests = [manifest for manifest in changes.directory.manifests if name_of(manifest) not in changes.uncreated]
+    for manifest in manifests:
         try:
             child = ctx.own(
                 manifest.kind,
@@ -157,7 +181,7 @@ def deploy(ctx: Context, sync: Sync, changes: Changes) -> Result:
             behind.append(name_of(child))
     if changes.commit != sync.status.commit:
         ctx.event("Synced", label)
-    names = {*map(name_of, changes.directory.manifests), *map(name_of, changes.omitted)}
+    names = {*map(name_of, manifests), *map(name_of, changes.omitted)}
     status = GitSyncStatus(
         commit=changes.commit,
         latest_commit=changes.commit,
@@ -167,6 +191,10 @@ def deploy(ctx: Context, sync: Sync, changes: Changes) -> Result:
     )
     for kind in sorted({"bundle", *(child.kind for child in changes.omitted)}.difference(changes.prune_problems)):
         ctx.prune(kind, keep=[child.name for child in changes.moved if child.kind == kind])
+    if changes.uncreated:
+        message = min(changes.uncreated.values())
+        stall = [condition_true("Stalled", "CreateWaiting", message)] if changes.is_stalled else []
+        return ctx.settled(status, conditions=[condition_false("Ready", "CreateWaiting", message), *stall])
     if changes.prune_problems:
         message = min(changes.prune_problems.values())
         return ctx.settled(status, conditions=[condition_false("Ready", "PruneWaiting", message)])
@@ -199,20 +227,58 @@ def read_credential(ctx: Context, sync: Sync) -> str | SshKey | None:
 
 
 def compare(ctx: Context, sync: Sync, commit: Commit) -> Changes:
-    directory = commit.read(sync.spec.directory)
+    directory = commit.read(sync.spec.directory, sync.spec.variables)
     short_hash = commit.revision.commit[:SHORT_HASH_LENGTH]
-    problem = directory.problem or find_manifest_problem(ctx, sync, directory.manifests)
+    problem = directory.problem or find_manifest_problem(ctx, sync.metadata.project, sync.key, directory.manifests)
     if problem and not directory.is_empty:
         raise SyncFailed(directory.reason, f"commit {short_hash}: {problem}")
 
     omitted = list_omitted(ctx, sync, directory.manifests)
-    homes = dict.fromkeys(map(name_of, directory.manifests), sync.key)
-    unknown_home = ""
-    for sibling, other in read_siblings(ctx, sync, commit, omitted) if omitted else ():
+    bundles = [manifest for manifest in directory.manifests if manifest.kind == "bundle"]
+    siblings = Siblings({})
+    if omitted or any(name_of(bundle) not in sync.status.resources for bundle in bundles):
+        siblings = survey_siblings(ctx, sync, commit, directory, omitted)
+    moved = [child for child in omitted if name_of(child) in siblings.homes]
+    removed = [child for child in omitted if name_of(child) not in siblings.homes]
+    if directory.is_empty and (removed or not moved):
+        raise SyncFailed("NoManifests", f"commit {short_hash}: {problem}; nothing is pruned")
+    problems = {}
+    for child in removed:
+        if reason := siblings.unknown_home or find_moved_resource(ctx, sync, child, siblings.homes):
+            problems[child.kind] = f"{name_of(child)} is not pruned, because {reason}"
+
+    # A new bundle may be an old one under another name, and both must not run.
+    obstacle = problems.get("bundle") or problems.get(KIND) or siblings.stuck
+    uncreated = {
+        name_of(bundle): f"{name_of(bundle)} is not created while {obstacle}"
+        for bundle in bundles
+        if obstacle and is_missing(ctx, bundle)
+    }
+    if uncreated:  # or a renamed bundle would run nowhere
+        problems.setdefault("bundle", obstacle)
+    is_stalled = bool(siblings.stuck) or siblings.has_invalid
+    return Changes(commit.revision.commit, directory, omitted, moved, problems, uncreated, is_stalled)
+
+
+def is_missing(ctx: Context, manifest: Manifest) -> bool:
+    stored = ctx.get(manifest.kind, manifest.name)
+    return stored is None or stored.deleting
+
+
+def survey_siblings(ctx: Context, sync: Sync, commit: Commit, own: Directory, omitted: Sequence[Object]) -> Siblings:
+    homes = dict.fromkeys(map(name_of, own.manifests), sync.key)
+    unknown_home = stuck = ""
+    has_invalid = False
+    emptied = []
+    for sibling, other in read_siblings(ctx, sync, commit, omitted):
         if other is not None and not other.is_empty:
             homes |= dict.fromkeys(map(name_of, other.manifests), sibling.name)
-            if other.problem:
-                unknown_home = f"it may have moved to {name_of(sibling)}, whose manifests are invalid: {other.problem}"
+            problem = other.problem or find_manifest_problem(ctx, sync.metadata.project, sibling.name, other.manifests)
+            if problem:
+                has_invalid = True
+                unknown_home = f"it may have moved to {name_of(sibling)}, whose manifests are invalid: {problem}"
+            if problem and list_bundles(sibling):
+                stuck = f"the manifests of {name_of(sibling)}, from which it may have moved, are invalid: {problem}"
         elif isinstance(sibling, Manifest):  # this commit does not show what it is meant to deploy
             deployed = find_deployed(ctx, sibling)
             if deployed is not None:
@@ -222,15 +288,18 @@ def compare(ctx: Context, sync: Sync, commit: Commit) -> Changes:
                 unknown_home = (
                     f"it may have moved to {name_of(sibling)}, which has not deployed its directory; see {why}"
                 )
-    moved = [child for child in omitted if name_of(child) in homes]
-    removed = [child for child in omitted if name_of(child) not in homes]
-    if directory.is_empty and (removed or not moved):
-        raise SyncFailed("NoManifests", f"commit {short_hash}: {problem}; nothing is pruned")
-    problems = {}
-    for child in removed:
-        if reason := unknown_home or find_moved_resource(ctx, sync, child, homes):
-            problems[child.kind] = f"{name_of(child)} is not pruned, because {reason}"
-    return Changes(commit.revision.commit, directory, omitted, moved, problems)
+        elif other is not None and follows_same_ref(sibling, sync):  # on another ref, the directory may exist
+            emptied.append((sibling, other))
+    for sibling, other in emptied:
+        if kept := [name for name in list_bundles(sibling) if name not in homes]:
+            stuck = f"{name_of(sibling)} keeps {kept[0]}, which it may replace: {other.problem}"
+    return Siblings(homes, unknown_home, stuck, has_invalid)
+
+
+def list_bundles(sync: Manifest | Object) -> list[str]:
+    """Return the bundles that a sync has deployed."""
+    deployed = () if isinstance(sync, Manifest) else sync.status.get("resources", ())
+    return [name for name in deployed if name.startswith("bundle/")]
 
 
 def find_deployed(ctx: Context, declared: Manifest) -> Sequence[str] | None:
@@ -256,9 +325,8 @@ def find_moved_resource(ctx: Context, sync: Sync, child: Object, homes: Mapping[
     return None
 
 
-def find_manifest_problem(ctx: Context, sync: Sync, manifests: Sequence[Manifest]) -> str | None:
+def find_manifest_problem(ctx: Context, project: str, key: str, manifests: Sequence[Manifest]) -> str | None:
     """Check before the first `ctx.own`, after which only an exception could discard the commit."""
-    project = sync.metadata.project
     for manifest in manifests:
         if manifest.kind in ("pool", "node"):
             return f"{manifest.location}: a {manifest.kind} belongs to no project; apply it with `rmctl apply`"
@@ -266,7 +334,7 @@ def find_manifest_problem(ctx: Context, sync: Sync, manifests: Sequence[Manifest
             return f"{manifest.location}: a secret has no manifest; set it with `rmctl secret set`"
         if manifest.project not in ("", project):
             return f'{manifest.location}: is for project "{manifest.project}", but this sync is in "{project}"'
-        if (manifest.kind, manifest.name) == (KIND, sync.key):
+        if (manifest.kind, manifest.name) == (KIND, key):
             return f"{manifest.location}: a sync cannot deploy itself; move this file out of its directory"
     for manifest in {manifest.kind: manifest for manifest in manifests}.values():
         try:
@@ -298,7 +366,9 @@ def read_siblings(
     """
     own, leaving = (sync.key, sync.spec.directory), {child.name for child in omitted if child.kind == KIND}
     stored = [other for other in ctx.list(KIND) if not other.deleting and other.name not in leaving]
-    pending: list[Manifest | Object] = [*stored, *commit.read(sync.spec.directory).manifests]
+    manifests = commit.read(sync.spec.directory, sync.spec.variables).manifests
+    declared = {(each.name, directory_of(each)): each for each in manifests if each.kind == KIND}
+    pending: list[Manifest | Object] = [*stored, *manifests]
     seen = {sync.spec.directory}
     for other in pending:
         path = directory_of(other)
@@ -307,7 +377,8 @@ def read_siblings(
         if normalize_url(str(other.spec.get("url"))) != normalize_url(sync.spec.url):
             yield other, None
             continue
-        directory = commit.read(path)
+        variables = declared.get((other.name, path), other).spec.get("variables")  # this commit may change them
+        directory = commit.read(path, variables if isinstance(variables, dict) else None)
         if path not in seen:
             seen.add(path)
             pending += directory.manifests
