@@ -27,6 +27,8 @@ class Meaning(NamedTuple):
     nature: Nature
     is_quiet: bool = False
     """No alert reports it, not even one that names it."""
+    is_opt_in: bool = False
+    """Only an alert that names it reports it, because someone else is told, or another resource speaks for it."""
     is_frozen: bool = False
     """The controller is not acting on the resource, so no capacity is held or released for it."""
     explains_deletion: bool = False
@@ -38,7 +40,7 @@ class Meaning(NamedTuple):
     stays_ready: bool = False
     """It is only the verdict: the Ready condition is True, and `wait` succeeds."""
     alert_seconds: int | None = None
-    """When it alerts by default. The problems of `TRAFFIC_KINDS` alert even without this; see `list_alerting`."""
+    """When it alerts by default, if not after the delay of its nature; see `list_alerting`."""
     alerts_as: str = ""
     """The alert rule that covers it, if that has another name. A rule applies to all kinds that use its name."""
 
@@ -83,6 +85,8 @@ HEALTHY, CHANGING, WAITING = Meaning("healthy"), Meaning("changing"), Meaning("w
 BLOCKED, NEEDS_OPERATOR, ENDED = Meaning("blocked"), Meaning("needsOperator"), Meaning("ended")
 
 QUIET = Meaning("waiting", is_quiet=True)
+FOLLOWING_JOBS = Meaning("changing", is_opt_in=True)
+"""An owner's change may take any time. If it is stuck, one of its jobs is a problem."""
 NO_FIT = Meaning("blocked", needs_capacity=True, cannot_start=True, slurm="Resources")
 
 # The Ready reasons, by kind. A name that occurs with both statuses is in a healthy row, and in one other row.
@@ -109,7 +113,7 @@ JobReason = (
     | Annotated[Literal["Moving"], Meaning("changing", has_instance=True)]
     | Annotated[Literal["Pulling", "Replacing"], Meaning("changing", is_preparation=True)]
     | Annotated[Literal["Stopping"], Meaning("changing", is_collateral=True)]
-    | Annotated[Literal["Busy", "Active"], Meaning("changing", awaits_turn=True)]
+    | Annotated[Literal["Busy", "Active"], Meaning("changing", awaits_turn=True, is_opt_in=True)]
     | Annotated[Literal["Provisioning"], Meaning("changing", is_slow=True)]
     | Annotated[Literal["WaitingForEdge"], Meaning("changing", is_slow=True, alert_seconds=300)]
     | Annotated[Literal["WaitingForVolume"], Meaning("changing", holds_back=True)]  # Stalled unless it ends by itself
@@ -144,7 +148,7 @@ JobReason = (
 # Bundles and node services also report the reasons of their jobs.
 BundleReason = (
     Annotated[Literal["AllRunning", "Dormant", "ScaledToZero", "Scheduled"], HEALTHY]
-    | Annotated[Literal["Starting", "Stopping", "RollingOut"], CHANGING]
+    | Annotated[Literal["Starting", "Stopping", "RollingOut"], FOLLOWING_JOBS]
     | Annotated[Literal["Scheduled"], WAITING]
     | Annotated[Literal["Protected"], QUIET]
     | Annotated[Literal["NoFit"], NO_FIT]
@@ -155,14 +159,14 @@ BundleReason = (
 )
 NodeServiceReason = (
     Annotated[Literal["AllRunning"], HEALTHY]
-    | Annotated[Literal["Starting", "RollingOut"], CHANGING]
+    | Annotated[Literal["Starting", "RollingOut"], FOLLOWING_JOBS]
     | Annotated[Literal["Protected"], QUIET]
     | Annotated[Literal["CrashLooping", "JobNotReady"], BLOCKED]
     | Annotated[Literal["RolloutFailed", "JobDropped", "InvalidSpec"], NEEDS_OPERATOR]
 )
 TemplateReason = (
     Annotated[Literal["Valid"], HEALTHY]
-    | Annotated[Literal["RollingOut"], CHANGING]
+    | Annotated[Literal["RollingOut"], FOLLOWING_JOBS]
     | Annotated[Literal["Protected"], QUIET]
 )
 VolumeReason = (
@@ -252,10 +256,16 @@ CustomReason = (
     Annotated[Literal["Starting", "Stopping", "Scheduled", "RollingOut", "Booting"], CHANGING]
     | Annotated[Literal["Busy", "Active", "Reloading", "Replacing"], CHANGING]
 )
-# The reasons of the shipped kinds that are no problem.
+FOR_AUTHOR = Meaning("blocked", is_opt_in=True)
+"""The forge already shows it to the pull request's author."""
+# The reasons of the shipped kinds that are no problem, or none for an operator.
 PullRequestReason = (
     Annotated[Literal["Rerunning", "Repairing", "Updating", "Merging"], CHANGING]
     | Annotated[Literal["AwaitingChecks", "AwaitingApproval", "ChangesRequested", "Queued", "Held"], WAITING]
+    | Annotated[Literal["ChecksPending", "ApprovalPending", "Reviewing"], WAITING]
+    | Annotated[Literal["ChecksFailed", "RepairsExhausted", "BaseFailing", "ReviewRejected"], FOR_AUTHOR]
+    | Annotated[Literal["Conflict", "BaseRewritten", "BaseChanged", "HeadChanged", "Draft", "Closed"], FOR_AUTHOR]
+    | Annotated[Literal["CommitForbidden", "PushRejected", "AutoMergeEnabled", "BranchProtected"], FOR_AUTHOR]
     | Annotated[Literal["Cancelled"], ENDED]
 )
 GitSyncReason = Annotated[Literal["Syncing"], CHANGING]

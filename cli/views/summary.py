@@ -37,13 +37,16 @@ class Summary(NamedTuple):
     measured: tuple[tuple[str, str], ...] = ()
     """The names and cells of the kind's extra columns."""
     is_borrowed: bool = False
+    awaits_run: bool = False
 
     @property
     def health(self) -> ResourceHealth:
         from rmctl.resources.status.health import ResourceHealth
 
         kind = str(self.document.get("kind"))
-        return ResourceHealth(kind, self.ready, self.reason, self.detail, self.stalled, self.is_borrowed)
+        return ResourceHealth(
+            kind, self.ready, self.reason, self.detail, self.stalled, self.is_borrowed, self.awaits_run
+        )
 
     # These two avoid loading the reasons for a list of healthy resources.
 
@@ -75,7 +78,7 @@ def read_table(response: Document, kind: str) -> list[Summary]:
         details = (str(row.get("sentence", "")), row.get("facts", ()))
         measured = tuple((name.upper(), cell) for name, cell in cells.items() if name.upper() not in HEADER)
         stalled, is_borrowed = bool(row.get("stalled")), bool(row.get("ownReason"))
-        summaries.append(Summary(document, *line, *details, stalled, measured, is_borrowed))
+        summaries.append(Summary(document, *line, *details, stalled, measured, is_borrowed, bool(row.get("awaitsRun"))))
     return summaries
 
 
@@ -83,7 +86,13 @@ def summary_from_condition(document: Document) -> Summary:
     """Build a summary from a full document."""
     state = ready(document)
     return Summary(
-        document, state.status, state.reason, detail=state.message, stalled=state.stalled, is_borrowed=state.is_borrowed
+        document,
+        state.status,
+        state.reason,
+        detail=state.message,
+        stalled=state.stalled,
+        is_borrowed=state.is_borrowed,
+        awaits_run=state.awaits_run,
     )
 
 

@@ -121,6 +121,7 @@ def ready(document: Document) -> ResourceHealth:
         health.from_wire(conditions(document)),
         outdated=is_status_stale(document),
         deleting=metadata(document).get("deletionTimestamp") is not None,
+        run=health.wire_run_state(status(document)),
     )
 
 

@@ -22,7 +22,7 @@ def validate_alert(ref: Ref, spec: AlertSpec, lookups: Lookups) -> ErrorsAndWarn
         if receiver.url is not None
         for error in check_secret(ref, f"spec.to[{index}].url", receiver.url, lookups)
     ]
-    unknown = [name for name in spec.after if name not in CONDITION_NAMES]
+    unknown = [name for name in spec.after or () if name not in CONDITION_NAMES]
     return [*problems, *map(_unknown_condition, unknown[:MAX_ERRORS])]
 
 

@@ -67,7 +67,7 @@ def describe_roots(incident: Incident) -> str:
     if any(root.filling != roots[0].filling for root in roots):
         singular, plural = NOT_READY
     if len(roots) == 1:
-        return f"{_name(roots[0]) if kind in ('job', 'node') else roots[0].ref} {singular}"
+        return f"{_name(roots[0]) if kind in ('job', 'node') else f'{kind}/{_name(roots[0])}'} {singular}"
     if kind == "node" and len(roots) <= MAX_NAMED_NODES:
         return f"{_listed([_name(root) for root in roots])} {plural}"
     return f"{len(roots):,} {'secrets' if kind == 'secret' else stored_kind(kind).plural} {plural}"
@@ -126,7 +126,7 @@ def _state_of(bundles: Sequence[State], singular: str, plural: str) -> list[str]
 
 
 def _name(state: State) -> str:
-    return to_display_name(state.ref.kind, state.ref.name)
+    return state.key or to_display_name(state.ref.kind, state.ref.name)
 
 
 def _listed(names: Sequence[str]) -> str:

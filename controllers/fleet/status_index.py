@@ -24,6 +24,7 @@ from rmctl.resources.instants import instant
 from rmctl.resources.kinds.drain import DrainStatus
 from rmctl.resources.names import Ref, display_ref
 from rmctl.resources.reasons import UNRECONCILED, is_borrowed, meaning_of
+from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.messages import on_one_line
 from rmctl.resources.records.problem import POSITIVE_CONDITIONS, ProblemCondition, Root
 from rmctl.resources.status import health
@@ -95,11 +96,14 @@ class StatusEntry(NamedTuple):
     filling: str = ""
     """The action that is filling a volume. `since` is then the time at which it was requested."""
     gpus: Claimed = NOTHING_CLAIMED
+    key: str = ""
+    """A custom resource's name as its user wrote it, if that is not the stored name."""
+    awaits_run: bool = False
 
     @property
     def health(self) -> ResourceHealth:
         borrowed = is_borrowed(self.reason, self.caused_by)
-        return ResourceHealth(self.kind, self.ready, self.reason, self.message, self.stalled, borrowed)
+        return ResourceHealth(self.kind, self.ready, self.reason, self.message, self.stalled, borrowed, self.awaits_run)
 
     @property
     def is_finished(self) -> bool:
@@ -127,7 +131,7 @@ class StatusEntry(NamedTuple):
     def state(self, now: float) -> State:
         ref, is_problem = Ref(self.kind, self.stored_name, self.project), self.is_problem(now)
         state = State(ref, self.health, self.since, is_problem, self.caused_by, self.available, self.uid, self.owner)
-        return state._replace(filling=self.filling) if self.filling else state
+        return state._replace(filling=self.filling, key=self.key) if self.filling or self.key else state
 
     def look(self, now: float) -> str:
         """Return the CSS class for the resource's state."""
@@ -217,7 +221,9 @@ class StatusSnapshot:
         roots: dict[Ref, Root] = {}
         for incident in self._incidents(None if project is None else (project,), now) if problems else ():
             summary = describe(incident)
-            roots |= {ref: Root(root.ref, root.health.reason, summary) for ref, root in incident.root_of.items()}
+            roots |= {
+                ref: Root(root.ref, root.health.reason, summary, root.key) for ref, root in incident.root_of.items()
+            }
         return [problem._replace(root=roots.get(problem.ref)) for problem in problems]
 
     def within(self, projects: frozenset[str] | None) -> StatusSnapshot:
@@ -361,8 +367,9 @@ def entry_of(row: Any) -> StatusEntry:
     ready, held = conditions.get("Ready"), conditions.get("RemediationHeld", {})
     outdated = health.is_wire_outdated(row.generation, status.get("observedGeneration") or 0, conditions.values())
     reported = health.from_wire(conditions.values())
-    verdict = health.assess(kind, reported, outdated=outdated, deleting=row.deletion_timestamp is not None)
-    if row.deletion_timestamp is not None:
+    deleting = row.deletion_timestamp is not None
+    verdict = health.assess(kind, reported, outdated=outdated, deleting=deleting, run=health.wire_run_state(status))
+    if deleting:
         message, since = verdict.message or deletion.DELETING_PREFIX, row.deletion_timestamp
     elif ready is None or outdated:
         message, since = "has not been reconciled since its last change", 0.0 if ready else row.created_at
@@ -383,12 +390,22 @@ def entry_of(row: Any) -> StatusEntry:
         else (c.type, "Unknown" if outdated else c.status, c.reason)
         for c in reported
     )
+    name = listing.key_of(row)
+    key = "" if name == row.name else name
+    if deleting or ready is None:
+        unready = {"status": verdict.status, "reason": verdict.reason, "message": message}
+        alertable = _alertable(row, {"Ready": unready}, labels, key, verdict, since=since)
+    elif verdict.is_cancelled:
+        alertable = ()
+    else:
+        last = health.assess(kind, reported, run=health.wire_run_state(status)) if outdated else verdict
+        alertable = _alertable(row, conditions, labels, key, last, is_planned=_is_planned(last, status))
     return StatusEntry(
         row.uid,
         kind,
         intern(row.project),
         row.name,
-        display_ref(kind, listing.key_of(row)).partition("/")[2],
+        display_ref(kind, name).partition("/")[2],
         row.owner or None,
         *state,
         cause=_cause(*state[1:3], conditions, status.get("blocker") if kind == "job" else None),
@@ -409,10 +426,12 @@ def entry_of(row: Any) -> StatusEntry:
         waiting_since=None if waiting_since is None else instant(waiting_since),
         moving=_is_moving(row, status),
         condition_keys=_condition_keys(kind, states),
-        alertable=() if verdict.is_cancelled else _alertable(row, conditions, labels),
+        alertable=alertable,
         kept=kind == "job" and bool(status.get("kept")),
         filling=filling["action"] if filling else "",
         gpus=claimed_gpus(status) if kind == "node" else NOTHING_CLAIMED,
+        key=key,
+        awaits_run=verdict.awaits_run,
     )
 
 
@@ -436,10 +455,19 @@ def _condition_keys(kind: str, states: tuple[tuple[str, str, str], ...]) -> tupl
     return tuple(ConditionKey(kind, *state) for state in states)
 
 
-def _alertable(row: Any, conditions: Mapping[str, Document], labels: Mapping[str, str]) -> tuple[ProblemCondition, ...]:
-    """Return one problem per abnormal condition, unless the resource is finished or being deleted."""
-    ready = conditions.get("Ready", {})
-    if row.deletion_timestamp is not None or ResourceHealth(row.kind, reason=ready.get("reason", "")).is_finished:
+def _alertable(
+    row: Any,
+    conditions: Mapping[str, Document],
+    labels: Mapping[str, str],
+    key: str,
+    verdict: ResourceHealth,
+    *,
+    since: float = 0.0,
+    is_planned: bool = False,
+) -> tuple[ProblemCondition, ...]:
+    """Return one problem per abnormal condition, unless the resource is finished."""
+    ready = conditions["Ready"]
+    if verdict.is_finished:
         return ()
     return tuple(
         ProblemCondition(
@@ -448,15 +476,28 @@ def _alertable(row: Any, conditions: Mapping[str, Document], labels: Mapping[str
             type_,
             condition["reason"],
             condition.get("message", ""),
-            _transition_time(condition),
+            since or _transition_time(condition),
             labels,
             "" if ready.get("status") == "True" else ready.get("message", ""),
             row.owner,
+            key=key,
+            nature=verdict.nature,
+            is_planned=is_planned and type_ == "Ready",
         )
         for type_, condition in conditions.items()
         if (condition["status"] != "True") == (type_ in POSITIVE_CONDITIONS)
         and not meaning_of(row.kind, condition["reason"]).is_quiet
     )
+
+
+def _is_planned(verdict: ResourceHealth, status: Document) -> bool:
+    if verdict.kind == "job":
+        is_first_start = status.get("attempt", 0) <= 1 and not status.get("lastExit")
+        return is_first_start and verdict.nature in ("changing", "waiting")
+    if (verdict.kind, verdict.reason) != ("node", "Lost"):
+        return False
+    is_drained = any(row["reason"] == DRAINING for row in status.get("noSchedule") or ())
+    return is_drained and not status.get("jobs")  # a volume that is left there reports its own loss
 
 
 def _transition_time(condition: Document) -> float:

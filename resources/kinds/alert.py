@@ -36,15 +36,17 @@ DEFAULT_DELAYS: dict[str, float] = {
     "Unschedulable": 600,
     "Underflow": 600,
     "ResilienceDegraded": 900,
-    "BackupFailed": 900,
     **{reason.rule: reason.seconds for reason in list_alerting()},
     **SERVER_DELAYS,
 }
-"""How long each condition or reason must persist before it is reported, in seconds.
+"""How long a condition must persist before it is reported, in seconds, and the reasons that override their nature.
 
 A lost node has the same delay as the bundles it takes down, so that one notification covers both. `NotReady` is a job
 that fails its readiness probe. Nothing restarts it, and its bundle stays available while other replicas serve.
 """
+UNREADY_SECONDS = 900
+"""The default delay for any other problem, which may pass by itself."""
+NEEDS_OPERATOR_SECONDS = 300
 RESOLVE_AFTER_SECONDS = 600
 """A job that stays up this long is no longer considered to be in a crash loop."""
 MAX_MAIL_CHARACTERS = 998
@@ -105,11 +107,9 @@ class AlertSpec(Spec):
 
     to: Annotated[tuple[Destination, ...], Field(min_length=1, max_length=8)]
     """Where notifications are sent."""
-    after: dict[Text, Annotated[Number, Field(ge=0, le=31_536_000)]] = Field(
-        default_factory=lambda: dict(DEFAULT_DELAYS)
-    )
-    """How many seconds a problem must persist before it is reported, per condition or reason. If set, it replaces all
-    of the default rules."""
+    after: dict[Text, Annotated[Number, Field(ge=0, le=31_536_000)]] | None = None
+    """How many seconds a problem must persist before it is reported, per condition or reason. `Ready` covers
+    everything that the overview calls a problem. If set, it replaces all of the default rules."""
     selector: Annotated[Text, AfterValidator(valid_selector)] = ""
     """A label selector that restricts the alert to matching resources, such as `team=shop`."""
     repeat_hours: Annotated[Number, Field(ge=0, le=8760)] = 24
@@ -119,7 +119,8 @@ class AlertSpec(Spec):
     per_cause: Bool = False
     """Whether to send one notification per root cause, such as a lost node. The cause's later effects send none."""
     scope: Literal["project", "all"] = "project"
-    """`project` covers the alert's own project. `all` covers every project, and also pools and nodes."""
+    """`project` covers the alert's own project. `all` covers every project, and also pools and nodes. An alert in
+    `default` without a `selector` gets `all`, unless a limited token or a Git sync writes it."""
 
     @classmethod
     def broken_rules(cls, document: Mapping[str, Any]) -> Iterable[BrokenRule]:
@@ -152,6 +153,8 @@ class ReportedProblem(Frozen):
     """The number of the notification that first reported it, which identifies its PagerDuty incident."""
     cleared_at: Instant | None = None
     """When the problem cleared. It stays open until `resolveAfterSeconds` have passed."""
+    recurred: Bool = False
+    """Whether the problem has cleared and come back since it was last reported."""
     undelivered: Bool = False
     """Whether the last notification could not be delivered, so that the next one must repeat this problem."""
 
@@ -195,6 +198,9 @@ class AlertStatus(Status):
     """The number of problems that have lasted long enough to be reported."""
     problems: tuple[WatchedProblem, ...] = ()
     """The current problems that are next due to be reported."""
+    timers: dict[Text, Instant | None] = Field(default_factory=dict)
+    """When the delay began for each problem whose condition does not say so, by UID and condition. Null while a
+    reported cause explains the problem."""
     messages: Int = 0
     """The total number of notifications."""
     last_sent_at: Instant | None = None

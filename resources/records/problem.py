@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from rmctl.resources.names import Ref
+from rmctl.resources.reasons import Nature
 
 POSITIVE_CONDITIONS = frozenset(
     {"Ready", "Available", "Schedulable", "Booked", "Abortable", "HeadValid", "Complete", "Survives"}
@@ -23,6 +24,7 @@ class Root(NamedTuple):
     ref: Ref
     reason: str
     summary: str
+    key: str = ""
 
 
 class ProblemCondition(NamedTuple):
@@ -41,3 +43,9 @@ class ProblemCondition(NamedTuple):
     """The uid of the resource's owner."""
     root: Root | None = None
     """Unset if the resource is ready, or is only waiting."""
+    key: str = ""
+    """The name that users know, if it is not the stored one."""
+    nature: Nature = "blocked"
+    """The nature of the resource's verdict."""
+    is_planned: bool = False
+    """True if it is expected to be unready for a while: a job's first start, or a drained node that has gone down."""

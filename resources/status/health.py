@@ -13,6 +13,7 @@ from rmctl.resources.reasons import (
     BLOCKED,
     QUEUED,
     UNRECONCILED,
+    WAITING,
     Meaning,
     Nature,
     is_borrowed,
@@ -63,9 +64,13 @@ class ResourceHealth(NamedTuple):
     stalled: bool = False
     is_borrowed: bool = False
     """The reason is a definition's own word, although rmctl reports the same one for owners."""
+    awaits_run: bool = False
+    """The reason is a definition's own, and its workflow run is pending or running."""
 
     @property
     def meaning(self) -> Meaning:
+        if self.awaits_run:
+            return WAITING
         return BLOCKED if self.is_borrowed else meaning_of(self.kind, self.reason)
 
     @property
@@ -122,9 +127,17 @@ class ResourceHealth(NamedTuple):
 
 
 def assess(
-    kind: str, conditions: Iterable[Condition | WireCondition], *, outdated: bool = False, deleting: bool = False
+    kind: str,
+    conditions: Iterable[Condition | WireCondition],
+    *,
+    outdated: bool = False,
+    deleting: bool = False,
+    run: str = "",
 ) -> ResourceHealth:
-    """Return the verdict. `outdated` means that the conditions describe an earlier spec."""
+    """Return the verdict. `outdated` means that the conditions describe an earlier spec.
+
+    `run` is the state of a custom resource's latest workflow run.
+    """
     by_type = {condition.type: condition for condition in conditions}
     ready, stall, loop = by_type.get("Ready"), by_type.get("Stalled"), by_type.get("CrashLooping")
     stalled = stall is not None and stall.status == "True" and not outdated
@@ -159,12 +172,27 @@ def assess(
     if kind == "pool" and AUDIT_REFUSED in by_type and ready.reason == "HasCapacity":
         refusal = on_one_line(by_type[AUDIT_REFUSED].message)
         return ResourceHealth(kind, "False", AUDIT_REFUSED, f"{message}, but {refusal}", stalled)
-    return ResourceHealth(kind, ready.status, ready.reason, message, stalled, is_borrowed(ready.reason, ready.cause))
+    borrowed = is_borrowed(ready.reason, ready.cause)
+    awaits_run = (
+        run in ("pending", "running") and ready.status != "True" and (borrowed or _may_describe_run(kind, ready.reason))
+    )
+    return ResourceHealth(kind, ready.status, ready.reason, message, stalled, borrowed, awaits_run)
+
+
+def _may_describe_run(kind: str, reason: str) -> bool:
+    """A run excuses none of the problems that rmctl itself reports, such as a failed reconcile."""
+    return is_user_defined(kind, reason) or reason == "NotReported" or meaning_of(kind, reason).nature == "changing"
+
+
+def wire_run_state(status: Mapping[str, Any]) -> str:
+    return str((status.get("workflowRun") or {}).get("state", ""))
 
 
 def health_of(resource: ManagedResource[Any, Any]) -> ResourceHealth:
-    outdated = is_outdated(resource)
-    return assess(resource.ref.kind, resource.status.conditions, outdated=outdated, deleting=resource.deleting)
+    status = resource.status
+    run = getattr(status, "workflow_run", None)
+    outdated, state = is_outdated(resource), "" if run is None else run.state
+    return assess(resource.ref.kind, status.conditions, outdated=outdated, deleting=resource.deleting, run=state)
 
 
 def is_outdated(resource: ManagedResource[Any, Any]) -> bool:

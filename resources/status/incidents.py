@@ -45,6 +45,8 @@ class State(NamedTuple):
     """True for a bundle that is unavailable although some of its jobs are running."""
     filling: str = ""
     """The action that is filling a volume, such as `restore`."""
+    key: str = ""
+    """A custom resource's name as its user wrote it, if that is not the stored name."""
 
     @property
     def is_down(self) -> bool:
@@ -102,6 +104,7 @@ def state_of(resource: ManagedResource[Any, Any], now: float) -> State:
         "" if available is None else available.status,
         resource.uid,
         resource.owner,
+        key="" if resource.key == resource.name else resource.key,
     )
 
 

@@ -119,6 +119,17 @@ def check_spec(caller: Caller, spec: Spec) -> None:
             pass
 
 
+def with_default_scope(caller: Caller | None, ref: Ref, fields: Document) -> Document:
+    """Let an alert in the default project cover the fleet, unless it is narrowed, or its author may not see that much.
+
+    The scope is stored, because the controller does not know who wrote the alert.
+    """
+    if (ref.kind, ref.project) != ("alert", DEFAULT_PROJECT) or caller is None or caller.is_limited:
+        return fields
+    spec = fields.get("spec") or {}
+    return fields if "scope" in spec or spec.get("selector") else {**fields, "spec": {**spec, "scope": "all"}}
+
+
 def restrict(listing: ListQuery, caller: Caller, kind: Kind) -> ListQuery:
     """Restrict a list or watch to the resources that the caller can see."""
     if caller.projects is None or kind.name in SHARED_KINDS:

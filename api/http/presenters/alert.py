@@ -6,7 +6,7 @@ from rmctl.api.http.presenters.base import Findings, Presenter, Sources
 from rmctl.api.http.presenters.report import Link, Row, Section
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.alert import Alert
-from rmctl.resources.names import Ref, from_display_name, job_ref
+from rmctl.resources.names import Ref, job_ref, stored_name
 from rmctl.store.db.transaction import Tx
 
 
@@ -35,4 +35,4 @@ def _link(stored: str) -> Link:
     """Link to a resource that the status stores as `KIND/NAME` or `PROJECT: KIND/NAME`."""
     project, _, ref = stored.rpartition(": ")
     kind, _, name = ref.partition("/")
-    return Link(job_ref(name, project) if kind == "job" else Ref(kind, from_display_name(kind, name), project), stored)
+    return Link(job_ref(name, project) if kind == "job" else Ref(kind, stored_name(kind, name), project), stored)

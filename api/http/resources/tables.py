@@ -138,6 +138,8 @@ def _row(document: Document, presenter: Presenter[Any], include: Include, tiers:
     row: Document = {"cells": [*cells, *measured.cells(presenter.resource)], "object": object_of(document, include)}
     if presenter.ready.is_borrowed:
         row["ownReason"] = True
+    if presenter.ready.awaits_run:
+        row["awaitsRun"] = True
     return {**row, "stalled": True} if presenter.is_stalled else row
 
 

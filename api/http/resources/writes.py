@@ -146,7 +146,7 @@ def create(tx: Tx, submission: Submission, options: WriteOptions, lookups: Refer
         for name, value in (("uid", submission.uid), ("resourceVersion", submission.resource_version))
         if value is not None
     ]
-    desired = merge.without_nulls(submission.owned_fields)
+    desired = projects.with_default_scope(options.caller, submission.ref, merge.without_nulls(submission.owned_fields))
     written, store_warnings = _store(
         tx, submission.ref, None, desired, options, lookups, given=submission.system_labels
     )
@@ -168,7 +168,7 @@ def replace(tx: Tx, submission: Submission, options: WriteOptions, lookups: Refe
     live = get_live(tx, submission.ref, None)
     validation.check_preconditions(live, submission)
     system_labels = {key: value for key, value in live.labels.items() if key.startswith(SYSTEM)}
-    desired = merge.without_nulls(submission.owned_fields)
+    desired = projects.with_default_scope(options.caller, submission.ref, merge.without_nulls(submission.owned_fields))
     desired["labels"] = {**system_labels, **desired["labels"]}
     return _update(tx, live, desired, options, lookups, validation.ignored_fields(live, submission))
 
@@ -239,9 +239,12 @@ def _merge(
         return {name: text for name, text in texts.items() if rows.get(name) != text}
 
     if live is None:
+        desired = projects.with_default_scope(options.caller, submission.ref, desired)
         return _MergeResult(desired, changed_rows(field_ownership.after_apply({}, manager, desired)))
     owners = field_ownership.migrate_client_side_apply(live, managed_fields.parse_managers(rows), manager)
     others = {name: fields for name, fields in owners.items() if name != manager}
+    if not any("scope" in fields.get("spec", {}) for fields in others.values()):
+        desired = projects.with_default_scope(options.caller, submission.ref, desired)
     current, hooks = field_ownership.owned_fields(live), hooks_of(live.ref.kind)
     counts = hooks.kept_counts(current, desired, rows, manager, OWNER_KIND_LABEL in submission.system_labels)
 

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from rmctl.controllers.fleet.reader import FleetReader
+from rmctl.controllers.kinds.alert.delays import POLL_SECONDS, is_routine, watch
 from rmctl.controllers.kinds.alert.groups import OUTAGE, failing_jobs, group_of
 from rmctl.controllers.kinds.alert.messages import build_message, name_of
 from rmctl.controllers.kinds.alert.updates import (
     MAX_REPORTED,
     AlertUpdates,
     after_message,
-    covered_by,
     fold_into_groups,
     for_first_cause,
     key,
@@ -28,13 +28,11 @@ from rmctl.resources.conditions import Condition, condition
 from rmctl.resources.instants import latest, rfc3339, whole_milliseconds
 from rmctl.resources.kinds.alert import Alert, AlertStatus, Delivery, Destination, WatchedProblem
 from rmctl.resources.model import updated
-from rmctl.resources.reasons import meaning_of
 from rmctl.resources.records.effect import Effect, EffectRecord
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.problem import ProblemCondition
 from rmctl.resources.selectors import parse
 
-POLL_SECONDS = 10.0
 MESSAGE_INTERVAL_SECONDS = 60.0
 """Minimum interval between two messages to the same destination."""
 MAX_UPDATES = 10
@@ -73,19 +71,22 @@ class AlertController:
         if resource.deleting:
             return Decision(cancel=_stale_message_keys(view, ()))
         now = facts.now
-        watched = _watched_problems(view.problems, resource.spec.after, now)
-        due = _with_causes([problem for at, problem in watched if now >= at][:MAX_REPORTED], view.problems)
-        current = [problem for _, problem in watched]
+        problems = [problem for problem in view.problems if not is_routine(problem, resource.spec)]
+        watched, timers = watch(view.problems, resource.spec, resource.status.timers, now)
+        due = _with_causes([each.problem for each in watched if now >= each.due_at][:MAX_REPORTED], view.problems)
+        current = [each.problem for each in watched]
+        crash_loops = {group_of(problem) for problem in problems if problem.condition == "CrashLooping"}
         previous_deliveries = {delivery.to: delivery for delivery in resource.status.deliveries}
         deliveries, effects, sending, number = [], [], [], resource.status.messages
         for label, destination in {target.label: target for target in resource.spec.to}.items():
             delivery = previous_deliveries.get(label) or Delivery(to=label)
             delivery = with_outcome(delivery, view.last_message(delivery))
-            delivery = with_clearing(delivery, resource.spec, view.problems, current, now)
+            delivery = with_clearing(delivery, resource.spec, problems, current, now)
             effect = None
             if not view.is_sending(delivery):
                 delivery, reportable = fold_into_groups(delivery, resource.spec, due, view.problems, now)
-                delivery, effect = _next_message(resource, destination, delivery, reportable, number + 1, now)
+                updates = pending_updates(delivery, resource.spec, reportable, crash_loops, now)
+                delivery, effect = _next_message(resource, destination, delivery, updates, number + 1, now)
             if effect is not None:
                 number += 1
                 effects.append(effect)
@@ -97,8 +98,9 @@ class AlertController:
             open=len(due),
             problems=tuple(
                 WatchedProblem(resource=name_of(problem), reason=problem.reason, due_at=whole_milliseconds(at))
-                for at, problem in sorted(watched, key=lambda pair: pair[0])[:MAX_LISTED]
+                for at, problem, _ in sorted(watched, key=lambda each: each.due_at)[:MAX_LISTED]
             ),
+            timers=dict(timers),
             messages=number,
             last_sent_at=latest(delivered),
             deliveries=tuple(deliveries),
@@ -113,34 +115,6 @@ class AlertController:
         )
 
 
-def _watched_problems(
-    problems: Sequence[ProblemCondition], after: Mapping[str, float], now: float
-) -> list[tuple[float, ProblemCondition]]:
-    """Return the problems listed in `after`, each with the time at which it becomes due.
-
-    A problem is omitted if another problem that describes the same failure is due, or will be by the next poll.
-    """
-    keys = set(map(key, problems))
-    delays = ((_find_delay(problem, after, keys), problem) for problem in problems)
-    watched = [(_due_at(problem, seconds, now), problem) for seconds, problem in delays if seconds is not None]
-    imminent = {key(problem) for at, problem in watched if at <= now + POLL_SECONDS}
-    return [(at, problem) for at, problem in watched if imminent.isdisjoint(covered_by(problem))]
-
-
-def _find_delay(problem: ProblemCondition, after: Mapping[str, float], keys: Collection[object]) -> float | None:
-    """A reason that alerts under another name leaves that to a condition of that name, which knows when it began."""
-    rules = [problem.reason, problem.condition]
-    alias = meaning_of(problem.ref.kind, problem.reason).alerts_as
-    if alias and (problem.uid, alias) not in keys:
-        rules.append(alias)
-    return next((after[rule] for rule in rules if rule in after), None)
-
-
-def _due_at(problem: ProblemCondition, seconds: float, now: float) -> float:
-    """The age of a problem that began before the clock was set back is unknown, so it is due immediately."""
-    return 0.0 if problem.since > now + MESSAGE_INTERVAL_SECONDS else problem.since + seconds
-
-
 def _with_causes(due: Sequence[ProblemCondition], problems: Sequence[ProblemCondition]) -> list[ProblemCondition]:
     """Attribute each outage to its first failing job, which is then not reported separately."""
     causes = {group: f"{jobs[0].ref}: {jobs[0].message}" for group, jobs in failing_jobs(problems).items()}
@@ -153,14 +127,13 @@ def _with_causes(due: Sequence[ProblemCondition], problems: Sequence[ProblemCond
 
 
 def _next_message(
-    alert: Alert, destination: Destination, delivery: Delivery, due: Sequence[ProblemCondition], number: int, now: float
+    alert: Alert, destination: Destination, delivery: Delivery, updates: AlertUpdates, number: int, now: float
 ) -> tuple[Delivery, Effect | None]:
     """Build the next message, unless nothing has changed or the previous message was sent too recently.
 
     Editing the alert always triggers a message. With `perCause`, so does a new cause, unless delivery is failing.
     """
     changed = delivery.generation != alert.generation
-    updates = pending_updates(delivery, alert.spec, due, now)
     has_new_cause = alert.spec.per_cause and any(problem.root for problem in updates.fresh)
     is_urgent = changed or (has_new_cause and not delivery.problem)
     if delivery.sent_at is not None and abs(now - delivery.sent_at) < MESSAGE_INTERVAL_SECONDS and not is_urgent:

@@ -98,10 +98,10 @@ def _line(problem: ProblemCondition) -> str:
         text = problem.unready
     elif problem.condition == OUTAGE and problem.unready:  # every other condition states its own cause
         text = f"{text.rstrip('.')}; {problem.unready}"
-    diagnosis = command("doctor") if problem.ref.kind == "server" else command("why", problem.ref)
+    diagnosis = command("doctor") if problem.ref.kind == "server" else command("why", _shown(problem.ref, problem.key))
     root, cause = problem.root, ""
     if root is not None and root.ref != problem.ref and root.ref.kind not in ("job", "bundle"):  # the text names those
-        cause = f"\n  cause: {_qualified(root.ref)} {root.reason}"
+        cause = f"\n  cause: {_qualified(root.ref, root.key)} {root.reason}"
     return f"- {name} since {rfc3339(float(int(problem.since)))}: {text}{cause}\n  {diagnosis}"
 
 
@@ -112,10 +112,15 @@ def _ended_line(record: ReportedProblem) -> str:
 
 def name_of(problem: ProblemCondition) -> str:
     """Return the display name: `bundle/site`, or `shop: bundle/site` outside the default project."""
-    return _qualified(problem.ref)
+    return _qualified(problem.ref, problem.key)
 
 
-def _qualified(ref: Ref) -> str:
+def _shown(ref: Ref, key: str) -> Ref:
+    return ref._replace(name=key or ref.name)
+
+
+def _qualified(stored: Ref, key: str) -> str:
+    ref = _shown(stored, key)
     return str(ref) if ref.project in ("", "default") else f"{ref.project}: {ref}"
 
 
@@ -129,5 +134,5 @@ def _item(problem: ProblemCondition) -> Document:
         "since": rfc3339(problem.since),
     }
     if problem.root is not None and problem.root.ref != problem.ref:
-        item["cause"] = {"resource": _qualified(problem.root.ref), "reason": problem.root.reason}
+        item["cause"] = {"resource": _qualified(problem.root.ref, problem.root.key), "reason": problem.root.reason}
     return item

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from rmctl.controllers.kinds.alert.groups import OUTAGE, failing_jobs, failure_of, is_escalation
+from rmctl.controllers.kinds.alert.groups import OUTAGE, failing_jobs, failure_of, group_of, is_escalation
 from rmctl.controllers.kinds.alert.messages import name_of
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import whole_milliseconds
@@ -80,7 +80,8 @@ def with_clearing(
         group = record.group or ("" if problem is None else failure_of(problem, spec))  # older releases stored none
         is_open = problem is not None or (group in active_groups and record.condition != OUTAGE)
         cleared_at = None if is_open else min(record.cleared_at or now, now)
-        reported.append(updated(record, group=group, cleared_at=cleared_at))
+        recurred = record.recurred or (problem is not None and record.cleared_at is not None)
+        reported.append(updated(record, group=group, cleared_at=cleared_at, recurred=recurred))
     return updated(delivery, reported=tuple(reported))
 
 
@@ -119,6 +120,11 @@ def _needs_reminder(record: ReportedProblem, spec: AlertSpec, now: float) -> boo
     return spec.repeat_hours > 0 and now >= record.sent_at + spec.repeat_hours * HOUR
 
 
+def _is_news_again(record: ReportedProblem, now: float) -> bool:
+    """The gap between an incident's messages doubles, up to an hour, so that a flapping problem sends few."""
+    return record.recurred and now - record.sent_at >= min(record.sent_at - record.since, HOUR)
+
+
 def _record(problem: ProblemCondition, spec: AlertSpec, message: int, sent_at: float) -> ReportedProblem:
     return ReportedProblem(
         uid=problem.uid,
@@ -131,7 +137,10 @@ def _record(problem: ProblemCondition, spec: AlertSpec, message: int, sent_at: f
     )
 
 
-def pending_updates(delivery: Delivery, spec: AlertSpec, due: Sequence[ProblemCondition], now: float) -> AlertUpdates:
+def pending_updates(
+    delivery: Delivery, spec: AlertSpec, due: Sequence[ProblemCondition], crash_loops: Collection[str], now: float
+) -> AlertUpdates:
+    """`crash_loops` are the groups that have a crash loop, whose outages recur by definition."""
     reported = {key(record): record for record in delivery.reported}
     fresh, lasting, capacity = [], [], MAX_REPORTED - len(reported)
     for problem in due:
@@ -140,7 +149,7 @@ def pending_updates(delivery: Delivery, spec: AlertSpec, due: Sequence[ProblemCo
             if capacity > 0:
                 fresh.append(problem)
                 capacity -= 1
-        elif last.undelivered:
+        elif last.undelivered or (_is_news_again(last, now) and group_of(problem) not in crash_loops):
             fresh.append(problem)
         elif _needs_reminder(last, spec, now):
             lasting.append(problem)
@@ -167,7 +176,7 @@ def after_message(delivery: Delivery, updates: AlertUpdates, number: int, alert:
     reported = {key(record): record for record in delivery.reported if key(record) not in ended}
     for problem in (*updates.fresh, *updates.lasting):
         first = reported.get(key(problem)) or _record(problem, alert.spec, number, now)
-        reported[key(problem)] = updated(first, sent_at=now, cleared_at=None, undelivered=False)
+        reported[key(problem)] = updated(first, sent_at=now, cleared_at=None, recurred=False, undelivered=False)
     return updated(
         delivery,
         generation=alert.generation,

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from rmctl.controllers.providers.message_delivery import Undelivered, check_address, connect_to_first
+from tests.support.elastic_fleet import FIXED
 from tests.support.fleet import Fleet, a_fleet
 from tests.support.mail_server import Inbox, a_mail_server
 from tests.support.waiting import until
@@ -118,3 +119,24 @@ def test_a_webhook_falls_back_to_the_next_address_on_connection_refused() -> Non
         closed.bind(("127.0.0.2", port))
         with connect_to_first(["127.0.0.2", "127.0.0.1"], port) as connection:
             assert connection.getpeername() == hook.getsockname()
+
+
+def test_the_manuals_alert_reports_a_lost_node_and_another_project() -> None:
+    """Only the delays differ from the manual."""
+    with a_fleet() as fleet, a_hook() as (url, calls):
+        fleet.server()
+        disconnect = {"silentSeconds": 4, "lostSeconds": 5}
+        apply(fleet, "pool", "default", {"tiers": [FIXED], "disconnect": disconnect})
+        agent = fleet.agent("n1")
+        assert fleet.rmctl("secret", "set", "chat", "hook", stdin=url).code == 0
+        agent.popen.kill()
+        document = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": "site"}}
+        assert fleet.rmctl("wait", "node/n1", "--for=jsonpath={.status.phase}=lost").code == 0
+        manifest = json.dumps({**document, "spec": a_bundle()})
+        assert fleet.rmctl("apply", "-n", "production", "-f", "-", stdin=manifest).code == 0
+        is_down = "--for=condition=Available=False"
+        assert fleet.rmctl("wait", "-n", "production", "bundle/site", is_down).code == 0
+        spec = {"to": [{"url": {"secret": "chat", "key": "hook"}}], "after": {"Available": 0, "Lost": 0}}
+        apply(fleet, "alert", "ops", spec)
+        _, body = calls.get(timeout=DELIVERY_TIMEOUT_SECONDS)
+        assert {item["resource"] for item in body["items"]} == {"node/n1", "production: bundle/site"}

@@ -31,7 +31,7 @@ def test_abnormal_conditions_are_problems():
         ("Ready", "Lost"),
         ("Unhealthy", "BlackHole"),
     ]
-    assert problems_with("node", *conditions, deleting=True) == []
+    assert problems_with("node", *conditions, deleting=True) == [("Ready", "Deleting")]
 
 
 @pytest.mark.parametrize(("kind", "reason"), [("migration", "Aborted"), ("migration", "Lost"), ("drain", "Cancelled")])

@@ -66,7 +66,7 @@ def test_a_server_that_exits_with_0_is_a_problem() -> None:
     stage = running(**PROXY, restartOn="failure")
     stage.ended(code=0)
     problem = "has exited (exit 0 after 2.5s) and no longer serves 443/tcp"
-    assert health_of(stage.job) == ("job", "False", "Exited", problem, True, False)
+    assert health_of(stage.job) == ("job", "False", "Exited", problem, True, False, False)
     assert stage.condition_tuple("Stalled")[2].startswith(f"{problem}. Run `rmctl restart job/ch/primary/web` to start")
     replicas, alone = bundle_with(stage, count=3), bundle_with(stage)
     assert replicas.condition_tuple() == ("False", "Exited", "2 of 3 jobs running, 1 exited; 2 of 3 web ready")

@@ -109,7 +109,7 @@ def test_an_ongoing_problem_triggers_reminders(watch):
     assert watch.after(1000 * 3600).run() == []
 
 
-def test_a_recurring_problem_is_reported_once(watch):
+def test_a_problem_whose_condition_changes_without_clearing_is_reported_once(watch):
     watch.problem("site")
     watch.after(30).run()
     watch.after(100)
@@ -205,17 +205,53 @@ def test_a_stored_alert_with_a_malformed_address_still_loads():
     assert AlertSpec.model_validate({"to": [{"mail": "a@["}]}).to[0].label == "a@["
 
 
-def test_a_flapping_problem_is_reported_once_and_resolved_once(watch):
+def test_a_second_outage_is_reported_in_the_same_incident():
+    watch = AlertStage(PAGER)
+    watch.run()
+
+    def triggers(seconds: int) -> list[str]:
+        effects = [effect for _ in range(seconds // 10) for effect in watch.after(10).run()]
+        return [f"{event['action']} {event['key']}" for effect in effects for event in effect.request["events"]]
+
+    watch.after(100).problem("site")
+    assert triggers(100) == ["trigger rmctl/a-1/2"]
+    watch.resolve("site")
+    assert triggers(120) == []
+    watch.problem("site")
+    assert triggers(30) == ["trigger rmctl/a-1/2"]
+    assert triggers(3600) == []
+
+
+def test_twenty_outages_in_two_hours_send_few_messages_and_are_resolved_once(watch):
     subjects = []
     for _ in range(20):
         watch.problem("site")
         subjects += [effect.request["subject"] for _ in range(6) for effect in watch.after(10).run()]
         watch.resolve("site")
         subjects += [effect.request["subject"] for _ in range(30) for effect in watch.after(10).run()]
-    assert subjects == ["rmctl: bundle/site NoCopyRunning"]
+    assert subjects == ["rmctl: bundle/site NoCopyRunning"] * 5
     assert [effect.request["subject"] for effect in watch.after(310).run()] == [
         "rmctl: resolved: bundle/site Available"
     ]
+
+
+def test_the_outages_of_a_crash_loop_are_one_message(watch):
+    loop, sent = watch.problem("site", "CrashLooping", reason="RepeatedExit"), []
+    for _ in range(20):
+        watch.problem("site")
+        sent += [effect for _ in range(6) for effect in watch.after(10).run()]
+        watch.problems = [loop]
+        sent += watch.after(10).run() + watch.after(290).run()
+    assert len(sent) == 1
+
+
+def test_a_problem_that_gives_way_to_waiting_is_resolved(watch):
+    problem = watch.problem("site", "Ready", reason="JobNotReady")
+    assert watch.run() == []
+    assert len(watch.after(900).run()) == 1
+    watch.problems = [problem._replace(reason="Scheduled", nature="waiting")]
+    assert watch.run() == []
+    assert watch.after(600).text().startswith("Resolved:")
 
 
 def test_a_message_counts_as_sent_only_once_it_is_delivered():

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from rmctl.resources.names import Ref
-from rmctl.resources.reasons import DECLARATIONS, list_alerting, rows_of
+from rmctl.resources.reasons import DECLARATIONS, CommonReason, list_alerting, nature_of, rows_of
 from rmctl.resources.records.problem import ProblemCondition
 from tests.architecture.tree import ROOT
 from tests.support.alert_stage import AlertStage
@@ -126,8 +126,10 @@ def seconds_until_alert(kind: str, reason: str, condition: str = "Ready") -> int
     watch = AlertStage()
     watch.run()  # the greeting of a new alert
     since = watch.after(60).now
-    watch.problems.append(ProblemCondition(Ref(kind, "x"), "u", condition, reason, "", since, {}))
-    for seconds in (0, 30, 300, 3600):
+    watch.problems.append(
+        ProblemCondition(Ref(kind, "x"), "u", condition, reason, "", since, {}, nature=nature_of(kind, reason))
+    )
+    for seconds in (0, 30, 300, 900, 3600):
         watch.now = since + seconds
         if watch.run():
             return seconds
@@ -147,11 +149,32 @@ def test_every_reason_for_which_clients_are_not_served_alerts() -> None:
     assert delays.items() <= {(f"{row.kind} {row.reason}", row.seconds) for row in list_alerting()}
 
 
-def test_other_kinds_do_not_alert_because_they_share_such_a_name() -> None:
+def test_every_problem_alerts_within_a_quarter_of_an_hour_and_nothing_else_does() -> None:
+    delays = {
+        (kind, name): seconds_until_alert(kind, name)
+        for kind, declaration in DECLARATIONS.items()
+        for names, meaning in (*rows_of(declaration), *rows_of(CommonReason))
+        for name in names
+        if meaning.nature not in ("healthy", "ended")  # these are Ready, or finished
+    }
+    waiting = {each for each in delays if nature_of(*each) == "waiting"}
+    assert {delays[each] for each in waiting} == {None}
+    assert {each for each, seconds in delays.items() if seconds is None or seconds > 900} - waiting == {
+        ("route", "NotRenewed"),
+        *(("job", name) for name in ("Busy", "Active")),
+        *(("bundle", name) for name in ("Starting", "Stopping", "RollingOut")),
+        *(("node-service", name) for name in ("Starting", "RollingOut")),
+        ("template", "RollingOut"),
+    }
+    examples = (("node", "AgentFailed"), ("volume", "RestoreFailed"), ("job", "Pulling"), ("bundle", "Paused"))
+    assert [delays[each] for each in examples] == [300, 900, 900, 900]
+
+
+def test_other_kinds_do_not_alert_sooner_because_they_share_such_a_name() -> None:
     names = {kind: {name for row, _ in rows_of(rows) for name in row} for kind, rows in DECLARATIONS.items()}
     of_traffic = names.pop("route") | names.pop("edge") | names.pop("address")
     shared = [(kind, name) for kind in names for name in names[kind] & of_traffic]
-    assert [each for each in shared if seconds_until_alert(*each)] == [("job", "NotReady")]
+    assert [each for each in shared if seconds_until_alert(*each) in (0, 30)] == []
     assert seconds_until_alert("node", "Unreachable", "Schedulable") is None
 
 
