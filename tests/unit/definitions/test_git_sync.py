@@ -461,7 +461,8 @@ def test_a_commit_may_give_a_nested_sync_a_variable_and_use_it(trial, repository
     files = {"prod/other.json": inner, "other/c.json": bundle("c", count="${var.count}"), "prod/d.json": bundle("d")}
     repository.commit(files)
     trial.wake("prod")
-    trial.run(passes=2)
+    while trial.run(passes=1):
+        assert not ready(trial).startswith("CreateWaiting")
     assert "bundle/d" in trial.children("prod")
 
 
