@@ -253,3 +253,15 @@ def test_a_lost_node_is_one_message(fleet: AlertedFleet, spec: Document) -> None
     reports = [message for message in fleet.messages if message.problems]
     assert len(reports) == 1, reports
     assert f"node/{node} Lost" in reports[0].problems
+
+
+def test_a_probe_that_fails_again_after_two_minutes_is_reported_again(fleet: AlertedFleet) -> None:
+    fleet.apply("bundle/site", service())
+    fleet.run(MINUTE)
+    status = fleet.get("job/site/primary/web").status
+    for outages in (1, 2):
+        fleet.agents[status.node].report(status.instance_id, ready=False)
+        fleet.run(100)
+        assert [message.problems for message in fleet.messages] == [["bundle/site NoCopyRunning"]] * outages
+        fleet.agents[status.node].report(status.instance_id, ready=True)
+        fleet.run(120)
