@@ -46,7 +46,7 @@ class Pull:
     reviews: list[Document] = field(default_factory=list)
     """Reviews submitted after the approvals.
 
-    Each has a `login` (None for a deleted account), a `state`, and optionally a `commit` and a time, `at`.
+    Each has a `login` (None for a deleted account), a `state`, and optionally a `body`, a `commit` and a time, `at`.
     """
     readers: tuple[str, ...] = ()
     """Reviewers without write access to the repository."""
@@ -89,6 +89,9 @@ class Pull:
     """The pushes to its branch, oldest first."""
     stack: Document | None = None
     auto_merge: bool = False
+    run_created_at: float = 0.0
+    comments: list[Document] = field(default_factory=list)
+    """Each has a `login` and a `body`. One on the diff also has a `path` and a `line`."""
 
     def __post_init__(self) -> None:
         self.first_head = self.first_head or self.head
@@ -111,6 +114,7 @@ class Pull:
             "check_suite_id": self.number,
             "workflow_id": 1,
             "event": "pull_request",
+            "created_at": rfc3339(self.run_created_at),
             "run_attempt": self.reruns + 1,
             "status": "completed" if self.completed else "in_progress",
             "conclusion": conclusion if self.completed else None,
@@ -203,6 +207,9 @@ class FakeGitHub:
                 Route(f"{repo}/rules/branches/{{name:path}}", self.branch_rules, methods=["GET"]),
                 Route(f"{repo}/compare/{{base}}...{{sha}}", self.compare, methods=["GET"]),
                 Route(f"{repo}/issues/{{number:int}}/events", self.events, methods=["GET"]),
+                Route(f"{repo}/issues/{{number:int}}/comments", self.comments, methods=["GET", "POST"]),
+                Route(f"{repo}/pulls/{{number:int}}/comments", self.comments, methods=["GET"]),
+                Route(f"{repo}/pulls/{{number:int}}/files", self.files, methods=["GET"]),
                 Route(f"{repo}/statuses/{{sha}}", self.set_status, methods=["POST"]),
                 Route(f"{repo}/pulls", self.open_pulls, methods=["GET"]),
                 Route(f"{repo}/pulls/{{number:int}}", self.pull, methods=["GET"]),
@@ -280,6 +287,24 @@ class FakeGitHub:
             return self._error_response(404, "Not Found")
         return self._respond_with_page(request, pull.events)
 
+    async def comments(self, request: Request) -> Response:
+        pull = self._find(request)
+        if pull is None:
+            return self._error_response(404, "Not Found")
+        if request.method == "POST":
+            pull.comments.append({"login": "merger", "body": (await request.json())["body"]})
+            return self._respond(request, {"html_url": f"https://github.example/comments/{len(pull.comments)}"}, 201)
+        comments = [
+            {"user": {"login": each["login"]}, "created_at": rfc3339(index)}
+            | {key: each[key] for key in each.keys() & {"body", "path", "line"}}
+            for index, each in enumerate(pull.comments)
+            if ("path" in each) == ("/pulls/" in request.url.path)
+        ]
+        return self._respond_with_page(request, comments)
+
+    async def files(self, request: Request) -> Response:
+        return self._respond_with_page(request, [{"filename": "README.md"}])
+
     async def set_status(self, request: Request) -> Response:
         pull = self._find_by_head(request.path_params["sha"])
         status = await request.json()
@@ -314,6 +339,7 @@ class FakeGitHub:
             {
                 "user": None if review["login"] is None else {"login": review["login"]},
                 "state": review["state"],
+                "body": review.get("body", ""),
                 "commit_id": review.get("commit", pull.first_head),
                 "submitted_at": rfc3339(review.get("at", 0)),
                 "id": number,

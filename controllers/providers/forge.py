@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal, Protocol
 
 from rmctl.controllers.messages import counted
 from rmctl.resources.instants import timestamp
 from rmctl.resources.records.effect import Applied, Deferred, Rejected, Unknown
+from rmctl.resources.records.messages import abridged
 
 CheckState = Literal["passed", "failed", "pending"]
 Outcome = Applied | Rejected | Deferred | Unknown
@@ -17,6 +18,7 @@ STATUS_STATES: Mapping[CheckState, str] = {"passed": "success", "failed": "failu
 OWN_STATUS = "rmctl"
 """The commit status in which rmctl reports. It never counts as a check."""
 SIGNED_COMMITS = "signed commits"
+MAX_NAMED_CHECKS = 3
 
 
 class RateLimited(Exception):
@@ -61,6 +63,7 @@ class Pull:
     """Whether the forge itself will merge it once the base's rules are met. None if the forge does not say."""
     allows_edits: bool | None = None
     """Whether its author lets maintainers push to the fork. None if the forge does not say."""
+    body: str = ""
 
     @classmethod
     def from_document(cls, document: Mapping[str, Any]) -> Pull:
@@ -85,6 +88,7 @@ class Pull:
             url=document["html_url"],
             has_auto_merge=document["auto_merge"] is not None if "auto_merge" in document else None,
             allows_edits=document.get("maintainer_can_modify", document.get("allow_maintainer_edit")),
+            body=document.get("body") or "",
         )
 
 
@@ -143,6 +147,54 @@ class Check:
     """Set if the forge can rerun the check."""
     was_skipped: bool = False
     """True if it did not run. It counts as failed if another job's failure may have caused that."""
+    is_neutral: bool = False
+    is_beside_success: bool = field(default=False, compare=False)
+    """True if a job of the same run has succeeded."""
+    run_created_at: float = field(default=0.0, compare=False)
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Both forges let a skip pass, and GitHub a neutral result too, but neither shows that anything was tested."""
+        return self.state == "passed" and not self.was_skipped and not self.is_neutral and self.name != OWN_STATUS
+
+
+@dataclass(frozen=True)
+class Evidence:
+    """What the required checks that have passed say about a commit."""
+
+    skipped: frozenset[str] = frozenset()
+    """The names that pass without a success."""
+    skipped_as_draft: frozenset[str] = frozenset()
+    """Those that have not been run since the pull request was a draft, which may be why they were skipped."""
+    is_missing: bool = False
+
+    @classmethod
+    def of(cls, required: Iterable[Check], ready_at: float) -> Evidence:
+        passed = [check for check in required if check.state == "passed" and check.name != OWN_STATUS]
+        skipped = frozenset(each.name for each in passed) - {each.name for each in passed if each.has_succeeded}
+        current = {check.name for check in passed if not check.was_skipped or check.run_created_at >= ready_at}
+        has_run = any(check.has_succeeded or check.is_beside_success for check in passed)
+        return cls(skipped, skipped - current, is_missing=bool(passed) and not has_run)
+
+    @property
+    def objection(self) -> str | None:
+        if self.skipped_as_draft:
+            names = abridged(sorted(self.skipped_as_draft), MAX_NAMED_CHECKS)
+            return f"CI skipped {names} while this was a draft: push a commit, or start a new run"
+        if self.is_missing:
+            return f"no required check has run; skipped or neutral: {abridged(sorted(self.skipped), MAX_NAMED_CHECKS)}"
+        return None
+
+    def count(self, passed: Iterable[str], *, failed: int, pending: int) -> dict[str, int]:
+        """Return the `checks` of a pull request's status."""
+        counts = {
+            "passed": sum(name not in self.skipped for name in passed),
+            "failed": failed,
+            "pending": pending + len(self.skipped_as_draft),
+        }
+        if skipped := self.skipped - self.skipped_as_draft:
+            counts["skipped"] = len(skipped)
+        return counts
 
 
 @dataclass(frozen=True)
@@ -172,6 +224,22 @@ class Review:
     approves: bool
     commit: str
     submitted_at: float
+
+
+@dataclass(frozen=True)
+class Comment:
+    """A comment in the conversation or on a line, or the text of a review."""
+
+    at: float
+    author: str
+    body: str
+    path: str | None = None
+    line: int | None = None
+
+    @classmethod
+    def from_document(cls, document: Mapping[str, Any], line: int | None = None) -> Comment:
+        at = timestamp(document.get("submitted_at") or document["created_at"])
+        return cls(at, account_of(document["user"]), document.get("body") or "", document.get("path"), line)
 
 
 @dataclass(frozen=True)
@@ -220,6 +288,20 @@ class Forge(Protocol):
 
     async def retargetings(self, number: int) -> list[Retargeting]: ...
 
+    async def ready_at(self, number: int) -> float:
+        """Return when the pull request last ceased to be a draft, or 0."""
+
+    async def changed_files(self, number: int) -> list[str]: ...
+
+    async def comments(self, number: int) -> list[Comment]:
+        """Return everyone's published comments, in any order."""
+
+    async def writers(self, number: int, accounts: Iterable[str]) -> set[str]:
+        """Return those of a pull request's participants that are known to have write access now."""
+
+    async def comment(self, number: int, body: str) -> Outcome:
+        """The result is the comment's URL."""
+
     async def set_status(self, commit: str, status: Check) -> None: ...
 
     async def rerun(self, run: int, /) -> Outcome:
@@ -240,6 +322,12 @@ def settle_skip(check: Check, run_state: CheckState) -> Check:
     """Give a skipped check its run's state. No forge says whether a job was skipped on purpose, or after a failure."""
     summary = "skipped in a run that failed" if run_state == "failed" else check.summary
     return replace(check, state=run_state, summary=summary, was_skipped=True)
+
+
+def join_run(jobs: Sequence[Check], created_at: float) -> list[Check]:
+    """Tell each job of one run about that run."""
+    has_success = any(job.has_succeeded for job in jobs)
+    return [replace(job, is_beside_success=has_success, run_created_at=created_at) for job in jobs]
 
 
 def describe_approvals(count: int) -> tuple[str, ...]:

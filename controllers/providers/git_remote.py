@@ -21,6 +21,7 @@ EMAIL = "rmctl@noreply.invalid"
 MIN_GIT_VERSION = "2.38"
 USAGE_ERROR = 129
 MAX_DIFF_BYTES = 1024 * 1024
+NO_FILE = "000000"
 
 
 class GitFailed(Exception):
@@ -48,6 +49,12 @@ class Change(NamedTuple):
     path: str
     old_mode: str
     new_mode: str
+    old_blob: str = ""
+
+    @property
+    def original(self) -> str:
+        """The parent's entry, as `list_files` has it. Empty for a new file."""
+        return "" if self.old_mode == NO_FILE else f"{self.old_mode} blob {self.old_blob}"
 
 
 class Built(NamedTuple):
@@ -72,6 +79,13 @@ class GitRemote:
             clone.fetch("--depth=1", commit)
             clone.git("update-ref", "refs/heads/export", commit)
             clone.git("pack-objects", "--quiet", "--all", str(directory / "commit"))
+
+    def list_files(self, commit: str) -> dict[str, str]:
+        """Return the mode, type and ID of each file, by path."""
+        with self._clone() as clone:
+            clone.git("fetch", "--quiet", "--no-tags", "--depth=1", "--filter=blob:none", "--", "origin", commit)
+            lines = [line.partition("\t") for line in clone.git("ls-tree", "-r", "-z", commit).split("\0")[:-1]]
+        return {path: entry for entry, _, path in lines}
 
     def build(self, recipe: Recipe) -> Built:
         with self._clone() as clone:
@@ -143,8 +157,8 @@ class _Clone:
         fields = self.git("diff-tree", "-r", "-z", parent, sha).split("\0")[:-1]
         changes = []
         for header, path in zip(fields[::2], fields[1::2], strict=True):
-            old_mode, new_mode, *_ = header.removeprefix(":").split()
-            changes.append(Change(path, old_mode, new_mode))
+            old_mode, new_mode, old_blob, *_ = header.removeprefix(":").split()
+            changes.append(Change(path, old_mode, new_mode, old_blob))
         self.git("diff-tree", "--text", "--unified=0", "--output=changes", parent, sha)  # a binary patch is compressed
         diff = Path(self.directory, "changes")
         with diff.open("rb") as file:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from itertools import zip_longest
@@ -21,6 +21,7 @@ from rmctl.controllers.providers.forge import (
     Check,
     CheckResults,
     CheckState,
+    Comment,
     ForgeUnavailable,
     NotAuthorised,
     Outcome,
@@ -30,6 +31,7 @@ from rmctl.controllers.providers.forge import (
     Review,
     account_of,
     describe_approvals,
+    join_run,
     settle_skip,
     status_request,
     worst_state,
@@ -40,6 +42,8 @@ from rmctl.resources.records.effect import Applied, Deferred, Rejected, Unknown
 CHECK_STATES: Mapping[str, CheckState] = {"success": "passed", "skipped": "passed", "pending": "pending"}
 ACTIONS_RUN = re.compile(r"/actions/runs/\d+")
 AUTO_MERGE_EVENTS = {"pull_scheduled_merge": True, "pull_cancel_scheduled_merge": False}
+DRAFT_PREFIXES = ("wip:", "[wip]")
+"""The default. The API does not show a site's own."""
 PAGE_SIZE = 50
 MERGE_SECONDS = 120.0
 RETRY_SECONDS = 2.0
@@ -137,10 +141,14 @@ class GiteaForge:
         protection = await self._protection((await self._get(f"/pulls/{number}"))["base"]["ref"])
         if protection["protected"] and protection.get("enable_approvals_whitelist", True):
             return False
-        # Without a read-only team, every assignee is a writer now. A user's repository has no teams, and responds 405.
+        return await self._has_read_only_team() is True
+
+    async def _has_read_only_team(self) -> bool | None:
+        """Without one, every assignee is a writer now. Return None if Gitea does not say."""
         response = await self._http.get(f"{self._url}/teams", headers=self._headers)
-        teams = response.json() if response.is_success else []
-        return any(team["units_map"].get("repo.code") in (None, "none", "read") for team in teams)
+        if not response.is_success:
+            return False if response.status_code == 405 else None  # a user's repository has no teams
+        return any(team["units_map"].get("repo.code") in (None, "none", "read") for team in response.json())
 
     async def pushes(self, pull: Pull) -> list[Push]:
         """Gitea credits whoever opens a pull request with the pushes before that."""
@@ -153,6 +161,41 @@ class GiteaForge:
     async def retargetings(self, number: int) -> list[Retargeting]:
         events = await self._timeline(number)
         return [Retargeting(timestamp(each["created_at"])) for each in events if each["type"] == "change_target_branch"]
+
+    async def ready_at(self, number: int) -> float:
+        renames = [each for each in await self._timeline(number) if each["type"] == "change_title"]
+        ends = [each for each in renames if _is_draft(each["old_title"]) and not _is_draft(each["new_title"])]
+        return max((timestamp(each["created_at"]) for each in ends), default=0)
+
+    async def changed_files(self, number: int) -> list[str]:
+        return [each["filename"] for each in await self._get_all(f"/pulls/{number}/files")]
+
+    async def comments(self, number: int) -> list[Comment]:
+        comments = [Comment.from_document(each) for each in await self._get(f"/issues/{number}/comments")]
+        for review in await self._get_all(f"/pulls/{number}/reviews"):
+            if review["state"] == "PENDING":
+                continue
+            comments.append(Comment.from_document(review))
+            if review["comments_count"]:
+                on_lines = await self._get(f"/pulls/{number}/reviews/{review['id']}/comments")
+                comments += [Comment.from_document(each, each["position"] or None) for each in on_lines]
+        return comments
+
+    async def writers(self, number: int, accounts: Iterable[str]) -> set[str]:
+        """If some assignees may only read, it takes an official review to show that one may write."""
+        assignees = set(map(account_of, await self._get("/assignees"))).intersection(accounts)
+        if await self._has_read_only_team() is False:
+            return assignees
+        reviews = await self._get_all(f"/pulls/{number}/reviews")
+        verdicts = [review for review in reviews if review["state"] in ("APPROVED", "REQUEST_CHANGES")]
+        return assignees & {account_of(review["user"]) for review in verdicts if review["official"]}
+
+    async def comment(self, number: int, body: str) -> Outcome:
+        url = f"{self._url}/issues/{number}/comments"
+        response = await self._http.post(url, json={"body": body}, headers=self._headers)
+        if response.is_success:
+            return Applied(response.json()["html_url"])
+        return Unknown(_describe(response)) if response.is_server_error else Rejected(_describe(response))
 
     async def set_status(self, commit: str, status: Check) -> None:
         document = status_request(status)
@@ -214,10 +257,19 @@ def _settle_skips(statuses: list[Any], history: list[Any]) -> list[Check]:
             check = results[check.name]
         runs.setdefault(_run_of(status), []).append(check)
     checks = []
-    for run in runs.values():
+    for key, run in runs.items():
         state = worst_state(check.state for check in run if check.name != OWN_STATUS)
-        checks += [settle_skip(check, state) if check.was_skipped else check for check in run]
+        if state == "passed":
+            run[:] = [results.get(check.name, check) if check.was_skipped else check for check in run]
+        # Gitea Actions announces a run's jobs when it creates the run. Elsewhere, only the latest statuses have a date.
+        dated = history if len(key) > 1 else [each for each in statuses if each["status"] == "skipped"]
+        created_at = min((timestamp(each["created_at"]) for each in dated if _run_of(each) == key), default=0)
+        checks += [settle_skip(check, state) if check.was_skipped else check for check in join_run(run, created_at)]
     return checks
+
+
+def _is_draft(title: str) -> bool:
+    return title.lower().startswith(DRAFT_PREFIXES)
 
 
 def _run_of(status: Any) -> tuple[str, ...]:

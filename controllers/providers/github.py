@@ -20,6 +20,7 @@ from rmctl.controllers.providers.forge import (
     Check,
     CheckResults,
     CheckState,
+    Evidence,
     NotAuthorised,
     RateLimited,
     Retargeting,
@@ -88,6 +89,8 @@ class Checks:
     """The workflows that must finish before their failed checks can be rerun."""
     is_partial: bool = field(default=False, compare=False)
     """True if the token may not read commit statuses or workflow runs."""
+    evidence: Evidence = field(default_factory=Evidence, compare=False)
+    """Which of the passed checks were only skipped."""
 
 
 class GitHubClient(GitHubAPI):
@@ -185,11 +188,14 @@ class GitHub:
             updated_at=timestamp(document["updated_at"]),
         )
 
-    async def checks(self, repository: str, sha: str, required: Sequence[str] | None = None) -> Checks:
+    async def checks(
+        self, repository: str, sha: str, required: Sequence[str] | None = None, *, number: int | None = None
+    ) -> Checks:
         """Return a commit's check runs and statuses, or only those in `required`. A missing one counts as pending.
 
         Different apps and workflows can report checks with the same name, in which case the worst state wins. A
         workflow run that has not listed all of its jobs is pending too, with `required` only if it is a rerun.
+        With a pull request's `number`, the evidence also shows which checks were skipped while that was a draft.
         """
         results = await self.check_results(repository, sha)
         relevant = [check for check in results.checks if required is None or check.name in required]
@@ -203,6 +209,8 @@ class GitHub:
         failed_runs = {check.run for check in relevant if check.run and check.state == "failed"}
         failed = {name for name, outcomes in states.items() if "failed" in outcomes}
         passed = {name for name, outcomes in states.items() if outcomes == {"passed"}}
+        has_skips = any(check.was_skipped for check in relevant)
+        ready_at = await self.ready_at(repository, number) if number and has_skips else 0.0
         return Checks(
             passed=tuple(sorted(passed)),
             failed=tuple(sorted(failed)),
@@ -210,6 +218,7 @@ class GitHub:
             missing=tuple(sorted(name for name, outcomes in states.items() if not outcomes)),
             unfinished_runs=tuple(sorted(run.description for run in failed_runs if not run.is_finished)),
             is_partial=results.is_partial,
+            evidence=Evidence.of((check for check in relevant if check.name in passed), ready_at),
         )
 
     async def failed_runs(self, repository: str, sha: str) -> list[int]:
@@ -266,10 +275,10 @@ class GitHub:
                 timestamp(each["submitted_at"]),
             )
             for author, each in latest.items()
-            if each["state"] != "DISMISSED" and await self._may_write(repository, author)
+            if each["state"] != "DISMISSED" and await self.may_write(repository, author)
         ]
 
-    async def _may_write(self, repository: str, login: str) -> bool:
+    async def may_write(self, repository: str, login: str) -> bool:
         """Return True if the account has write access. Non-user accounts, such as apps, never do."""
         document = await self._rest.find(f"/repos/{repository}/collaborators/{quote(login)}/permission")
         return document is not None and document["permission"] in ("admin", "write")
@@ -280,6 +289,10 @@ class GitHub:
             for event in await self._rest.get_all(f"/repos/{repository}/issues/{number}/events")
             if event["event"] in ("base_ref_changed", AUTOMATIC_RETARGETING)
         ]
+
+    async def ready_at(self, repository: str, number: int) -> float:
+        events = await self._rest.get_all(f"/repos/{repository}/issues/{number}/events")
+        return max((timestamp(each["created_at"]) for each in events if each["event"] == "ready_for_review"), default=0)
 
     async def branch_rules(self, repository: str, branch: str) -> list[Any]:
         """Return the rules of a branch's rulesets. GitHub refuses the request on a plan that has none."""

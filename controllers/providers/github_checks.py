@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from rmctl.controllers.providers.forge import Check, CheckState, WorkflowRun, settle_skip, worst_state
+from rmctl.controllers.providers.forge import Check, CheckState, WorkflowRun, join_run, settle_skip, worst_state
+from rmctl.resources.instants import timestamp
 
 Document = Mapping[str, Any]
 PASSING_CONCLUSIONS = frozenset({"success", "neutral", "skipped"})
@@ -17,7 +18,7 @@ def current_checks(check_runs: Sequence[Document], runs: Sequence[Document]) -> 
     suites: dict[int | None, list[Document]] = {}
     for each in check_runs:
         suites.setdefault((each.get("check_suite") or {}).get("id"), []).append(each)
-    jobs = {run["id"]: [_parse_check(each, run) for each in suites.pop(_suite_of(run), ())] for run in runs}
+    jobs = {run["id"]: _parse_suite(suites.pop(_suite_of(run), ()), run) for run in runs}
     checks = []
     for history in _histories(runs):
         latest = history[-1]
@@ -37,7 +38,7 @@ def current_checks(check_runs: Sequence[Document], runs: Sequence[Document]) -> 
             state = "pending" if own.may_add_jobs else "failed"
             checks += [settle_skip(Check(name, state, run=own), state) for name in unlisted if name not in really_ran]
     for suite in suites.values():
-        others = [_parse_check(each, None) for each in suite]
+        others = _parse_suite(suite, None)
         checks += _settle_skips(others, worst_state(check.state for check in others), [])
     return checks
 
@@ -76,8 +77,17 @@ def _settle_skips(jobs: list[Check], run_state: CheckState, earlier_runs: list[l
         if standing and job.name not in results:  # it has never run, perhaps because of that failure
             ran.append(replace(settle_skip(job, standing[0].state), run=standing[0].run))
         else:
-            ran.append(settle_skip(job, "passed"))
+            ran.append(_best_result(job, results, earlier_runs))
     return [*ran, *standing]
+
+
+def _best_result(skip: Check, results: Mapping[str, Check], earlier_runs: list[list[Check]]) -> Check:
+    """A passing skip erases neither the job's earlier success, nor that of the jobs beside an earlier skip."""
+    for result in results.values():
+        if result.has_succeeded and _stands_for(skip.name, result.name):
+            return replace(result, name=skip.name)
+    earlier = [job for run in reversed(earlier_runs) for job in run if job.was_skipped and job.name == skip.name]
+    return next((job for job in (skip, *earlier) if job.is_beside_success), skip)
 
 
 def _stands_for(skipped: str, name: str) -> bool:
@@ -95,6 +105,13 @@ def _suite_of(run: Document) -> int | None:
     return int(last_segment) if last_segment.isdecimal() else None
 
 
+def _parse_suite(check_runs: Sequence[Document], run: Document | None) -> list[Check]:
+    """A rerun keeps its run's creation time, and also the event that said whether the pull request was a draft."""
+    times = [run["created_at"]] if run else [each.get("started_at") for each in check_runs]
+    created_at = min(map(timestamp, filter(None, times)), default=0.0)
+    return join_run([_parse_check(each, run) for each in check_runs], created_at)
+
+
 def _parse_check(check_run: Document, run: Document | None) -> Check:
     return Check(
         name=check_run["name"],
@@ -104,6 +121,7 @@ def _parse_check(check_run: Document, run: Document | None) -> Check:
         job=check_run["id"],
         run=_parse_run(run) if run else None,
         was_skipped=check_run["conclusion"] == "skipped",
+        is_neutral=check_run["conclusion"] == "neutral",
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -16,6 +17,7 @@ from rmctl.controllers.providers.forge import (
     BranchRules,
     Check,
     CheckResults,
+    Comment,
     ForgeUnavailable,
     NotAuthorised,
     Outcome,
@@ -128,6 +130,33 @@ class GitHubForge:
 
     async def retargetings(self, number: int) -> list[Retargeting]:
         return await self._github.retargetings(self._repository, number)
+
+    async def ready_at(self, number: int) -> float:
+        return await self._github.ready_at(self._repository, number)
+
+    async def changed_files(self, number: int) -> list[str]:
+        return [each["filename"] for each in await self._api.get_all(f"{self._path}/pulls/{number}/files")]
+
+    async def comments(self, number: int) -> list[Comment]:
+        reviews = await self._api.get_all(f"{self._path}/pulls/{number}/reviews")
+        documents = [
+            *await self._api.get_all(f"{self._path}/issues/{number}/comments"),
+            *(review for review in reviews if review.get("submitted_at")),
+            *await self._api.get_all(f"{self._path}/pulls/{number}/comments"),
+        ]
+        return [Comment.from_document(each, each.get("line")) for each in documents]
+
+    async def writers(self, _number: int, accounts: Iterable[str]) -> set[str]:
+        return {account for account in accounts if await self._github.may_write(self._repository, account)}
+
+    async def comment(self, number: int, body: str) -> Outcome:
+        try:
+            posted = await self._api.post(f"{self._path}/issues/{number}/comments", {"body": body})
+        except RateLimited as limit:
+            return Deferred(str(limit), limit.after)
+        except (NotAuthorised, gidgethub.BadRequest) as error:
+            return Rejected(str(error))
+        return Applied(posted["html_url"])
 
     async def set_status(self, commit: str, status: Check) -> None:
         document = status_request(status)

@@ -1,6 +1,7 @@
 """A maintainer follows the guide for an organization's protected repository on Gitea, while the server keeps dying.
 
-Besides ordinary pull requests, there is a formatter, a bot that rebases, and a base that goes red and is fixed.
+Besides ordinary pull requests, there is a formatter, a bot that rebases, a base that goes red and is fixed,
+and an agent that follows a reviewer's comment, and whose repair the author reverts.
 """
 
 from __future__ import annotations
@@ -27,6 +28,20 @@ repos:
 UNTIDY_SCRIPT = "exit\t\n"
 """The hook trims it, although `lint` accepts it and it is outside the rule's paths."""
 PRE_COMMIT = '#!/bin/sh\nPYTHONPATH=/srv/libraries exec python3 -m pre_commit "$@"\n'
+AGENT = """\
+#!/usr/bin/env python3
+\"""Moves a file to the port that the latest comment on it asks for.\"""
+import json, os
+
+pull = json.load(open(os.environ["RMCTL_PULL_REQUEST"]))
+requests = {each["path"]: each for each in pull["comments"] if each["path"] in pull["files"]}
+with open(os.environ["RMCTL_MESSAGE"], "w") as message:
+    for path, comment in requests.items():
+        open(path, "w").write(comment["body"] + "\\n")
+        print(f"{path} has {comment['body']}, as {comment['author']} asked.\\n/approve", file=message)
+    if not requests:
+        print("Nobody has said what to do.", file=message)
+"""
 
 
 def a_protected_repository(gitea) -> GiteaRepository:
@@ -104,6 +119,11 @@ def test_exactly_the_right_pull_requests_are_merged_once():
     def describe(number):
         return journey.run(f"rmctl describe pr '{site.name}#{number}'").out
 
+    def read_story(number):
+        """Unlike `describe`, this runs CI, and tolerates a dead server."""
+        read_reasons()
+        return journey.site["laptop"].run("ops", f"rmctl describe pr '{site.name}#{number}'").out
+
     with (
         a_gitea() as gitea,
         a_journey("a") as journey,
@@ -111,6 +131,7 @@ def test_exactly_the_right_pull_requests_are_merged_once():
     ):
         journey.run("rmctl setup root@a")
         journey.site["a"].ok("root", "cd /usr/local/bin && cat >pre-commit && chmod 755 pre-commit", PRE_COMMIT)
+        journey.site["a"].ok("root", "cd /usr/local/bin && cat >fix-tests && chmod 755 fix-tests", AGENT)
         site = a_protected_repository(gitea)
         expected = open_pull_requests(site)
         for check in ("lint", "test"):  # CI gets to the others later
@@ -127,7 +148,7 @@ def test_exactly_the_right_pull_requests_are_merged_once():
             "checks: [build": "checks: [lint",
             "image: tools, ": "",
             "--all-files]}": f"--all-files]{as_process}",
-            "image: agent, command: [fix-tests]}": f"command: ['true']{as_process}",
+            "image: agent, command: [fix-tests]}": f"command: [fix-tests]{as_process}",
         }
         journey.follow(GUIDE, "Repair checks and trust a bot", repairs)
         moments += [*EVERY_SIDE, "after push"]
@@ -140,6 +161,26 @@ def test_exactly_the_right_pull_requests_are_merged_once():
         assert site.git("show", "main:scripts/old") == UNTIDY_SCRIPT
         assert re.search(r"lint failed.*repair.*main.*merged as", describe(6), re.DOTALL)
         assert "changed nothing" in describe(13)
+        (answer,) = site.answers(13)
+        assert "> Nobody has said what to do." in answer
+
+        discussed = site.open({"src/shop": "port 80\n"}, approved=False)
+        site.review(discussed, approves=False)
+        site.comment(discussed, "reviewer", "port 82", "src/shop")
+        site.comment(discussed, "outsider", "port 666", "src/shop")
+        moments += ["after push", "before comment", "after comment"]
+        expected[discussed] = "ChangesRequested"
+        until(lambda: read_story(discussed), lambda story: "posted the job's message" in story, timeout=TIMEOUT_SECONDS)
+        settle()
+        assert (site.git("show", f"{site.head(discussed)}:src/shop"), moments) == ("port 82\n", [])
+        (answer,) = site.answers(discussed)
+        assert "```text\n> src/shop has port 82, as reviewer asked.\n> /approve\n```" in answer
+
+        site.revert(discussed, "author")
+        site.review(discussed)
+        expected[discussed] = "RepairsExhausted"
+        settle()
+        assert "test failed, and its repair was undone: push a fix" in describe(discussed)
 
         stranded = [site.open() for _ in range(2)]
         site.push_to_base({"src/admin": "port 80\n"})
@@ -154,4 +195,5 @@ def test_exactly_the_right_pull_requests_are_merged_once():
 
         assert [site.own_commits(number) for number in stranded] == [["Merge", "Merge"]] * 2
         assert [number for number in stranded if "repair" in describe(number).lower()] == []
+        assert (site.own_commits(discussed).count("Repair"), len(site.answers(discussed))) == (1, 1)
         assert sorted(site.merged()) == [number for number in expected if expected[number] == "Merged"]

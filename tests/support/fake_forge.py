@@ -42,7 +42,7 @@ class InMemoryForge:
             raise RateLimited(self.limited)
         return self.pull
 
-    async def checks(self, _repository: str, _sha: str, required: Any = None) -> Checks:
+    async def checks(self, _repository: str, _sha: str, required: Any = None, **_: int) -> Checks:
         missing = set(required or ()) - {
             *self.check_results.passed,
             *self.check_results.failed,

@@ -1,4 +1,4 @@
-"""A proxy in front of a forge, which can kill the server just before or just after a push or a merge."""
+"""A proxy in front of a forge, which can kill the server just before or just after a push, a merge or a comment."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tests.support.gitea import Gitea
 
-ACTIONS = {"git-receive-pack": "push", "merge": "merge"}
+ACTIONS = {"git-receive-pack": "push", "merge": "merge", "comments": "comment"}
 EVERY_SIDE = ("before push", "after push", "before merge", "after merge")
 
 
@@ -51,7 +51,7 @@ def a_killing_proxy(
 
     class Relay(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            action = ACTIONS.get(self.path.rpartition("/")[2])
+            action = ACTIONS.get(self.path.rpartition("/")[2]) if self.command == "POST" else None
             body = self.rfile.read(int(self.headers.get("content-length", 0)))
             if kills(f"before {action}") or not relays(body):
                 return

@@ -168,7 +168,7 @@ class GiteaRepository:
         )
         self._teams = {access: self._add_team(access) for access in TEAMS}
         self._label = self.call(OWNER, "POST", "/labels", name="merge", color="#00aa00")["id"]
-        scopes = ["write:repository", "read:issue", "read:user"]
+        scopes = ["write:repository", "write:issue", "read:user"]
         self.token = gitea.call("merger", "POST", "/users/merger/tokens", name=self._short_name, scopes=scopes)["sha1"]
         self.spec = {
             "url": f"{gitea.url}/{self.name}",
@@ -229,6 +229,18 @@ class GiteaRepository:
         self._await_last_push(number)
         return head
 
+    def revert(self, number: int, account: str) -> str:
+        """Push `git revert` of the head."""
+        self._await_last_push(number)
+        with tempfile.TemporaryDirectory() as name:
+            clone = Path(name)
+            git(clone, "clone", "--quiet", "--branch", self._branches[number][1], self._clone_url(account), ".")
+            git(clone, "revert", "--no-edit", "HEAD")
+            git(clone, "push", "--quiet")
+            head = git(clone, "rev-parse", "HEAD")
+        until(lambda: self.head(number) == head)
+        return head
+
     def push_to_base(self, files: dict[str, str]) -> str:
         return self._push_with_git(OWNER, "main", files)
 
@@ -276,6 +288,21 @@ class GiteaRepository:
     def review(self, number: int, account: str = "reviewer", *, approves: bool = True) -> None:
         event = "APPROVED" if approves else "REQUEST_CHANGES"
         self.call(account, "POST", f"/pulls/{number}/reviews", event=event, body="Reviewed")
+
+    def comment(self, number: int, account: str, body: str, path: str = "") -> None:
+        """With a `path`, comment on that file's first line."""
+        if not path:
+            self.call(account, "POST", f"/issues/{number}/comments", body=body)
+            return
+        comments = [{"path": path, "new_position": 1, "body": body}]
+        self.call(account, "POST", f"/pulls/{number}/reviews", event="COMMENT", comments=comments)
+
+    def answers(self, number: int) -> list[str]:
+        comments = self.call(OWNER, "GET", f"/issues/{number}/comments")
+        return [each["body"] for each in comments if each["user"]["login"] == "merger"]
+
+    def set_draft(self, number: int, is_draft: bool) -> None:
+        self.call(OWNER, "PATCH", f"/pulls/{number}", title="WIP: Change" if is_draft else "Change")
 
     def dismiss(self, number: int, review: int) -> None:
         self.call(OWNER, "POST", f"/pulls/{number}/reviews/{review}/dismissals", message="No")

@@ -78,7 +78,7 @@ class Workflow:
         """Return what the real adapter makes of GitHub's listings."""
         runs = [
             {"id": run.id, "check_suite_id": run.id, "workflow_id": 1, "event": "pull_request", "name": "CI"}
-            | {"run_attempt": run.attempt, **_state(run.conclusion)}
+            | {"run_attempt": run.attempt, "created_at": "2027-01-01T00:00:00Z", **_state(run.conclusion)}
             for run in self.runs
         ]
         jobs = [

@@ -16,7 +16,17 @@ from unittest.mock import patch
 from rmctl import Applied, Rejected, Unknown
 from rmctl.controllers.definitions.shipped.pulls import managed
 from rmctl.controllers.definitions.shipped.pulls.connection import Connection
-from rmctl.controllers.providers.forge import Branch, BranchRules, Check, CheckResults, Pull, Push, Retargeting, Review
+from rmctl.controllers.providers.forge import (
+    Branch,
+    BranchRules,
+    Check,
+    CheckResults,
+    Comment,
+    Pull,
+    Push,
+    Retargeting,
+    Review,
+)
 from rmctl.controllers.providers.git_remote import Built, Change
 from tests.support.repository_trial import RepositoryTrial
 from tests.support.simulated_actions import Workflow
@@ -46,6 +56,8 @@ class Commit(NamedTuple):
     flaws: frozenset[str] = frozenset()
     """The checks that the branch's own changes fail."""
     fixes_base: bool = False
+    blob: str = "original"
+    """The content of `src/a`, the only file that repairs change."""
 
 
 class SimulatedForge:
@@ -60,6 +72,9 @@ class SimulatedForge:
         self.faults: list[str] = []
         """What the next merges and pushes lose: their `request` or their `response`. A push can also lack `access`."""
         self.reruns: list[int] = []
+        self.posted: dict[int, list[Comment]] = defaultdict(list)
+        self.comment_faults: list[str] = []
+        """Like `faults`."""
         self.required_by_branch: tuple[str, ...] = ()
         self.branch_rules = BranchRules()
         self.readers: set[str] = set()
@@ -95,11 +110,21 @@ class SimulatedForge:
         self.trial.clock.advance(1)
         self.pulls[number] = replace(self.pulls[number], updated_at=self.trial.clock.time, **fields)
 
-    def push_as(self, number: int, account: str, *, flaws: Iterable[str] = (), fixes_base: bool = False) -> None:
+    def push_as(
+        self, number: int, account: str, *, flaws: Iterable[str] = (), fixes_base: bool = False, blob: str = ""
+    ) -> None:
         head = self.pulls[number].head
         parent = self._commits.get(head, Commit(self.main))
         commit = Commit(parent.base, (), parent.writers | {account}, head, frozenset(flaws), fixes_base)
-        self._move_head(number, account, self._new_sha(), commit)
+        self._move_head(number, account, self._new_sha(), commit._replace(blob=blob or parent.blob))
+
+    def revert(self, number: int, account: str) -> None:
+        self.push_as(number, account, blob="original")
+
+    def drop_repairs(self, number: int, account: str, *, rebases: bool = True) -> None:
+        """Force-push the first commit, or a copy of it."""
+        first = self.pushed[number][0].head
+        self._move_head(number, account, self._new_sha() if rebases else first, self._commits[first])
 
     def push_to_base(self, *flaws: str, result: Any = "") -> None:
         """Push a commit that fails these checks. CI reports that, the state `result`, or with None nothing."""
@@ -157,12 +182,12 @@ class SimulatedForge:
     def report(self, number: int, **states: Any) -> None:
         self.statuses[self.pulls[number].head] |= {name: Check(name, state) for name, state in states.items()}
 
-    def finish_repairs(self, number: int, *, is_empty: bool = False) -> None:
+    def finish_repairs(self, number: int, *, is_empty: bool = False, message: bytes = b"Fixed") -> None:
         """The patch names the image that made it."""
         for run in self.trial.runs(number) if self.trial.get(number) else ():
             if run.state == "pending":
                 patch = b"" if is_empty else run.input["entry"]["image"].encode()
-                self.trial.finish(number, run.key, {"patch": b64encode(patch).decode()})
+                self.trial.finish(number, run.key, {"patch": b64encode(b"\0%b\0%b" % (message, patch)).decode()})
 
     # What rmctl calls
 
@@ -207,6 +232,28 @@ class SimulatedForge:
     async def retargetings(self, number):
         return list(self._retargetings[number])
 
+    async def ready_at(self, _):
+        return 0
+
+    async def changed_files(self, _):
+        return ["src/a"]
+
+    async def comments(self, number):
+        return list(self.posted[number])
+
+    async def writers(self, _, accounts):
+        return set(accounts) - self.readers
+
+    async def comment(self, number, body):
+        fault = self.comment_faults.pop() if self.comment_faults else ""
+        if fault == "access":
+            return Rejected("403")
+        if any(each.body == body for each in self.posted[number]):
+            self.violations.append(f"#{number} got the same answer twice")
+        if fault != "request":
+            self.posted[number].append(Comment(self.trial.clock.time, "merger", body))
+        return Unknown("timeout") if fault else Applied("")
+
     async def set_status(self, commit, status):
         self.statuses[commit][status.name] = status
 
@@ -235,7 +282,11 @@ class SimulatedForge:
         self._repaired.clear()
 
     def build(self, recipe):
-        return Built(hashlib.sha256(repr(recipe).encode()).hexdigest()[:40], (Change("src/a", "100644", "100644"),))
+        change = Change("src/a", "100644", "100644", self._commits[recipe.parent].blob)
+        return Built(hashlib.sha256(repr(recipe).encode()).hexdigest()[:40], (change,))
+
+    def list_files(self, commit):
+        return {"src/a": f"100644 blob {self._commits[commit].blob}"}
 
     def push(self, recipe, sha, _, branch):
         fault = self.faults.pop() if self.faults else ""
@@ -250,6 +301,8 @@ class SimulatedForge:
         commit = parent._replace(
             base=recipe.base or parent.base, originals=(*parent.originals, recipe.parent), parent=recipe.parent
         )
+        if recipe.patch:
+            commit = commit._replace(blob=sha)
         if recipe.patch == b"tools":
             commit = commit._replace(flaws=parent.flaws - {"lint"})
         if recipe.patch == b"agent":

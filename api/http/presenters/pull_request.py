@@ -23,6 +23,7 @@ OUTPUT_LINES = 5
 PUSH_A_FIX = "push a fix, then apply its commit as expectedHeadSha"
 NEXT_STEPS = {
     "ChecksPending": "wait for the checks to finish",
+    "AwaitingChecks": "have CI test this commit, or change requireChecks",
     "Repairing": "wait for the repair to finish",
     "Reviewing": "wait for the review to finish",
     "ApprovalPending": "ask a reviewer with write access to approve the final commit",
@@ -96,6 +97,9 @@ class PullRequestPresenter(Presenter[Defined]):
             yield Section("story", "Timeline", tuple(self._tell_story(tx, status["story"])))
         if "policy" in self.resource.document and {"headSha", "commits", "reviewed"} <= status.keys():
             yield Section("commits", "Commits", tuple(_chain(status)))
+            if "error" in status.get("answer", {}):
+                lines = status["answer"]["message"].splitlines()
+                yield Section("answer", "Unposted message", tuple((f"| {line}",) for line in lines))
 
     def _tell_story(self, tx: Tx, story: Iterable[Document]) -> Iterator[Row]:
         for milestone in story:
@@ -156,7 +160,7 @@ def _checks(counts: object, *, is_merged: bool) -> str:
     """Summarize the required checks, as in `1 failed, 2 passed`. Empty until they have been read from GitHub."""
     if not isinstance(counts, dict) or not counts:
         return ""
-    states = [state for state in ("failed", "pending", "passed") if counts.get(state)]
+    states = [state for state in ("failed", "pending", "passed", "skipped") if counts.get(state)]
     summary = joined(*(f"{counts[state]} {state}" for state in states)) or "none"
-    is_outdated = is_merged and any(state != "passed" for state in states)  # polling stops at the merge
+    is_outdated = is_merged and any(state in ("failed", "pending") for state in states)  # polling stops at the merge
     return f"{summary} (last recorded before the merge)" if is_outdated else summary

@@ -9,7 +9,7 @@ import pytest
 
 from rmctl import Applied, Deferred, Rejected
 from rmctl.cli.demo.fake_github import Pull
-from rmctl.controllers.providers.forge import BranchRules, Check, NotAuthorised, Push
+from rmctl.controllers.providers.forge import BranchRules, Check, Evidence, NotAuthorised, Push
 from rmctl.controllers.providers.gitea_forge import GiteaForge
 from rmctl.controllers.providers.github import http_client
 from rmctl.controllers.providers.github_forge import GitHubForge
@@ -50,7 +50,14 @@ class GitHubRepository:
 
     def review(self, _, account="reviewer", approves=True):
         state = "APPROVED" if approves else "CHANGES_REQUESTED"
-        self._pull.reviews.append({"login": account, "state": state, "commit": self._pull.head})
+        self._pull.reviews.append({"login": account, "state": state, "commit": self._pull.head, "body": "Reviewed"})
+
+    def comment(self, _, account, body, path=""):
+        self._pull.comments.append({"login": account, "body": body} | ({"path": path, "line": 1} if path else {}))
+
+    def set_draft(self, _, is_draft):
+        event = "convert_to_draft" if is_draft else "ready_for_review"
+        self._pull.events.append({"event": event, "created_at": "2027-01-01T00:00:00Z"})
 
     def dismiss(self, _, review):
         self._pull.reviews[review - 1]["state"] = "DISMISSED"
@@ -176,6 +183,63 @@ def test_the_forges_own_auto_merge_is_reported(forge):
     assert forge.pull(1).has_auto_merge is True
     forge.site.cancel_merge(1)
     assert forge.pull(1).has_auto_merge is False
+
+
+def test_comments_are_read_from_the_conversation_the_reviews_and_the_diff(forge):
+    (path,) = forge.changed_files(1)
+    forge.site.comment(1, "outsider", "Hello")
+    forge.site.comment(1, "reader", "Here", path)
+    assert isinstance(forge.comment(1, "<!-- marker -->\nDone"), Applied)
+    assert {(each.author, each.body, each.path, each.line) for each in forge.comments(1) if each.body} == {
+        ("reviewer", "Reviewed", None, None),
+        ("outsider", "Hello", None, None),
+        ("reader", "Here", path, 1),
+        ("merger", "<!-- marker -->\nDone", None, None),
+    }
+    forge.site.review(1, "reader")
+    assert forge.writers(1, ["outsider", "reader", "reviewer"]) == {"reviewer"}
+
+
+@pytest.mark.parametrize("forge", ["github"], indirect=True)
+def test_an_app_may_lack_the_permission_to_comment(forge, serving):
+    serving.forge.forbidden = {"comments"}
+    assert isinstance(forge.comment(1, "Done"), Rejected)
+
+
+def test_the_end_of_a_draft_is_reported(forge):
+    forge.site.set_draft(1, is_draft=True)
+    assert forge.ready_at(1) == 0
+    forge.site.set_draft(1, is_draft=False)
+    assert forge.ready_at(1) > 0
+
+
+@only_on_gitea
+def test_any_writer_is_known_once_no_team_is_read_only_and_a_token_may_lack_the_scope_to_comment(forge):
+    site = forge.site
+    site.call(OWNER, "DELETE", f"/teams/{site.name.partition('/')[2]}-read")
+    assert forge.writers(1, ["outsider", "reader", "author"]) == {"author"}
+    scopes = ["write:repository", "read:issue", "read:user"]
+    site.token = site.gitea.call("merger", "POST", "/users/merger/tokens", name="older", scopes=scopes)["sha1"]
+    assert isinstance(forge.comment(1, "Done"), Rejected)
+    assert [each.body for each in forge.comments(1)] == ["Reviewed"]
+
+
+@only_on_gitea
+def test_a_skipped_status_is_evidence_only_beside_a_success_of_its_run(forge):
+    head = forge.site.head(1)
+
+    def evidence(run, ready_at=0, **statuses):
+        for name, state in statuses.items():
+            forge.site.set_status(head, name, state, f"/{forge.site.name}/actions/runs/{run}/jobs/{len(name)}")
+        return Evidence.of([check for check in forge.checks(head).checks if check.name == "test"], ready_at)
+
+    skipped, far_future = frozenset({"test"}), 2**40
+    assert evidence(1, test="skipped") == Evidence(skipped, is_missing=True)
+    assert evidence(2, cla="success") == Evidence(skipped, is_missing=True)
+    assert evidence(3, ready_at=1, changes="success", test="skipped") == Evidence(skipped)
+    assert evidence(3, far_future) == Evidence(skipped, skipped_as_draft=skipped)
+    assert evidence(4, far_future, test="success") == Evidence()
+    assert evidence(5, far_future, test="skipped") == Evidence()
 
 
 def objectors(forge):

@@ -76,6 +76,18 @@ def test_a_patch_may_not_add_a_line_of_a_key_whose_header_it_removes(site, remot
     assert found == repairs.Objection("its patch contains the value of PEM", "page.txt")
 
 
+@pytest.mark.parametrize("command", ["echo fixed >page.txt", "echo >'src/n é w'", "rm page.txt", "chmod +x page.txt"])
+def test_only_a_commit_without_the_repair_has_its_original_files(site, remote, command):
+    head = site.push(1, "text")
+    recipe = repair(site, remote, head, command)
+    built = remote.build(recipe)
+    git(site.origin, "branch", "topic", head)
+    remote.push(recipe, built.sha, "origin", "topic")
+    (change,) = built.changes
+    assert remote.list_files(head).get(change.path, "") == change.original
+    assert remote.list_files(built.sha).get(change.path, "") != change.original
+
+
 @pytest.mark.parametrize("path", ["../escape", ".git/config"])
 def test_a_patch_cannot_leave_the_tree(site, remote, path):
     patch = f"--- /dev/null\n+++ b/{path}\n@@ -0,0 +1 @@\n+text\n".encode()

@@ -73,3 +73,13 @@ def test_a_formatter_fails_with_any_other_exit_code(directory):
 @pytest.mark.parametrize(("exit_code", "expected"), [(0, list(FILES)), (1, 1)])
 def test_any_other_rule_returns_all_its_changes_and_must_exit_with_zero(directory, exit_code, expected):
     assert run(directory, a_rule(paths=["src/**"]), exit_code) == expected
+
+
+@pytest.mark.parametrize("change", ["", "echo tidy >a.py"])
+def test_a_message_travels_beside_the_patch_and_not_in_it(directory, change):
+    (directory / "repair.sh").write_text(repairs.script_of(a_rule()))
+    command = f"printf '100%% \\\\n\\0\\ndiff --git' >$RMCTL_MESSAGE; {change}"
+    subprocess.run(["sh", "repair.sh", "sh", "-c", command], cwd=directory, check=True)
+    output = repairs.Output.parse((directory / "patch").read_bytes())
+    assert output.message == b"100% \\n\ndiff --git"
+    assert re.findall(rb"(?m)^diff --git.*", output.patch) == ([b"diff --git a/a.py b/a.py"] if change else [])

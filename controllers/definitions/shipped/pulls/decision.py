@@ -6,21 +6,18 @@ from collections.abc import Iterable, Sequence
 from difflib import SequenceMatcher
 from typing import NamedTuple
 
-from rmctl.controllers.definitions.shipped.pulls import authority, blame
+from rmctl.controllers.definitions.shipped.pulls import authority, blame, undoing
 from rmctl.controllers.definitions.shipped.pulls.facts import Facts, required_names
 from rmctl.controllers.definitions.shipped.pulls.models import Failure, Phase, PullRequestStatus, Step
 from rmctl.controllers.definitions.shipped.pulls.policy import RepairRule, matches_check
 from rmctl.controllers.definitions.shipped.pulls.story import tell
-from rmctl.controllers.providers.forge import OWN_STATUS, Check
+from rmctl.controllers.providers.forge import MAX_NAMED_CHECKS, OWN_STATUS, Check
 from rmctl.resources.model import updated
 from rmctl.resources.records.messages import abridged
 
 MAX_REPAIRS = 3
-MAX_NAMED_CHECKS = 3
 BASE_RESULT_SECONDS = 3600.0
 """How long a failure waits for the same check's result on the base, which may never come."""
-PUSH_LAG_SECONDS = 60.0
-"""How long a forge may go on reporting the previous head."""
 NO_CHECKS = "no check is required, so nothing is merged: set requireChecks, or protect the branch"
 
 
@@ -50,6 +47,7 @@ def remember(facts: Facts, status: PullRequestStatus) -> PullRequestStatus:
     if (digest := facts.policy.repairs_digest) != status.repairs_digest:
         status = updated(status, repairs_digest=digest, repairs=0, repair_error=None)
         status = updated(status, failure=status.failure and updated(status.failure, spent_rules=()))
+        status = updated(status, commits=tuple(updated(commit, trace=None) for commit in status.commits))
     status = _remember_failure(facts, status)
     status = updated(status, reviewed={str(review.id): review.commit for review in facts.reviews} | status.reviewed)
     return updated(
@@ -60,11 +58,11 @@ def remember(facts: Facts, status: PullRequestStatus) -> PullRequestStatus:
         approvals=len(authority.approvals(facts, status)),
         authorization=authority.find_authorization(facts, status),
         trusted_heads=authority.trusted_heads(facts, status),
-        checks={
-            "passed": len(facts.checks_that_are("passed")),
-            "failed": len(facts.checks_that_are("failed")),
-            "pending": len(facts.checks_that_are("pending")) + len(facts.missing_checks),
-        },
+        checks=facts.evidence.count(
+            (check.name for check in facts.checks_that_are("passed")),
+            failed=len(facts.checks_that_are("failed")),
+            pending=len(facts.checks_that_are("pending")) + len(facts.missing_checks),
+        ),
     )
 
 
@@ -95,6 +93,7 @@ def decide(facts: Facts, status: PullRequestStatus) -> Decision:
         await_fixed_base,
         await_authorization,
         await_checks,
+        await_evidence,
         await_branch_rules,
         await_turn,
         update_branch,
@@ -123,7 +122,7 @@ def stop_if_ended(facts: Facts, _: PullRequestStatus) -> Decision | None:
 def await_expected_head(facts: Facts, status: PullRequestStatus) -> Decision | None:
     head = facts.pull.head
     for commit in status.commits:
-        if commit.parent == head and commit.pushed_at and facts.now < commit.pushed_at + PUSH_LAG_SECONDS:
+        if facts.lags_behind(commit):
             return Decision(status.phase, "Updating", f"is being updated to {commit.sha:.12}")
     if facts.spec.expected_head_sha not in authority.lineage(head, status.commits):
         return Decision("waiting", "HeadChanged", f"the head is {head:.12}, not {facts.spec.expected_head_sha:.12}")
@@ -225,6 +224,12 @@ def await_checks(facts: Facts, _: PullRequestStatus) -> Decision | None:
     return Decision("waiting" if facts.spec.hold else "updating", "AwaitingChecks", message)
 
 
+def await_evidence(facts: Facts, _: PullRequestStatus) -> Decision | None:
+    """Nothing is running, so the pull request leaves the queue."""
+    objection = facts.evidence.objection
+    return Decision("waiting", "AwaitingChecks", objection) if objection else None
+
+
 def await_branch_rules(facts: Facts, _: PullRequestStatus) -> Decision | None:
     # A branch that requires rmctl's own status blocks every pull request until it is being merged.
     if facts.pull.is_blocked and OWN_STATUS not in facts.base.required_checks:
@@ -313,6 +318,8 @@ def _choose_repair(facts: Facts, status: PullRequestStatus, failure: Failure, fa
     if facts.rules.against_own_commits:
         return Decision("blocked", "CommitForbidden", f"{problem}; {describe_forbidden_commit(facts)}: push a fix")
     rule = _find_unspent_rule(rules, failure)
+    if rule is not None and rule.digest in undoing.undone_rules(status):  # a later rule would make the same change
+        return Decision("blocked", "RepairsExhausted", f"{problem}, and its repair was undone: push a fix")
     if rule is None or status.repairs >= MAX_REPAIRS:
         cause = f" ({failure.repair_problem})" if failure.repair_problem else ""
         return Decision("blocked", "RepairsExhausted", f"{problem}, and could not be repaired{cause}: push a fix")
@@ -365,7 +372,5 @@ def _describe_other_checks(facts: Facts) -> str:
 
 
 def _last_push_by_a_person(facts: Facts) -> str | None:
-    """Gitea does not mark bots, so the accounts that the policy names are taken for bots too."""
-    bots = {facts.account, *facts.policy.trusted, *facts.policy.select.authors}
-    heads = [push.head for push in facts.pushes if push.account not in bots and not push.account.endswith("[bot]")]
+    heads = [push.head for push in facts.pushes if not facts.is_bot(push.account)]
     return heads[-1] if heads else None

@@ -16,12 +16,16 @@ from rmctl.controllers.providers.forge import (
     Check,
     CheckResults,
     CheckState,
+    Evidence,
     NotAuthorised,
     Pull,
     Push,
     Retargeting,
     Review,
 )
+
+PUSH_LAG_SECONDS = 60.0
+"""How long a forge may go on reporting the previous head."""
 
 
 @dataclass(frozen=True)
@@ -50,6 +54,8 @@ class Facts:
     """As in the status."""
     removed_base: str | None = None
     """A commit that the head has from the base, and that a force-push has removed there since."""
+    ready_at: float = 0.0
+    """When it last ceased to be a draft. Read only if a required check was skipped."""
 
     @property
     def required_checks(self) -> list[Check]:
@@ -62,8 +68,22 @@ class Facts:
         names = required_names(self.policy, self.base)
         return [name for name in names if not any(matches_check([name], check.name) for check in checks)]
 
+    @property
+    def evidence(self) -> Evidence:
+        return Evidence.of(self.required_checks, self.ready_at)
+
     def checks_that_are(self, state: CheckState) -> list[Check]:
         return [check for check in self.required_checks if check.state == state]
+
+    def lags_behind(self, commit: DerivedCommit) -> bool:
+        """Return True if the forge may have yet to report rmctl's push."""
+        if commit.pushed_at is None:
+            return False
+        return commit.parent == self.pull.head and self.now < commit.pushed_at + PUSH_LAG_SECONDS
+
+    def is_bot(self, account: str) -> bool:
+        """Gitea does not mark bots, so the accounts that the policy names are taken for bots too."""
+        return account.endswith("[bot]") or account in (self.account, *self.policy.trusted, *self.policy.select.authors)
 
 
 async def observe(
@@ -76,6 +96,8 @@ async def observe(
     if pull.state != "open":
         return facts
     facts = replace(facts, results=await forge.checks(pull.head))
+    if facts.evidence.skipped:
+        facts = replace(facts, ready_at=await forge.ready_at(pull.number))
     has_failed = bool(facts.checks_that_are("failed"))
     if has_failed or not spec.hold:
         facts = replace(facts, is_behind=await forge.is_behind(pull.head, base.head))
@@ -101,7 +123,7 @@ async def observe(
 
 async def _contains_repair(connection: Connection, pull: Pull, status: PullRequestStatus) -> bool:
     repairs = [commit for commit in status.commits if not commit.inherits]
-    return await _find_newest_in_head(connection, pull, repairs) is not None
+    return await find_newest_in_head(connection, pull, repairs) is not None
 
 
 async def _find_branch_point(connection: Connection, facts: Facts, status: PullRequestStatus) -> str | None:
@@ -116,14 +138,14 @@ async def _find_branch_point(connection: Connection, facts: Facts, status: PullR
 
 async def _find_removed_base(connection: Connection, facts: Facts, status: PullRequestStatus) -> str | None:
     """Of the updates, the newest suffices: the others passed this test before it was made."""
-    update = await _find_newest_in_head(connection, facts.pull, [commit for commit in status.commits if commit.base])
+    update = await find_newest_in_head(connection, facts.pull, [commit for commit in status.commits if commit.base])
     for commit in (update.base if update else None, facts.branch_point):
         if commit and commit != facts.base.head and await connection.forge.is_behind(facts.base.head, commit):
             return commit
     return None
 
 
-async def _find_newest_in_head(
+async def find_newest_in_head(
     connection: Connection, pull: Pull, commits: Sequence[DerivedCommit]
 ) -> DerivedCommit | None:
     """Ask the forge, because someone may have pushed on top of a commit, or replaced it."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from rmctl import Context, Result, condition_true
+from rmctl.controllers.definitions.shipped.pulls import undoing
 from rmctl.controllers.definitions.shipped.pulls.connection import Connection, Disconnected, connect, unready
 from rmctl.controllers.definitions.shipped.pulls.decision import (
     Decision,
@@ -41,7 +42,7 @@ async def reconcile(ctx: Context, resource: PullRequest, policy: RepositorySpec)
     try:
         async with connect(ctx, policy, resource.metadata.project) as connection:
             facts = await observe(connection, resource.spec, policy, resource.status, now)
-            before = remember(facts, resource.status)
+            before = await undoing.compare(connection, facts, remember(facts, resource.status))
             decision = DELETED if resource.deleting else decide(facts, before)
             await report(connection, facts, before, decision)
             if may_go:

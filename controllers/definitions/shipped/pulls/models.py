@@ -101,6 +101,36 @@ class Intent(Status):
     """The server's directory with a repair's input."""
     commit: str = ""
     """The commit to push, once it is built."""
+    message: str | None = None
+    """What a repair's job wrote to `$RMCTL_MESSAGE`, with its secrets masked."""
+
+
+class Answer(Status):
+    """A repair's message, which is stored before it is posted as a comment."""
+
+    key: str
+    """The key of its effect."""
+    outcome: str
+    """What became of the repair, in words that quote nothing from the job."""
+    message: str
+    """The job's text."""
+    error: str | None = None
+    """Why the forge rejected the comment."""
+
+
+class RepairTrace(Status):
+    """What shows whether a repair has been undone."""
+
+    rule: str
+    """The digest of its rule."""
+    originals: dict[str, str]
+    """The mode and blob that the first 50 files had before it changed them. Empty for a file that it added."""
+    compared_with: str | None = None
+    """The last head that was compared with those."""
+    is_undone: bool = False
+    """Whether that head had them all."""
+    is_reverted: bool = False
+    """Whether that head also contained the repair's commit, and so was no rebase."""
 
 
 class DerivedCommit(Status):
@@ -122,6 +152,8 @@ class DerivedCommit(Status):
     """When the forge accepted it."""
     is_retest: bool | None = None
     """Whether it is an update of a head whose checks had failed."""
+    trace: RepairTrace | None = None
+    """For a repair, until `repairs` changes or a bot's rebase drops it."""
 
 
 class Failure(Status):
@@ -197,7 +229,7 @@ class PullRequestStatus(Occupied):
     merge_sha: str | None = None
     """The commit that the merge created."""
     checks: dict[str, int] = Field(default_factory=dict)
-    """The number of required checks that are `passed`, `failed` and `pending`."""
+    """The number of required checks that are `passed`, `failed`, `pending` and, if any, `skipped` or neutral."""
     approvals: int = 0
     """The number of approvals that count for the head."""
     repairs: int = 0
@@ -236,6 +268,8 @@ class PullRequestStatus(Occupied):
     """The commit that each review named when rmctl first saw it, by ID. GitHub can move a review to a later head."""
     intent: Intent | None = None
     """The step in progress."""
+    answer: Answer | None = None
+    """The last repair's message, until it has been posted."""
     steps: int = 0
     """The number of steps so far."""
     reruns: tuple[str, ...] = ()

@@ -123,7 +123,7 @@ async def proceed(
     """Once the head matches, wait for checks and approvals, repair any failed checks, and merge."""
     spec, valid = resource.spec, condition_true("HeadValid", "Matches")
     checks = await read_checks(github, spec, status, pull)
-    counts = {name: len(getattr(checks, name)) for name in ("passed", "failed", "pending")}
+    counts = checks.evidence.count(checks.passed, failed=len(checks.failed), pending=len(checks.pending))
     if new := [name for name in checks.failed if name not in status.failed_checks]:
         status = tell(status, ctx.clock.now(), f"{', '.join(new)} failed on {pull.head_sha:.12}")
     failed_checks = {*status.failed_checks, *checks.failed} - set(checks.passed)
@@ -143,6 +143,8 @@ async def proceed(
         if checks.missing:
             message += f"; no check named {', '.join(checks.missing)} exists yet"
         return wait(ctx, resource, status, "ChecksPending", message, valid)
+    if objection := checks.evidence.objection:
+        return wait(ctx, resource, status, "AwaitingChecks", objection, valid)
     reviews = await github.reviews(spec.repository, spec.number)
     approvals = sum(each.approves and each.commit == spec.expected_head_sha for each in reviews)
     status = updated(status, approvals=approvals)
@@ -164,8 +166,8 @@ async def proceed(
 async def read_checks(github: GitHub, spec: PullRequestSpec, status: PullRequestStatus, pull: Observed) -> Checks:
     """Under `all`, a check that is known to exist is pending even if GitHub does not list it."""
     if spec.require_checks != "all":
-        return await github.checks(spec.repository, spec.expected_head_sha, spec.require_checks)
-    checks = await github.checks(spec.repository, spec.expected_head_sha)
+        return await github.checks(spec.repository, spec.expected_head_sha, spec.require_checks, number=spec.number)
+    checks = await github.checks(spec.repository, spec.expected_head_sha, number=spec.number)
     if checks.failed or checks.pending:
         return checks
     if checks.is_partial and pull.may_be_unstable:

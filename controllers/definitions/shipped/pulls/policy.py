@@ -66,7 +66,8 @@ class RepairRule(Spec):
     paths: tuple[Name, ...] = ()
     """The files that it may change, if not all. `*` matches within a name, and `**` across directories."""
     needs_approval: bool = True
-    """Whether the repaired commit needs new approvals. False requires `paths`."""
+    """Whether the repaired commit needs new approvals. False requires `paths`, and the job then cannot read or
+    answer the pull request."""
     formatter: bool = False
     """Whether the command is a formatter. Exit code 1 is then normal, and changes to files that it may not change are
     dropped. It runs once per commit, and gives way to the next rule unless it produces a patch."""

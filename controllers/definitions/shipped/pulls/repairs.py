@@ -11,21 +11,21 @@ from base64 import b64decode
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from rmctl import Context, Run
 from rmctl.controllers.definitions.shipped.pulls.connection import Connection
+from rmctl.controllers.definitions.shipped.pulls.conversation import describe_pull
 from rmctl.controllers.definitions.shipped.pulls.facts import Facts
 from rmctl.controllers.definitions.shipped.pulls.models import Intent
 from rmctl.controllers.definitions.shipped.pulls.policy import RepairRule, RepositorySpec
 from rmctl.controllers.providers.forge import Check
-from rmctl.controllers.providers.git_remote import MAX_DIFF_BYTES, Built
+from rmctl.controllers.providers.git_remote import MAX_DIFF_BYTES, NO_FILE, Built
 from rmctl.resources.quoting import quoted
 from rmctl.resources.secret_forms import find_credentials
 
 TIME_LIMIT_SECONDS = 1800
 PROTECTED_NAMES = frozenset({".github", ".gitea", ".forgejo", ".gitmodules", "codeowners"})
-NO_FILE = "000000"
 FILE_MODES = frozenset({NO_FILE, "100644", "100755"})
 WILDCARDS = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*"}
 GIT_WILDCARDS = {"**/": ("", "*/**/"), "**": ("*", "*/**/*")}
@@ -34,7 +34,8 @@ SCRIPT = """\
 set -eu
 head=$(cat head)
 export RMCTL_FAILED_CHECKS="$PWD/failed-checks"
-rm -rf tree
+{exports}
+rm -rf tree message
 git init --quiet --initial-branch=repair tree
 cd tree
 cp ../head .git/shallow
@@ -42,8 +43,25 @@ cat ../commit-*.pack | git index-pack --stdin >/dev/null
 git reset --quiet --hard "$head"
 "$@" || {{ code=$?; [ "$code" -le {max_exit_code} ] || exit "$code"; }}
 git add --all
-git diff-index --cached --binary "$head" -- {pathspecs} >../patch
+{{
+  [ ! -s ../message ] || printf '\\0%s\\0' "$(head -c 65536 ../message)"
+  git diff-index --cached --binary "$head" -- {pathspecs}
+}} >../patch
 """
+CONVERSATION_EXPORTS = 'export RMCTL_PULL_REQUEST="$PWD/pull-request.json" RMCTL_MESSAGE="$PWD/message"'
+
+
+class Output(NamedTuple):
+    patch: bytes
+    message: bytes = b""
+
+    @classmethod
+    def parse(cls, fetched: bytes) -> Output:
+        """A job returns one file. Any message comes first, between two NUL bytes."""
+        if not fetched.startswith(b"\0"):
+            return cls(fetched)
+        message, _, patch = fetched[1:].partition(b"\0")
+        return cls(patch, message)
 
 
 @dataclass(frozen=True)
@@ -82,6 +100,8 @@ async def write_input(
     for number, check in enumerate(failed, 1):
         header = f"{check.name}\n{check.url}\n{check.summary}\n"
         files[f"failed-checks/{number}.txt"] = header.encode() + await connection.forge.log(check)
+    if rule.needs_approval:  # the text can be edited after an approval, so it must not shape a commit that inherits one
+        files["pull-request.json"] = await describe_pull(connection.forge, facts.pull)
     directory = Path(tempfile.gettempdir(), f"rmctl-repair-{name}")
     _write_directory(directory, files)
     try:
@@ -94,11 +114,12 @@ async def write_input(
 
 def script_of(rule: RepairRule) -> str:
     """A formatter's job leaves out the files that it may not change. The server vets its patch all the same."""
+    exports = CONVERSATION_EXPORTS if rule.needs_approval else ""
     if not rule.formatter:
-        return SCRIPT.format(max_exit_code=0, pathspecs="")
+        return SCRIPT.format(exports=exports, max_exit_code=0, pathspecs="")
     allowed = [f":(glob){glob}" for pattern in rule.paths or ("**",) for glob in _git_globs(pattern)]
     protected = [f":(exclude,glob,icase)**/{name}{rest}" for name in sorted(PROTECTED_NAMES) for rest in ("", "/**")]
-    return SCRIPT.format(max_exit_code=1, pathspecs=shlex.join([*allowed, *protected]))
+    return SCRIPT.format(exports=exports, max_exit_code=1, pathspecs=shlex.join([*allowed, *protected]))
 
 
 def _git_globs(pattern: str) -> list[str]:
@@ -124,8 +145,8 @@ def remove_input(directory: Path | str) -> None:
 
 async def ensure_job(
     ctx: Context, policy: RepositorySpec, intent: Intent
-) -> bytes | Failed | Interrupted | InputLost | None:
-    """Run the job once, and return its patch, or None until it has ended."""
+) -> Output | Failed | Interrupted | InputLost | None:
+    """Run the job once, and return its output, or None until it has ended."""
     rule = get_rule(policy, intent)
     request = {"entry": _wrapped(rule.entry), "pool": rule.job.get("pool", "default"), "directory": intent.directory}
     run: Run = await ctx.workflows.ensure(key=intent.key, workflow="repair-on-fleet", input=request)
@@ -134,7 +155,7 @@ async def ensure_job(
     remove_input(intent.directory)
     match run.result:
         case {"patch": patch}:
-            return b64decode(patch)
+            return Output.parse(b64decode(patch))
         case {"interrupted": error}:
             return Interrupted(error)
         case _:
@@ -165,7 +186,7 @@ def find_objection(rule: RepairRule, built: Built, secrets: Mapping[str, str]) -
         return Objection("its patch changes nothing")
     if built.size_bytes > MAX_DIFF_BYTES:
         return Objection(f"its patch changes {built.size_bytes:,} bytes, and the limit is {MAX_DIFF_BYTES:,}")
-    for path, old_mode, new_mode in built.changes:
+    for path, old_mode, new_mode, _ in built.changes:
         if not FILE_MODES.issuperset((old_mode, new_mode)):
             return Objection("its patch changes a symlink or a submodule", path)
         if PROTECTED_NAMES.intersection(path.lower().split("/")):

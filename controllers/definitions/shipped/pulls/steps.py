@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import PurePosixPath
 
 from rmctl import Context, Effect, Rejected
-from rmctl.controllers.definitions.shipped.pulls import blame, repairs
+from rmctl.controllers.definitions.shipped.pulls import blame, conversation, repairs, undoing
 from rmctl.controllers.definitions.shipped.pulls.connection import Connection
 from rmctl.controllers.definitions.shipped.pulls.decision import (
     MAX_REPAIRS,
@@ -20,7 +20,15 @@ from rmctl.controllers.definitions.shipped.pulls.decision import (
     names_of,
 )
 from rmctl.controllers.definitions.shipped.pulls.facts import Facts
-from rmctl.controllers.definitions.shipped.pulls.models import DerivedCommit, Intent, PullRequestStatus, Refusal, Step
+from rmctl.controllers.definitions.shipped.pulls.models import (
+    Answer,
+    DerivedCommit,
+    Intent,
+    PullRequestStatus,
+    Refusal,
+    RepairTrace,
+    Step,
+)
 from rmctl.controllers.definitions.shipped.pulls.story import tell
 from rmctl.controllers.providers.forge import Outcome
 from rmctl.controllers.providers.git_remote import GitFailed, MergeConflict, Recipe
@@ -46,6 +54,10 @@ class Steps:
 
     async def advance(self, status: PullRequestStatus, wanted: Step | None) -> PullRequestStatus:
         """Return the status unchanged if there is nothing to do but wait."""
+        if status.answer and status.answer.error is None:
+            return await conversation.post_answer(
+                self.ctx, self.connection, self.facts, status, status.answer, self.uid
+            )
         intent = status.intent
         if intent is None:
             return status if wanted is None else await self._prepare(status, wanted)
@@ -100,7 +112,11 @@ class Steps:
                 return self._tell_repair(status, intent, "lost its node, which does not count")
             case repairs.Failed(error) | repairs.Interrupted(error):
                 return self._repair_failed(status, intent, "its job failed", error)
-            case bytes(patch):
+            case repairs.Output(patch, message):
+                rule = repairs.get_rule(self.facts.policy, intent)
+                if rule.needs_approval:
+                    secrets = repairs.read_secrets(self.ctx, rule).values()
+                    intent = updated(intent, message=conversation.clean_message(message, secrets))
                 return await self._commit_patch(status, intent, patch)
 
     async def _cancel_repair(self, status: PullRequestStatus, intent: Intent) -> PullRequestStatus:
@@ -121,7 +137,8 @@ class Steps:
             return self._repair_failed(status, intent, "its patch could not be applied", str(error))
         if objection := repairs.find_objection(rule, built, repairs.read_secrets(self.ctx, rule)):
             return self._repair_failed(status, intent, objection.problem, str(objection), is_final=True)
-        return self._with_commit(status, intent, built.sha, subject, inherits=not rule.needs_approval)
+        trace = undoing.trace_of(rule.digest, built.changes)
+        return self._with_commit(status, intent, built.sha, subject, inherits=not rule.needs_approval, trace=trace)
 
     def _repair_failed(
         self, status: PullRequestStatus, intent: Intent, problem: str, error: str, *, is_final: bool = False
@@ -133,6 +150,7 @@ class Steps:
             spent = (rule.digest,) if is_final or rule.formatter else ()
             failure = updated(failure, repair_problem=problem, spent_rules=(*failure.spent_rules, *spent))
         status = updated(status, intent=None, repairs=status.repairs + 1, repair_error=error, failure=failure)
+        status = _with_answer(status, intent, f"produced no commit: {problem}")
         return self._tell_repair(status, intent, f"produced no commit: {error if is_final else problem}")
 
     def _tell_repair(self, status: PullRequestStatus, intent: Intent, outcome: str, url: str = "") -> PullRequestStatus:
@@ -142,10 +160,17 @@ class Steps:
         return tell(status, self.facts.now, f"repair{program} {outcome}", url, intent.key)
 
     def _with_commit(
-        self, status: PullRequestStatus, intent: Intent, sha: str, subject: str, *, inherits: bool
+        self,
+        status: PullRequestStatus,
+        intent: Intent,
+        sha: str,
+        subject: str,
+        *,
+        inherits: bool,
+        trace: RepairTrace | None = None,
     ) -> PullRequestStatus:
         commit = DerivedCommit(
-            sha=sha, parent=intent.step.head, subject=subject, date=int(self.facts.now), inherits=inherits
+            sha=sha, parent=intent.step.head, subject=subject, date=int(self.facts.now), inherits=inherits, trace=trace
         )
         if intent.step.action == "update":
             commit = updated(commit, base=intent.step.using)
@@ -164,7 +189,7 @@ class Steps:
                 attempt = status.reruns.count(intent.step.using) + 1
                 return "" if any(str(run.id) == intent.step.using and run.attempt > attempt for run in runs) else None
             case "update" | "repair":
-                heads = (pull.head, *(push.head for push in self.facts.pushes))
+                heads = (pull.head, *(sha for push in self.facts.pushes for sha in (push.head, push.replaced)))
                 return intent.commit if intent.commit in heads else None
 
     async def _apply(self, status: PullRequestStatus, intent: Intent) -> Outcome:
@@ -179,10 +204,10 @@ class Steps:
             case "update":
                 return await self._push(step, status.commits[-1])
             case "repair":
-                patch = await repairs.ensure_job(self.ctx, self.facts.policy, intent)
-                if not isinstance(patch, bytes):
+                output = await repairs.ensure_job(self.ctx, self.facts.policy, intent)
+                if not isinstance(output, repairs.Output):
                     return Rejected("the repair's patch is no longer stored")
-                return await self._push(step, status.commits[-1], patch)
+                return await self._push(step, status.commits[-1], output.patch)
 
     async def _push(self, step: Step, commit: DerivedCommit, patch: bytes = b"") -> Outcome:
         pull = self.facts.pull
@@ -192,6 +217,9 @@ class Steps:
     def _record(self, status: PullRequestStatus, intent: Intent, effect: Effect) -> PullRequestStatus:
         if intent.step.action == "repair":
             status = updated(status, repairs=status.repairs + 1, repair_error=effect.error or None)
+            status = _with_answer(
+                status, intent, f"pushed {intent.commit}" if effect.applied else "could not be pushed"
+            )
         match intent.step.action, effect.applied:
             case "rerun", _:
                 return self._record_rerun(status, intent.step.using, effect)
@@ -236,6 +264,13 @@ class Steps:
         if not status.story or status.story[-1].text != shortened(message):  # a retry is no news
             status = tell(status, self.facts.now, message)
         return updated(status, refusal=refusal, refusals=status.refusals + 1)
+
+
+def _with_answer(status: PullRequestStatus, intent: Intent, outcome: str) -> PullRequestStatus:
+    """The message stays out of the commit, where a forge would obey `[skip ci]` or `Fixes #12`."""
+    if intent.message is None:
+        return updated(status, answer=None)
+    return updated(status, answer=Answer(key=f"answer:{intent.key}", outcome=outcome, message=intent.message))
 
 
 def _recipe(step: Step, subject: str, date: float, patch: bytes = b"") -> Recipe:

@@ -11,7 +11,7 @@ def states_of(*runs):
     """Each run is its event, its conclusion, and its jobs' conclusions by name."""
     documents, jobs = [], []
     for number, (event, conclusion, results) in enumerate(runs):
-        finished = {"id": number, "status": "completed"}
+        finished = {"id": number, "status": "completed", "created_at": "2027-01-01T00:00:00Z"}
         documents.append(
             finished | {"workflow_id": 1, "event": event, "conclusion": conclusion, "check_suite_id": number}
         )
