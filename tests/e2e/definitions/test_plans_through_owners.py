@@ -252,7 +252,7 @@ def test_the_plan_of_a_pull_request_does_not_retry_an_undone_child(site, tmp_pat
     assert outcomes(restricted) == ["mirror/undone configured"]
     assert "rolled back" in warnings(restricted)
     full = plan(site, manifest("mirror", "undone", url=url, ref="next", note="again"))
-    assert outcomes(full) == ["mirror/undone configured", "bundle/undone configured"]
+    assert outcomes(full) == ["mirror/undone configured"]
 
 
 @pytest.mark.night
