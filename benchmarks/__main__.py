@@ -40,6 +40,7 @@ SUITES = (
     "traffic",
     "throughput",
     "cost",
+    "weeks",
 )
 PARTS = (
     "cost_split",

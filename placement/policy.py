@@ -54,6 +54,10 @@ class Shape:
     zones: tuple[str, ...] | None = None
     """The zones where this type can currently be launched, if that is a subset of the tier's zones."""
 
+    @property
+    def gpu_count(self) -> int:
+        return 0 if self.devices is None else self.devices.gpu_count
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TierPolicy:
@@ -62,6 +66,8 @@ class TierPolicy:
     name: str
     kind: str = "local-servers"
     packing: Packing = "binpack"
+    states_packing: bool = False
+    """Whether the user has chosen `packing`, which then also decides whether a service takes an own GPU node."""
     elastic: bool = False
     interruptible: bool = False
     shapes: tuple[Shape, ...] = ()
@@ -78,6 +84,11 @@ class TierPolicy:
     """Whether it launches into a capacity reservation."""
     avoided_zones: frozenset[str] = frozenset()
     """The zones that seem to be down."""
+
+    @property
+    def rents_gpus(self) -> bool:
+        """Whether it launches GPU instances that cost nothing once they are terminated."""
+        return self.elastic and not self.reserved and any(shape.devices for shape in self.shapes)
 
 
 class Ranking(NamedTuple):
@@ -109,6 +120,9 @@ class PoolPolicy:
     archived: bool = False
     provisioning: bool = False
     plugins: tuple[Plugin, ...] = ()
+
+    def tier(self, name: str) -> TierPolicy:
+        return next(tier for tier in self.tiers if tier.name == name)
 
     def with_budget(self, budget: float) -> PoolPolicy:
         """Return the policy that would apply with this hourly budget."""

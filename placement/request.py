@@ -94,6 +94,8 @@ class Request:
     """Whether an elastic tier should launch an instance rather than put all the `members` on one node."""
     failed_on: str | None = None
     """The node in `second_chance` on which the job has just failed. It is still better than one with a member."""
+    is_urgent: bool = False
+    """Whether the job is down, or soon will be. It then waits for no launch just to stay off a GPU instance."""
     forbid: Forbid = NO_FORBID
     same_zone: SameZone = "off"
     peers: frozenset[str] = frozenset()
@@ -171,6 +173,10 @@ class Request:
         if not self.group_ports:
             return self.ports
         return tuple(dict.fromkeys(self.ports + self.group_ports))
+
+    @property
+    def wants_gpus(self) -> bool:
+        return any(ask.kind == "gpu" for ask in (*self.devices, *self.group_devices))
 
     @property
     def selector_in_force(self) -> tuple[Expression, ...]:

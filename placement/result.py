@@ -91,6 +91,8 @@ class Plan:
     """The number of rejected nodes per reason, most common first."""
     tiers: tuple[TierOutcome, ...] = ()
     levels: tuple[str, ...] = ()
+    spared: str = ""
+    """The GPU node or instance type that the job would have got, had it not been left to jobs that need GPUs."""
 
     @property
     def placed(self) -> bool:

@@ -207,7 +207,7 @@ PoolReason = (
     Annotated[Literal["HasCapacity"], HEALTHY]
     | Annotated[Literal["NodesUnavailable"], BLOCKED]
     | Annotated[Literal["NoNodes", "RolloutFailed", "UpdateBlocked"], NEEDS_OPERATOR]
-    | Annotated[Literal["AuditRefused"], Meaning("needsOperator", stays_ready=True, alert_seconds=900)]
+    | Annotated[Literal["AuditRefused", "Unpriced"], Meaning("needsOperator", stays_ready=True, alert_seconds=900)]
 )
 SparePoolReason = (
     Annotated[Literal["AtTarget"], HEALTHY]
@@ -325,7 +325,7 @@ DetailType = Literal[
     "Schedulable", "Unhealthy", "DevicesUnhealthy", "GpuFailed", "Interrupted", "ImagesPrefetched", "Retained",
     "CapacityShort", "CatalogDegraded", "ProviderDegraded", "RemediationHeld", "Survives", "Churn", "AuditRefused",
     "Underflow", "Flapping", "Unusable", "Abortable", "Booked", "IdleCost", "Preempted", "ServerErrors", "StaleEdge",
-    "RouteFailing",
+    "RouteFailing", "Unpriced",
 ]
 DetailReason = Literal[
     # jobs and bundles

@@ -24,7 +24,7 @@ class CatalogQuery(Frozen):
     region: str
     patterns: tuple[str, ...] = ()
     declared: tuple[str, ...] = ()
-    """Declared types that must also be looked up, because their size may be flexible."""
+    """Declared types that must also be looked up, because their size may be flexible, or they have no price."""
     spot: bool = False
     zones: tuple[str, ...] = ()
     subnets: tuple[str, ...] = ()
@@ -99,8 +99,12 @@ def query_of(tier: Tier, default_region: str) -> CatalogQuery | None:
     traits = traits_of(tier.kind)
     is_parameter = traits.resolves_image_parameters and (machine.image or "").startswith(SSM_PREFIX)
     image = machine.stock_image or (machine.image if is_parameter else "") or ""
-    declared = (
-        tuple(shape.instance_type for shape in tier.candidate_instance_types) if traits.has_flexible_shapes else ()
+    fetches_prices = traits.reports_prices and tier.instance_types
+    declared = tuple(
+        shape.instance_type
+        for shape in tier.candidate_instance_types
+        if traits.has_flexible_shapes
+        or (fetches_prices and shape.price_per_hour is None and shape.instance_type not in tier.prices)
     )
     if not (tier.instance_types or declared or tier.launch_subnets or image):
         return None

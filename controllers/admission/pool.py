@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
 from rmctl.controllers.admission.expanded_jobs import FENCE_MARGIN_TEXT, MIN_LOST_SECONDS_TEXT
 from rmctl.controllers.admission.lookups import ErrorsAndWarnings, Lookups
-from rmctl.resources.kinds.cloud_traits import is_provider_file, settings_table
+from rmctl.resources.kinds.cloud_traits import is_provider_file, settings_table, traits_of
 from rmctl.resources.kinds.launch_rules import launch_warnings
 from rmctl.resources.kinds.pool import BUILT_IN_KINDS, PoolSpec
 from rmctl.resources.names import Ref
@@ -15,7 +15,7 @@ from rmctl.resources.validation import FieldError, first_errors
 
 def validate_pool(ref: Ref, spec: PoolSpec, lookups: Lookups) -> ErrorsAndWarnings:
     errors = _lost_timeout(ref, spec, lookups) + _criteria(spec, lookups.criteria()) + _kinds(ref, spec, lookups)
-    return [*errors, *_tiers_without_machine(spec), *_unused_ages(spec), *launch_warnings(spec)]
+    return [*errors, *_missing_prices(spec), *_tiers_without_machine(spec), *_unused_ages(spec), *launch_warnings(spec)]
 
 
 def _lost_timeout(ref: Ref, spec: PoolSpec, lookups: Lookups) -> list[FieldError]:
@@ -46,6 +46,22 @@ def _kinds(ref: Ref, spec: PoolSpec, lookups: Lookups) -> list[FieldError]:
         for index, kind in named.items()
         if kind not in known and kind not in existing
     ]
+
+
+def _missing_prices(spec: PoolSpec) -> Iterator[FieldError]:
+    """A tier that fetches prices does so for its declared types too."""
+    if spec.limits.spend_per_hour is None:
+        return
+    for index, tier in enumerate(spec.tiers):
+        if not tier.needs_prices or (tier.instance_types and traits_of(tier.kind).reports_prices):
+            continue
+        for number, shape in enumerate(tier.candidate_instance_types):
+            if shape.price_per_hour is None and shape.instance_type not in tier.prices:
+                yield FieldError(
+                    f"spec.tiers[{index}].candidateInstanceTypes[{number}].pricePerHour",
+                    f"required: limits.spendPerHour cannot count {shape.instance_type} without it",
+                    "0 exempts the type from the limit",
+                )
 
 
 def _criteria(spec: PoolSpec, known: Collection[str]) -> list[FieldError]:

@@ -31,6 +31,8 @@ class Supply:
     launch_backoffs: Sequence[LaunchBackoff] = ()
     spent: float = 0.0
     """The total hourly price of the pool's instances."""
+    open_without_price: tuple[str, ...] = ()
+    """As in the pool's status."""
 
     @classmethod
     def of(cls, reader: SupplyReader, pool: str) -> Supply:

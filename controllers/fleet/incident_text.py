@@ -33,6 +33,7 @@ PREDICATES = {
     "ServerErrors": ("is failing most requests", "are failing most requests"),
     "Unreachable": ("is unreachable", "are unreachable"),
     "AuditRefused": ("cannot list its cloud instances", "cannot list their cloud instances"),
+    "Unpriced": ("has an instance type without a price", "have instance types without a price"),
     "NoNodes": ("has no nodes", "have no nodes"),
     "Waiting": ("is waiting", "are waiting"),
     "Deleting": ("is being deleted", "are being deleted"),

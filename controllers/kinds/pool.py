@@ -10,7 +10,7 @@ from rmctl.controllers.cloud import join_backoff, last_good
 from rmctl.controllers.cloud.catalog_report import catalog_conditions, catalog_status
 from rmctl.controllers.cloud.failed_launches import last_failure
 from rmctl.controllers.cloud.provider_requests import CREDENTIALS_BACKOFF_SECONDS, UNREACHABLE_BACKOFF_SECONDS
-from rmctl.controllers.cloud.supply import Supply
+from rmctl.controllers.cloud.supply import NO_SUPPLY, Supply
 from rmctl.controllers.fleet import avoided_zones, improvement
 from rmctl.controllers.fleet.improvement import ImprovementView
 from rmctl.controllers.fleet.node_loss import Silence, is_reclaimed, mass_failure, unhealthy
@@ -45,9 +45,9 @@ from rmctl.resources.kinds.spare_pool import SparePool
 from rmctl.resources.reasons import Reason
 from rmctl.resources.records.machine import BOOT_TIMEOUT, SKIPPED, THROTTLED, UNREACHABLE, LaunchBackoff, TierCost
 from rmctl.resources.tier_catalog import TierCatalog
-from rmctl.store.capacity import audit_refusals, proposals, survival
+from rmctl.store import resources
+from rmctl.store.capacity import audit_refusals, machines, proposals, survival
 from rmctl.store.capacity.audit_refusals import AuditRefusal
-from rmctl.store.capacity.machines import clear_unavailable
 from rmctl.store.capacity.survival import SurvivalVerdict
 from rmctl.store.catalogs import drop as drop_catalogs
 from rmctl.store.db.transaction import Tx
@@ -102,6 +102,17 @@ class PoolView:
         return Supply(self.catalogs, self.launch_backoffs, sum(cost.per_hour for cost in self.costs.values()))
 
 
+def _apply_spec(tx: Tx, pool: Pool) -> None:
+    machines.clear_unavailable(tx, pool.name)  # the provider may accept the new spec
+    if not any(cost.unpriced for cost in machines.costs(tx, pool.name).values()):
+        return
+    for node in (node for node in resources.list_all(tx, "node") if node.spec.pool == pool.name):
+        tier = pool.spec.tier(node.spec.tier or "")
+        shape = None if tier is None else NO_SUPPLY.shape(tier, node.spec.instance_type or "")
+        if shape is not None and shape.price_per_hour is not None:
+            machines.fill_price(tx, node.name, shape.price_per_hour)
+
+
 def _drop_rows(tx: Tx, pool: Pool) -> None:
     drop_catalogs(tx, pool.name)
     audit_refusals.ROWS.drop(tx, pool.name)
@@ -113,7 +124,7 @@ class PoolController:
     kind = "pool"
     watches = improvement.WATCHES
     hooks = Hooks[Pool](
-        spec=lambda tx, pool: clear_unavailable(tx, pool.name),  # the provider may accept the new spec
+        spec=_apply_spec,
         removal=_drop_rows,
     )
 
@@ -152,10 +163,14 @@ class PoolController:
         troubles = _troubles(resource, view, tiers)
         avoided = avoided_zones.track(resource, view.nodes, view.server_started_at, facts.now)
         remarks = (*troubles.values(), *avoided_zones.describe(resource, avoided, view.supply))
+        unpriced = _list_unpriced(resource, view)
+        in_use = {*resource.status.open_without_price, *(node.spec.instance_type for node in view.nodes)}
+        open_without_price = tuple(name for name in unpriced if name in in_use)
         pool_conditions = (
             *_conditions(resource, view, cap, silent, unhealthy_nodes, remarks),
             *_provider_state(resource, troubles),
             *_audit_state(view),
+            *_price_state(unpriced, open_without_price),
             *_churn(resource, reclaims, recommendations),
             *retained_volumes.pool_conditions(view.nodes),
             *catalog_conditions(resource, view.catalogs),
@@ -177,6 +192,7 @@ class PoolController:
             queue=view.queue,
             tiers=tiers,
             spend=_spend(resource, view),
+            open_without_price=open_without_price,
             reclaims=reclaims,
             recommendations=recommendations,
             avoided_zones=avoided,
@@ -248,6 +264,22 @@ def _audit_state(view: PoolView) -> Iterable[Condition]:
             "them to list instances. A key in a file is read without a restart"
         )
         yield condition("AuditRefused", True, "BadCredentials", message)
+
+
+def _list_unpriced(pool: Pool, view: PoolView) -> list[str]:
+    """Return the instance types whose cost the pool's spending limit cannot count."""
+    if pool.spec.limits.spend_per_hour is None:
+        return []
+    tiers = (tier for tier in pool.spec.tiers if tier.needs_prices and not view.supply.catalog(tier).awaits)
+    shapes = (shape for tier in tiers for shape in view.supply.shapes(tier))
+    return sorted({shape.instance_type for shape in shapes if shape.price_per_hour is None})
+
+
+def _price_state(unpriced: Sequence[str], still_open: Sequence[str]) -> Iterable[Condition]:
+    if unpriced:
+        outcome = f"{', '.join(still_open)} can exceed the limit" if still_open else "no such instance is launched"
+        message = f"spendPerHour needs a price for {', '.join(unpriced)}, so {outcome}; set pricePerHour"
+        yield condition("Unpriced", True, "Unpriced", message)
 
 
 def _last_refusal(pool: Pool, tier: Tier, view: PoolView, now: float) -> BackOff | None:

@@ -53,12 +53,13 @@ class Launches(dict[str, LaunchRequest]):
         return {"machines": machines, "spend": [self._spend(pool, reader) for pool in pools.values()]} if pools else {}
 
     def _spend(self, pool: Pool, reader: FleetReader) -> Document:
-        planned = reader.hourly_cost(pool.name) + sum(each.price or 0.0 for each in self.list_unrecorded(pool.name))
+        unrecorded = [each.price for each in self.list_unrecorded(pool.name)]
+        planned = reader.hourly_cost(pool.name) + sum(filter(None, unrecorded))
         added = sum(machine.price or 0.0 for machine in self.values() if machine.pool == pool.name)
         return {
             "pool": pool.name,
             "perHour": max(round(planned - added, 4), 0),
             "planned": round(planned, 4),
-            "unpriced": sum(cost.unpriced for cost in reader.costs(pool.name).values()),
+            "unpriced": sum(cost.unpriced for cost in reader.costs(pool.name).values()) + unrecorded.count(None),
             "ceiling": pool.spec.limits.spend_per_hour,
         }

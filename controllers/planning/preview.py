@@ -74,6 +74,8 @@ class Preview:
     """The equally ranked nodes, including `node`, among which the job's name decides."""
     machine: str | None = None
     """The placeholder name of the new instance that the job would run on, if one would be launched."""
+    spared: str = ""
+    """The GPU node or instance type that the job would leave to jobs with GPUs."""
     pulls: str = ""
     """The image that the node must pull first."""
     times: tuple[float, ...] = ()
@@ -209,6 +211,7 @@ class JobPreviews:
         if allocations and (latest := self._sandbox.jobs[job.ref].allocations):
             node, (payload, tree) = latest[0 if job.spec.tasks else -1].node, self._decisions.get(job.ref, ({}, ""))
             placed = self._placed(reader, subject, node, payload.get("sentence") or f"placed on {node}", tree)
+            placed = replace(placed, spared=payload.get("spared", ""))
             drawn, inside = tuple(payload.get("drawn", ())), status.reservation.name if status.reservation else None
             return _with_tasks(reader, job, replace(placed, drawn=drawn, reservation=inside))
         is_follower = job.spec.rank > 0 and status.wait is not None and status.wait.reason == "Gang"
@@ -296,7 +299,7 @@ class JobPreviews:
                     view.drop_claim(allocation)
                 view.put_claim(claim_for(request, placed.node, str(subject.ref), placed.devices, placed.inside))
                 answer = self._placed(reader, subject, placed.node, describe_plan(plan), probe.tree)
-                answer = replace(answer, reservation=placed.inside and placed.inside.name)
+                answer = replace(answer, reservation=placed.inside and placed.inside.name, spared=plan.spared)
                 owner = reader.find(subject.before.belongs_to) if subject.before else None
                 if isinstance(owner, Bundle | NodeService) and owner.status.rollout.is_paused:
                     answer = replace(answer, waits_for=quoted("promote", owner.ref))
@@ -341,7 +344,7 @@ class JobPreviews:
             )
             ask, ranked = Ask(request, str(subject.ref)), None if self._traced else 0
             result = schedule([ask], view, provisioner, seed=seed_of(subject.ref, 1), ranked=ranked)
-            tree = format_trace(trace_of(result.plan, request, view, policy)) if self._traced else ""
+            tree = format_trace(trace_of(result.plan, result.request, view, policy)) if self._traced else ""
         return _Probe(result, pool, policy, tree)
 
     def _finish(self, subject: _Subject) -> Preview:

@@ -120,7 +120,8 @@ def _ask(job: Job, bundle: Sequence[Job], own: Mapping[str, Any], inputs: Mappin
     request = placement_request(job, status, JobView(siblings=siblings), view, excluded, now=inputs["now"])
     if job.spec.role == "primary" and is_older(inputs.get("version", "0"), PRIMARY_AVOIDS_BACKUP_SINCE):
         request = replace(request, forbid=NO_FORBID)
-    return Ask(replace(request, **own.get("overrides", {}) | {"pin": own.get("pin")}), job.uid, own.get("prefer"))
+    fields = {"is_urgent": False, **own.get("overrides", {}), "pin": own.get("pin")}
+    return Ask(replace(request, **fields), job.uid, own.get("prefer"))
 
 
 def _pool(document: Document) -> Pool:

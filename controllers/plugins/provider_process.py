@@ -51,6 +51,9 @@ class ProviderProcess:
         """Import the file without calling it. Raises CallFailed."""
         self._call("load", (), self.call_seconds)
 
+    def billing_period(self) -> float:
+        return float(self._call("billing_period", (), self.call_seconds))
+
     def launch(self, request: Launch) -> Instance:
         return Instance(**self._call("launch", (asdict(request),), self.launch_seconds))
 

@@ -22,6 +22,7 @@ from rmctl.resources.installation import REQUIREMENTS
 MODULE_NAME = "rmctl_provider"
 """The file's own name could shadow the package that it imports."""
 REQUIRED_FUNCTIONS = ("launch", "list_instances", "terminate")
+MAX_BILLING_PERIOD_SECONDS = 31 * 86_400
 
 
 def main() -> None:
@@ -64,6 +65,11 @@ def _load(path: Path) -> ModuleType:
     for name in REQUIRED_FUNCTIONS:
         if not callable(getattr(module, name, None)):
             raise TypeError(f"it does not define {name}()")
+    period = vars(module).setdefault("BILLING_PERIOD_SECONDS", 0)
+    if type(period) is not int or not 0 <= period <= MAX_BILLING_PERIOD_SECONDS:
+        raise ValueError(
+            f"BILLING_PERIOD_SECONDS must be an integer from 0 to {MAX_BILLING_PERIOD_SECONDS}, got {period!r}"
+        )
     return module
 
 
@@ -78,6 +84,8 @@ def _call(module: ModuleType, config: Config, function: str, *arguments: Any) ->
         case "terminate":
             if (result := module.terminate(config, *arguments)) is not None:  # such as False, or a coroutine
                 raise TypeError(f"expected no return value, got {type(result).__name__}; raise if the call fails")
+        case "billing_period":
+            return module.BILLING_PERIOD_SECONDS
         case "console" if hasattr(module, "console"):
             return str(module.console(config, *arguments) or "")
     return ""

@@ -345,11 +345,11 @@ def _tier(tier: Tier, scheduling: Scheduling, supply: Supply, budget: float | No
         name=tier.name,
         kind=tier.kind,
         packing=tier.packing_strategy,
+        states_packing="packing_strategy" in tier.model_fields_set,
         elastic=elastic,
         interruptible=not tier.durable,
         shapes=tuple(
-            _affordable(_available(tier, shape, supply), shape.price_per_hour or 0.0, budget, supply.spent)
-            for shape in supply.shapes(tier)
+            _affordable(tier, _available(tier, shape, supply), budget, supply) for shape in supply.shapes(tier)
         ),
         zones=supply.zones(tier, tier.launch_locations),
         max_nodes=tier.max_nodes,
@@ -376,9 +376,15 @@ def _available(tier: Tier, shape: InstanceShape, supply: Supply) -> Shape:
     return replace(planned, closed=f"{shape.instance_type} is being avoided until {until}{reason}")
 
 
-def _affordable(shape: Shape, price: float, budget: float | None, spent: float) -> Shape:
-    """Return the shape, marked as closed if it would exceed the pool's budget. An unknown price counts as 0."""
-    if shape.closed or budget is None or spent + price <= budget + PRICE_TOLERANCE:
+def _affordable(tier: Tier, shape: Shape, budget: float | None, supply: Supply) -> Shape:
+    """Return the shape, marked as closed if it might exceed the pool's budget."""
+    if shape.closed or budget is None:
+        return shape
+    if shape.price is None and tier.needs_prices and shape.instance_type not in supply.open_without_price:
+        return replace(shape, closed=f"{shape.instance_type} has no price, which spendPerHour needs (set pricePerHour)")
+    price = shape.price or 0.0
+    spent = supply.spent
+    if spent + price <= budget + PRICE_TOLERANCE:
         return shape
     costs = f"{shape.instance_type} costs {price:g} per hour"
     limit = f"the pool is already spending {round(spent, 4):g} of its {budget:g} limit"

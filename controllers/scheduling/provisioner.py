@@ -64,6 +64,8 @@ class Provisioner:
 
     def __post_init__(self) -> None:
         pool, supply = last_good.substitute(self.pool, self.supply)
+        if pool.status.open_without_price:
+            supply = replace(supply, open_without_price=pool.status.open_without_price)
         object.__setattr__(self, "_launchable", (pool, supply))
         policy = policy_of(pool.spec, self.scheduling, archived=pool.deleting, supply=supply)
         if pool.status.join_backoffs:
@@ -183,7 +185,7 @@ class Provisioner:
 
     def _in_one_zone(self, provision: Provision, request: Request, fleet: FleetView) -> Provision:
         """Choose among the zones that the job's own rules have left."""
-        tier = next(tier for tier in self.policy.tiers if tier.name == provision.tier)
+        tier = self.policy.tier(provision.tier)
         peer_zones = context_of(request, fleet, tier).peer_zones
         zones = choose_zone(provision.zones, tier, fleet.pool(request.pool), peer_zones=peer_zones)
         return provision._replace(zones=zones)

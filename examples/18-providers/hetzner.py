@@ -17,6 +17,8 @@ from hcloud.ssh_keys import SSHKey
 
 from rmctl.providers import Config, Instance, Launch, Refused
 
+BILLING_PERIOD_SECONDS = 3600  # a started hour is billed in full
+
 # uniqueness_error is left out: hcloud repeats a request that has timed out, so the first one may have succeeded.
 REFUSALS: dict[Any, Any] = {
     **dict.fromkeys(("resource_unavailable", "placement_error", "maintenance"), "NO_CAPACITY"),

@@ -70,6 +70,10 @@ class NodeDevices:
     parts: Any = field(repr=False)
     """The inputs that the topology was built from. Nodes with equal ids and parts have identical devices."""
 
+    @property
+    def gpu_count(self) -> int:
+        return self.layout.count("gpu")
+
     def __eq__(self, other: object) -> bool:
         return isinstance(other, NodeDevices) and (self.ids, self.parts) == (other.ids, other.parts)
 

@@ -17,6 +17,7 @@ from rmctl.placement.policy import PoolPolicy, Ranking
 from rmctl.placement.reason_codes import code_of
 from rmctl.placement.request import Request
 from rmctl.placement.result import MAX_REASONS, Placed, Plan, Provision, TierOutcome, Unschedulable
+from rmctl.placement.wording import sparing
 from rmctl.resources.instants import rfc3339
 
 MAX_RANKED_IN_SUMMARY = 10
@@ -139,9 +140,9 @@ def describe_plan(result: Plan) -> str:
     """Describe the plan in one self-contained sentence."""
     match result.outcome:
         case Placed(node=node, tier=tier, inside=inside):
-            return f"{node} of {result.nodes} nodes, tier {tier}{_reservation_text(inside)}"
+            return f"{node} of {result.nodes} nodes, tier {tier}{_reservation_text(inside)}{sparing(result.spared)}"
         case Provision(tier=tier, shape=shape):
-            return f"a new {shape.instance_type} in tier {tier}"
+            return f"a new {shape.instance_type} in tier {tier}{sparing(result.spared)}"
         case Unschedulable(reason=reason):
             return reason
 

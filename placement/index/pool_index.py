@@ -43,6 +43,7 @@ class PoolIndex:
         self.timed: set[str] = {name for name, node in members.items() if node.timed}
         self.ending: set[str] = {name for name, node in members.items() if node.ending}
         """Nodes with estimated ends. They are checked individually only for requests that start later."""
+        self.with_gpus: set[str] = {name for name, node in members.items() if node.gpu_count}
         self.nodes_by_port: dict[str, set[str]] = {}
         """Maps each port or range to the nodes where it is in use."""
         self._ranges: set[str] = set()
@@ -69,6 +70,7 @@ class PoolIndex:
             (self.irregular, node is not None and node.odd),
             (self.timed, node is not None and node.timed),
             (self.ending, node is not None and node.ending),
+            (self.with_gpus, node is not None and node.gpu_count),
         ):
             (names.add if belongs else names.discard)(name)
         if node is None:

@@ -73,8 +73,7 @@ class InstanceShape(Frozen):
     gpus: tuple[GpuShape, ...] = ()
     """The GPUs, by model."""
     price_per_hour: Annotated[Number, Field(ge=0)] | None = None
-    """The hourly price, used for cost reports and `limits.spendPerHour`. Instances without a price do not count against
-    the limit."""
+    """The hourly price, for cost reports. `limits.spendPerHour` requires it, except in a `reserved` tier."""
 
 
 class RootVolume(Frozen):
@@ -212,6 +211,11 @@ class Tier(Frozen):
     def lacks_machine(self) -> bool:
         """Whether the tier is elastic but has no image to launch. Self-registered nodes in it can still run jobs."""
         return self.scale_out == "elastic" and self.machine is None
+
+    @property
+    def needs_prices(self) -> bool:
+        """Whether a spending limit needs the prices of its types. A reservation has been paid for."""
+        return self.scale_out == "elastic" and self.launch_mode != "reserved"
 
     @property
     def chooses_cheapest(self) -> bool:
@@ -657,6 +661,9 @@ class PoolStatus(Status):
     """The state of each tier."""
     spend: Spend | None = None
     """The hourly cost of the launched instances. Unset if there are none and no spending limit is set."""
+    open_without_price: tuple[str, ...] = ()
+    """The instance types that are launched despite `limits.spendPerHour`, although they have no price, because the
+    pool was already running them."""
     reclaims: tuple[Reclaim, ...] = ()
     """The instances that providers reclaimed within the last hour."""
     recommendations: tuple[Recommendation, ...] = ()

@@ -39,7 +39,8 @@ KEPT_RESULTS: Final = "KeptResults"
 """The verdict on an idle cloud instance that is retained only for results that the server could not copy."""
 RETAINED_IDLE: Final = (UNUSED_VOLUMES, KEPT_RESULTS)
 AUDIT_REFUSED: Final = "AuditRefused"
-"""The condition of a pool whose provider is refusing to list its instances, and the verdict on it."""
+POOL_WARNINGS: Final = (AUDIT_REFUSED, "Unpriced")
+"""The conditions of a pool that has capacity, but may be billed for more than it knows, and the verdicts on it."""
 ROUTE_FAILING: Final = "RouteFailing"
 """The condition of a bundle whose jobs are ready but are not serving its route's clients, and the verdict on it."""
 STALE_EDGE: Final = "StaleEdge"
@@ -169,9 +170,9 @@ def assess(
     retained = by_type.get("Retained")
     if kind == "node" and retained is not None and retained.reason in RETAINED_IDLE and ready.reason == "Connected":
         return ResourceHealth(kind, "False", retained.reason, retained.message)
-    if kind == "pool" and AUDIT_REFUSED in by_type and ready.reason == "HasCapacity":
-        refusal = on_one_line(by_type[AUDIT_REFUSED].message)
-        return ResourceHealth(kind, "False", AUDIT_REFUSED, f"{message}, but {refusal}", stalled)
+    for name in POOL_WARNINGS if kind == "pool" else ():
+        if name in by_type and ready.reason == "HasCapacity":
+            return ResourceHealth(kind, "False", name, f"{message}, but {on_one_line(by_type[name].message)}", stalled)
     borrowed = is_borrowed(ready.reason, ready.cause)
     awaits_run = (
         run in ("pending", "running") and ready.status != "True" and (borrowed or _may_describe_run(kind, ready.reason))

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from typing import Any
 
-from sqlalchemy import bindparam, delete, func, select
+from sqlalchemy import bindparam, delete, func, select, update
 from sqlalchemy.dialects.sqlite import insert
 
+from rmctl.resources.billing import OCI_BARE_METAL, PER_SECOND, Billing
+from rmctl.resources.kinds.cloud_traits import is_provider_file
+from rmctl.resources.kinds.node import NodeSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.records.effect import Effect
 from rmctl.resources.records.machine import LaunchBackoff, LaunchRequest, TierCost
 from rmctl.resources.resource import ManagedResource
 from rmctl.store import effects, resources
 from rmctl.store.capacity import device_bookings, ledger
+from rmctl.store.db import meta
 from rmctl.store.db.statements import prepared
 from rmctl.store.db.tables import machines, node_facts, sold_out
 from rmctl.store.db.transaction import Tx
@@ -22,6 +26,7 @@ PRICE_TOLERANCE = 1e-6
 """Tolerance for floating-point error in sums of prices."""
 MACHINE_FINALIZER = "rmctl/machine"
 """The finalizer that prevents a node's deletion for as long as its cloud instance may exist."""
+BILLING_PREFIX = "billing/"
 _insert = prepared(insert(machines))
 _in_tier = prepared(
     select(func.count())
@@ -120,6 +125,26 @@ def hourly_cost(tx: Tx, pool: str) -> float:
 def costs(tx: Tx, pool: str) -> dict[str, TierCost]:
     """Return the hourly cost of a pool's instances, by tier."""
     return {row.tier: TierCost(row.per_hour, row.unpriced) for row in tx.execute(_costs, {"pool": pool})}
+
+
+def fill_price(tx: Tx, node: str, price: float) -> None:
+    """Set the price of an instance that was launched without one."""
+    tx.write(update(machines).where(machines.c.node == node, machines.c.price.is_(None)).values(price=price))
+
+
+def billing_of(tx: Tx, node: NodeSpec) -> Billing:
+    if node.provider == "oci" and (node.instance_type or "").startswith("BM."):
+        return OCI_BARE_METAL
+    return Billing(billing_period(tx, node.provider)) if is_provider_file(node.provider) else PER_SECOND
+
+
+def billing_period(tx: Tx, provider: str) -> float:
+    """Return the period that a provider file stated when it was last read, in seconds, or 0."""
+    return float(meta.find(tx, BILLING_PREFIX + provider) or 0)
+
+
+def set_billing_period(tx: Tx, provider: str, seconds: float) -> None:
+    meta.put(tx, BILLING_PREFIX + provider, seconds)
 
 
 def list_new(tx: Tx, since: float) -> tuple[str, ...]:

@@ -6,13 +6,17 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from sqlalchemy import delete, func, insert, or_, select, update
+from sqlalchemy import and_, delete, func, insert, or_, select, update
 
-from rmctl.store import clock_jumps
+from rmctl.resources.billing import PER_SECOND
+from rmctl.resources.devices import WHOLE
+from rmctl.resources.kinds.node import Node
+from rmctl.store import clock_jumps, resources
 from rmctl.store.capacity import fleet_capacity
 from rmctl.store.capacity.fleet_capacity import CapacityUsage
+from rmctl.store.capacity.machines import billing_of
 from rmctl.store.db import meta
-from rmctl.store.db.tables import allocations, daily_costs, machines, pool_usage
+from rmctl.store.db.tables import allocations, daily_costs, device_bookings, devices, machines, node_scalars, pool_usage
 from rmctl.store.db.transaction import Tx
 
 SAMPLE_SECONDS = 900
@@ -21,6 +25,8 @@ USAGE_DAYS = 31
 COST_DAYS = 92
 CHARGED = "charged"
 """The key in the `meta` table for the Unix time up to which costs have been added to `daily_costs`."""
+MIN_FRACTION = 1e-6
+"""An allocation may hold only cores or other devices."""
 IDLE = ""
 """The placeholder project that is charged for instances with no allocations."""
 
@@ -87,8 +93,12 @@ def _charge_machines(tx: Tx) -> None:
     since = max(meta.find(tx, CHARGED) or 0.0, tx.now - COST_DAYS * DAY_SECONDS)
     charges: defaultdict[tuple[int, Account], float] = defaultdict(float)
     for share in list_shares(tx):
-        for day, seconds in seconds_by_day(max(since, share.ordered_at), tx.now):
-            charges[day, share.account] += (share.per_hour or 0.0) * (seconds / 3600)
+        node = resources.by_name(tx, Node, share.node)
+        billed = (PER_SECOND if node is None else billing_of(tx, node.spec)).billed_seconds
+        age = max(since - share.ordered_at, 0.0)
+        for day, seconds in seconds_by_day(share.ordered_at + age, tx.now):
+            charges[day, share.account] += (share.per_hour or 0.0) * (billed(age + seconds) - billed(age)) / 3600
+            age += seconds
     for (day, account), cost in charges.items():
         key = {"day": day, **account._asdict()}
         if not tx.write(update(daily_costs).filter_by(**key).values(cost=daily_costs.c.cost + cost)).rowcount:
@@ -111,28 +121,50 @@ def day_of(at: float) -> int:
 
 
 def list_shares(tx: Tx) -> tuple[Share, ...]:
-    """Split each instance's price among projects, in proportion to the vCPUs they currently have allocated on it.
+    """Split each instance's price among projects, by the largest fraction of its GPUs, vCPUs or memory that each has.
 
     Node services are excluded, and jobs inside a reservation are attributed to the reservation.
     """
-    columns = allocations.c
-    claimed = (
-        select(columns.node, columns.owner_project, func.sum(columns.capacity_milli))
-        .where(columns.node.in_(select(machines.c.node)), columns.service == 0, columns.inside.is_(None))
-        .where(or_(columns.starts_at.is_(None), columns.starts_at <= tx.now))
-        .where(or_(columns.kind == "job", columns.ends_at.is_(None), columns.ends_at > tx.now))
-        .group_by(columns.node, columns.owner_project)
-    )
-    weights: dict[str, dict[str, int]] = {}
-    for node, project, milli in tx.execute(claimed):
-        weights.setdefault(node, {})[project] = max(1, int(milli))  # an allocation may hold only devices
+    weights = _largest_fractions(tx)
     shares = []
     for machine in tx.execute(select(machines).order_by(machines.c.node)):
-        projects = weights.get(machine.node, {IDLE: 1})
+        projects = weights.get(machine.node, {IDLE: 1.0})
         for project, weight in sorted(projects.items()):
             price = None if machine.price is None else machine.price * weight / sum(projects.values())
             shares.append(Share(machine.node, Account(machine.pool, machine.tier, project), price, machine.ordered_at))
     return tuple(shares)
+
+
+def _largest_fractions(tx: Tx) -> dict[str, dict[str, float]]:
+    """Return them by instance, and then by project."""
+    columns, launched = allocations.c, select(machines.c.node)
+    capacity = select(node_scalars.c.node, node_scalars.c.resource, node_scalars.c.capacity)
+    totals = {
+        (node, name): total for node, name, total in tx.execute(capacity.where(node_scalars.c.node.in_(launched)))
+    }
+    is_gpu = and_(devices.c["class"] == "gpu", devices.c.bookable == 1)
+    gpus = select(devices.c.node, func.count()).where(is_gpu, devices.c.node.in_(launched)).group_by(devices.c.node)
+    totals |= {(node, "gpu"): count * WHOLE for node, count in tx.execute(gpus)}
+    booked = device_bookings.c
+    units = (
+        select(func.coalesce(func.sum(booked.units), 0))
+        .join_from(device_bookings, devices, and_(devices.c.node == booked.node, devices.c.id == booked.device))
+        .where(booked.allocation == columns.id, is_gpu)
+    )
+    amounts = {"vcpu": columns.capacity_milli, "memory": columns.memory_mib, "gpu": units.scalar_subquery()}
+    claimed = (
+        select(columns.node, columns.owner_project, *map(func.sum, amounts.values()))
+        .where(columns.node.in_(launched), columns.service == 0, columns.inside.is_(None))
+        .where(or_(columns.starts_at.is_(None), columns.starts_at <= tx.now))
+        .where(or_(columns.kind == "job", columns.ends_at.is_(None), columns.ends_at > tx.now))
+        .group_by(columns.node, columns.owner_project)
+    )
+    fractions: dict[str, dict[str, float]] = {}
+    for node, project, *sums in tx.execute(claimed):
+        pairs = zip(amounts, sums, strict=True)
+        held = [int(amount) / totals[node, name] for name, amount in pairs if totals.get((node, name))]
+        fractions.setdefault(node, {})[project] = max([*held, MIN_FRACTION])
+    return fractions
 
 
 def costs_by_account(tx: Tx, since: int) -> Mapping[Account, float]:

@@ -268,6 +268,7 @@ def _preview_document(preview: Preview, machines: Mapping[str, str]) -> Document
         "machine": preview.machine and machines[preview.machine],
         "reservation": preview.reservation,
         "drawn": list(preview.drawn),
+        "spared": preview.spared,
         "pulls": preview.pulls,
         "waitsFor": preview.waits_for,
         "tasks": preview.tasks,

@@ -214,11 +214,17 @@ def _describe_supply(tier: Tier) -> str:
     return joined(f"{tier.kind} {tier.launch_mode}", "" if tier.max_nodes is None else f"at most {tier.max_nodes}")
 
 
+def _hourly_price(prices: Sequence[float | None]) -> str:
+    if not prices:
+        return ""
+    return f"{'at least ' if None in prices else ''}{sum(filter(None, prices)):,.2f} per hour"
+
+
 def _tier(name: str, nodes: Sequence[StatusEntry], view: MapInputs) -> TierCapacity:
     available = view.available(nodes)
     usages = [view.capacity.get(node.stored_name, {}).get("vcpu", NO_CAPACITY) for node in available]
     capacity, claimed = sum(usage.capacity for usage in usages), sum(usage.claimed for usage in usages)
-    prices = [view.prices[node.stored_name] or 0.0 for node in nodes if node.stored_name in view.prices]
+    prices = [view.prices[node.stored_name] for node in nodes if node.stored_name in view.prices]
     healthy = [node for node in nodes if not view.needs_attention(node)]
     fills = Counter(_fill(view.usage(node)) for node in healthy)
     return TierCapacity(
@@ -227,7 +233,7 @@ def _tier(name: str, nodes: Sequence[StatusEntry], view: MapInputs) -> TierCapac
         f"{format_vcpu(claimed)} of {format_vcpu(capacity)} vCPU claimed",
         _largest_fit(healthy, view),
         _devices(available, view),
-        f"{sum(prices):,.2f} per hour" if prices else "",
+        _hourly_price(prices),
         tuple(_square(node, view) for node in nodes) if view.has_squares else (),
         () if view.has_squares else tuple(fills[fill] for fill in range(FILL_LEVELS + 1)),
         round(100 * claimed / capacity) if capacity else 0,

@@ -227,7 +227,8 @@ def _metrics(lines: StatusSnapshot, pools: UsageByName, prices: Mapping[str, flo
     if prices:
         spent = sum(price or 0.0 for price in prices.values())
         machines = counted(len(prices), "instance", "instances")
-        metrics.append(Metric("Cost", f"{spent:,.2f}", f"per hour, {machines}", f"{HOME}/cost"))
+        rate = "or more per hour" if None in prices.values() else "per hour"
+        metrics.append(Metric("Cost", f"{spent:,.2f}", f"{rate}, {machines}", f"{HOME}/cost"))
     return tuple(metrics)
 
 

@@ -8,6 +8,7 @@ from rmctl.api.http.presenters.report import Link, Row, Section, truncated
 from rmctl.controllers.cloud.effect_keys import BOOT_NOTE_ANNOTATION, CONSOLE_EVENT
 from rmctl.controllers.cloud.instance_description import description_of
 from rmctl.controllers.fleet.tier_rollouts.view import rollouts_of
+from rmctl.controllers.kinds.node.termination import idle_until
 from rmctl.resources.durations import format_duration
 from rmctl.resources.instants import rfc3339
 from rmctl.resources.kinds.job import Job
@@ -95,8 +96,11 @@ def idle_notice(tx: Tx, node: Node) -> tuple[str, ...]:
     if node.is_spare:
         return ("it will be kept as a spare",)
     setting = f"tier {tier.name} sets idleSeconds to {tier.idle_seconds}"
-    remaining = format_duration(int(max(since + tier.idle_seconds - tx.now, 0)))
-    return (f"it will be terminated in {remaining}: {setting}" if tier.idle_seconds else f"it will be kept: {setting}",)
+    until = idle_until(node, tier, since, machines.billing_of(tx, node.spec))
+    if until is None:
+        return (f"it will be kept: {setting}",)
+    reason = setting if until == since + tier.idle_seconds else "the time that has been paid for is then nearly over"
+    return (f"it will be terminated in {format_duration(int(max(until - tx.now, 0)))}: {reason}",)
 
 
 def grouped_backoffs(tier: TierStatus, whole_tier: str) -> Iterator[BackoffRow]:

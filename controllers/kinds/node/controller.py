@@ -363,7 +363,7 @@ def request_drain(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
         builder = builder.requeue_at(now + RESUME_POLL_SECONDS)
     if since is not None and (view.is_stale or since < view.restored_at):  # it may have been used since the backup
         since = None if view.is_stale else now
-    until = termination.idle_until(node, view.pool_spec, since)
+    until = termination.idle_until(node, machine.tier_of(node, view.pool_spec), since, view.billing)
     expired = until is not None and now >= until
     is_drained = view.drain is not None and view.drain.status.phase == "done" and since is not None
     is_retained = view.data and (expired or (is_drained and retained_volumes.must_stay(node, view.data)))

@@ -7,14 +7,15 @@ from collections.abc import Iterable, Sequence
 from rmctl.controllers.cloud.effect_keys import last_termination, termination_number
 from rmctl.controllers.cloud.provider_requests import ENDED_ANNOTATION, terminate_effect
 from rmctl.controllers.fleet.changes import RequestDrain
-from rmctl.controllers.kinds.node.machine import Effects, is_managed, tier_of
+from rmctl.controllers.kinds.node.machine import Effects, is_managed
 from rmctl.controllers.runtime.retry import exponential_delay
+from rmctl.resources.billing import Billing
 from rmctl.resources.durations import format_duration
 from rmctl.resources.kinds.cloud_traits import traits_of
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.job import JobSpec
 from rmctl.resources.kinds.node import Node, NoSchedule, Terminate
-from rmctl.resources.kinds.pool import PoolSpec
+from rmctl.resources.kinds.pool import Tier
 from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import Allocation
 from rmctl.resources.records.effect import Effect
@@ -25,6 +26,10 @@ MIN_REPEAT_SECONDS, MAX_REPEAT_SECONDS = 90.0, 1800.0
 STOP_MARGIN_SECONDS = 30.0
 """The time for a stop command to reach its agent, and for the exit to be reported."""
 LOST_DRAIN_TIMEOUT_MS = 1000
+BILLING_MARGIN_SECONDS = 300.0
+"""The time for a termination to take effect before the next billing period begins."""
+MIN_IDLE_SECONDS = 60.0
+"""A job that is restarting still finds its instance."""
 
 
 def single_use_job(node: Node, jobs: Sequence[str]) -> str | None:
@@ -91,10 +96,18 @@ def idle_since(node: Node, now: float, *, unused: bool) -> float | None:
     return (node.status.idle_since or now) if unused and is_managed(node) else None
 
 
-def idle_until(node: Node, pool: PoolSpec | None, since: float | None) -> float | None:
-    """Return when the idle timeout expires, or None. Spares are exempt until they are released or have run a job."""
-    seconds = tier_of(node, pool).idle_seconds
-    return None if since is None or node.is_unused_spare or not seconds else since + seconds
+def idle_until(node: Node, tier: Tier, since: float | None, billing: Billing) -> float | None:
+    """Return when an idle instance is due for termination, or None. It stays for as long as it has been paid for.
+
+    Spares are exempt until they are released or have run a job.
+    """
+    if since is None or node.is_unused_spare or not tier.idle_seconds:
+        return None
+    earliest = since + tier.idle_seconds
+    if billing.period_seconds > tier.idle_seconds and "idle_seconds" not in tier.model_fields_set:
+        earliest = since + MIN_IDLE_SECONDS  # the default timeout could start another period
+    paid_until = node.created_at + billing.billed_seconds(earliest - node.created_at)
+    return max(earliest, paid_until - BILLING_MARGIN_SECONDS)
 
 
 def drains(

@@ -12,6 +12,7 @@ from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.volumes import retained_volumes
 from rmctl.controllers.kinds.node import health, leftovers, machine, phases, results
 from rmctl.controllers.workloads.expansion.bundle_jobs import JOB_LABEL
+from rmctl.resources.billing import PER_SECOND, Billing
 from rmctl.resources.conditions import find
 from rmctl.resources.devices import Device
 from rmctl.resources.kinds.drain import Drain
@@ -64,6 +65,7 @@ class ObservedNode:
     """Whether the instance is launching for the pool's current action."""
     keep_lost_seconds: float = 3600.0
     """How long to keep a lost node's instance in case it comes back."""
+    billing: Billing = PER_SECOND
     drain: Drain | None = None
     interruption: Interruption | None = None
     services: Mapping[str, NodeService] = field(default_factory=dict)
@@ -142,6 +144,7 @@ def observe(node: Node, reader: FleetReader) -> ObservedNode:
         is_planned=is_launching and _is_planned(node, pool),
         has_access=node.spec.provider in reader.scheduling().clouds,
         keep_lost_seconds=reader.scheduling().keep_lost_seconds,
+        billing=reader.billing(node),
         drain=drain,
         interruption=_find_interruption(node, reader),
         services=services,

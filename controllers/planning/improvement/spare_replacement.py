@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from rmctl.controllers.fleet.improvement import plan_launch
 from rmctl.controllers.kinds.spare_pool.refill import LaunchObstacle, next_spare, spare_in_tier
-from rmctl.controllers.planning.improvement.survey import NoAction, Survey, price_of
+from rmctl.controllers.planning.improvement.survey import NoAction, Survey, saving_of
 from rmctl.controllers.scheduling.provisioner import node_name
 from rmctl.placement import NodeView, Provision
 from rmctl.resources.kinds.node import Node
@@ -82,7 +82,7 @@ def _replacement(survey: Survey, reason: Reason, node: Node, spare: Provision, n
     )
     machine = plan_launch(launch, survey.provisioner)
     assert machine is not None
-    saving = round(price_of(node) - (machine.price or 0.0), 6)
+    saving = saving_of(node, machine)
     gain = f", {'saves' if saving > 0 else 'adds'} {format_price(abs(saving))}" if saving else ""
     summary = f"replace the spare {node.name} with {machine.describe()}{gain}{note}"
     return Action(reason=reason, node=node.name, summary=summary, launch=launch, saving_per_hour=saving)

@@ -45,6 +45,7 @@ from rmctl.resources.kinds.tier_rollout import TierRollout
 from rmctl.resources.model import updated
 from rmctl.resources.names import Ref
 from rmctl.resources.records.allocation import DRAINING, POOL_CORDONS
+from rmctl.resources.records.machine import LaunchRequest
 
 REST_SECONDS = HOUR
 """How long a job is left alone after a move, and a node after an action that did not complete."""
@@ -369,8 +370,22 @@ class Survey:
         return next((NoAction(f"{ref} {obstacle.predicate}") for ref, obstacle in obstacles.items()), jobs)
 
 
+def find_price(node: Node) -> float | None:
+    return None if node.spec.instance is None else node.spec.instance.shape.price_per_hour
+
+
 def price_of(node: Node) -> float:
-    return (node.spec.instance and node.spec.instance.shape.price_per_hour) or 0.0
+    """Return what terminating the instance is known to save."""
+    return find_price(node) or 0.0
+
+
+def saving_of(terminated: Node | None, launched: LaunchRequest | None) -> float:
+    """Return 0 if a price is unknown. An instance in a reservation needs none."""
+    saved = 0.0 if terminated is None else find_price(terminated)
+    added = 0.0 if launched is None else launched.price
+    if launched is not None and launched.spec["instance"].get("launchMode") == "reserved":
+        added = added or 0.0
+    return 0.0 if saved is None or added is None else round(saved - added, 6)
 
 
 def is_on_demand(node: Node) -> bool:

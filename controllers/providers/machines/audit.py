@@ -154,6 +154,8 @@ class MachineAudit:
         listed = self._list(drivers)
         for region in listed:
             findings += self._writer.write(partial(_settle, region=region))
+        for driver in drivers:
+            self._store_billing_period(driver)
         with self._store.read() as tx:
             changed = _changed_refusals(tx, listed)
         if changed:
@@ -163,6 +165,14 @@ class MachineAudit:
                 "instance audit found a discrepancy", kind=finding.kind, node=finding.node, message=finding.message
             )
         return tuple(findings)
+
+    def _store_billing_period(self, driver: MachineDriver) -> None:
+        with suppress(CallFailed):  # the listing reports a file that cannot be loaded
+            seconds = driver.billing_period()
+            with self._store.read() as tx:
+                has_changed = seconds != machines.billing_period(tx, driver.provider)
+            if has_changed:
+                self._writer.write(partial(machines.set_billing_period, provider=driver.provider, seconds=seconds))
 
     def _poll(self, driver: MachineDriver, booting: BootWatch) -> None:
         if (now := self._environment.monotonic()) >= self._settle_at.get(driver.provider, -math.inf):

@@ -65,11 +65,11 @@ class AwsCatalog(CatalogSource):
         self.region = cloud.region
 
     def list_types(self, query: CatalogQuery) -> Sequence[Offering]:
-        """List the instance types that may match the query's patterns.
+        """List the instance types that may match the query's patterns or declared types.
 
         EC2 filters are documented to support only a trailing `*`, so each pattern is widened to its literal prefix.
         """
-        prefixes = sorted({literal_prefix(pattern) + "*" for pattern in query.patterns})
+        prefixes = sorted({literal_prefix(pattern) + "*" for pattern in (*query.patterns, *query.declared)})
         with self._calling("ec2:DescribeInstanceTypes", query.region) as ec2:
             return [
                 _offering(item)

@@ -53,7 +53,8 @@ def look_up(source: CatalogSource, query: CatalogQuery, previous: TierCatalog, n
     known = {offering.shape.instance_type for offering in (previous.types if types is None else types)}
     names = sorted(name for name in known if matches(name, query.patterns))
     zones = fetch("zones", names, lambda: source.list_zones(query, names))
-    prices = fetch("prices", names, lambda: source.list_prices(query, names, now))
+    priced = sorted({*names, *known.intersection(query.declared)})
+    prices = fetch("prices", names, lambda: source.list_prices(query, priced, now))
     subnet_zones = fetch("subnets", query.subnets, lambda: source.list_subnet_zones(query))
     if subnet_zones is not None and (missing := [name for name in query.subnets if name not in subnet_zones]):
         problems["subnets"] = f"{query.region} has no subnet {', '.join(missing)}"
@@ -132,13 +133,12 @@ def _with_market(
     If the price varies between the tier's zones, the highest is used, so that the pool's budget is never exceeded.
     """
     name = offering.shape.instance_type
-    if not matches(name, lookup.query.patterns):
-        return _with_shape(offering, price_per_hour=None).model_copy(update={"zones": None})
+    is_selected = matches(name, lookup.query.patterns)
     old, old_query = previous.offering(name), previous.query
     zones, price = None, None
-    if lookup.zones is not None:
+    if is_selected and lookup.zones is not None:
         zones = tuple(sorted(lookup.zones.get(name, ())))
-    elif old is not None and old_query is not None and old_query.zones == lookup.query.zones:
+    elif is_selected and old is not None and old_query is not None and old_query.zones == lookup.query.zones:
         zones = old.zones
     if lookup.prices is not None:
         by_zone = lookup.prices.get(name, {})

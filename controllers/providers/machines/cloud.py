@@ -89,6 +89,10 @@ class Cloud(Protocol):
         """
         return ""
 
+    def billing_period(self) -> float:
+        """Return the seconds for which the cloud bills as soon as they have started, or 0."""
+        return 0.0
+
 
 def has_tags(tags: Mapping[str, str], required: Mapping[str, str]) -> bool:
     return all(key in tags and value in (ANY, tags[key]) for key, value in required.items())

@@ -152,6 +152,10 @@ class MachineDriver:
         """Like `list_all`, but includes the instances of other fleets."""
         return self._cloud.list_all(region, {FLEET_TAG: ANY})
 
+    def billing_period(self) -> float:
+        """Raises CallFailed."""
+        return self._cloud.billing_period()
+
     def console_output(self, provider_id: str, launch: EffectRecord) -> str:
         """Return the tail of an instance's console output, with its join token redacted. Raises CallFailed."""
         join = self._join_token(launch.id)

@@ -39,6 +39,7 @@ class Provider(Protocol):
     def list_instances(self, region: str) -> Sequence[Instance]: ...
     def terminate(self, region: str, instance_id: str, *, force: bool) -> None: ...
     def console(self, region: str, instance_id: str) -> str: ...
+    def billing_period(self) -> float: ...
 
 
 class CachedListing(NamedTuple):
@@ -94,6 +95,9 @@ class FileCloud(Cloud):
 
     def console_output(self, region: str, machine: str) -> str:
         return self._functions.console(region, _id_of(machine))
+
+    def billing_period(self) -> float:
+        return self._functions.billing_period()
 
     def _list(self, region: str) -> tuple[CloudInstance, ...]:
         cached = self._listings.get(region)

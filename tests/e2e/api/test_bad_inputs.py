@@ -420,6 +420,10 @@ def test_one_invalid_document_rejects_the_whole_batch(
             "unknown field spec.tiers[0].endpoint_url",
         ),
         ({"tiers": [FIXED], "limits": {"spendPerHour": -1}}, "spec.limits.spendPerHour: must be >= 0, got -1"),
+        (
+            {"tiers": [ELASTIC], "limits": {"spendPerHour": 1}},
+            "spec.tiers[0].candidateInstanceTypes[0].pricePerHour: required: limits.spendPerHour cannot count",
+        ),
         ({"tiers": [{**FIXED, "name": "Spot Tier/ü"}]}, ', got "Spot Tier/ü"'),
         (
             {"tiers": [{**FIXED, "region": "eu central"}]},

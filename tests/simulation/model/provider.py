@@ -25,6 +25,7 @@ class SimulatedProvider:
         """The instances that every listing omits."""
         self.revealed_at: dict[str, float] = {}
         """When each instance first appeared in a response."""
+        self.billing_period_seconds = 0.0
         self.shuts_down_first = False
         """Whether a termination without `force` only stops the instance."""
 
@@ -58,6 +59,9 @@ class SimulatedProvider:
 
     def console(self, region: str, instance_id: str) -> str:
         return ""
+
+    def billing_period(self) -> float:
+        return self.billing_period_seconds
 
     def _is_omitted(self, instance: SimInstance) -> bool:
         return instance.id in self.hidden or self._world.chance(self._world.odds.omitted)

@@ -8,7 +8,7 @@ from rmctl.controllers.cloud.instance_description import GPU
 from rmctl.controllers.kinds.job.core import instance_fields, messages, queue_fields, restart_fields
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
 from rmctl.controllers.kinds.job.core.instance_fields import Placement
-from rmctl.controllers.kinds.job.core.restart_policy import NO_EXCLUSION, known_refusals
+from rmctl.controllers.kinds.job.core.restart_policy import NO_EXCLUSION, is_recovering, known_refusals
 from rmctl.controllers.kinds.job.core.view import JobView
 from rmctl.controllers.messages import counted, refused_start
 from rmctl.controllers.scheduling import placement_requests
@@ -18,6 +18,7 @@ from rmctl.controllers.scheduling.loans import earliest_return
 from rmctl.placement import FleetView, NodeView, Placed, Request
 from rmctl.placement.deadline import deadline
 from rmctl.placement.loans import find_booking
+from rmctl.placement.wording import sparing
 from rmctl.resources.devices import Booking
 from rmctl.resources.instants import earliest
 from rmctl.resources.kinds.job import Job, JobStatus, Refusal, TakenFrom
@@ -81,8 +82,10 @@ def placement_request(
         durable=status.needs_durable_node,
         awaited=view.awaited_entries,
     )
-    if status.excluded_cause == "failed" and request.members:
+    if status.excluded_cause == "failed":
         request = changed(request, failed_on=status.excluded_node)
+    if is_recovering(status):
+        request = changed(request, is_urgent=True)
     if job.spec.preemptible:
         request = changed(request, returns_by=earliest_return(job.spec, now, view.protected_until))
         if view.lenders and view.protected_until is None:
@@ -134,7 +137,8 @@ def placement_event(placed: Placed, payload: Mapping[str, object]) -> Event:
     assert isinstance(nodes, int)
     reservation = "" if placed.inside is None or placed.inside.borrowed else f", in reservation {placed.inside.name}"
     origin = "a new instance" if payload["outcome"] == "provision" else f"out of {counted(nodes, 'node')}"
-    message = f"assigned to {placed.node} ({origin}), tier {placed.tier}{reservation}"
+    spared = sparing(str(payload.get("spared", "")))
+    message = f"assigned to {placed.node} ({origin}), tier {placed.tier}{reservation}{spared}"
     return Event("PlacementDecision", message, payload=payload)
 
 

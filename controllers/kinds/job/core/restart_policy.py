@@ -77,6 +77,8 @@ RULES: dict[ExitCause, RecoveryRule] = {
     "moveLost": RecoveryRule(severity="Warning"),
     **dict.fromkeys(("stopped", "cancelled", "requeued"), RecoveryRule()),
 }
+OUTAGE_CAUSES = ("internalError", "nodeShutdown", "engineRestarted", "evicted", "reclaimed", "moveLost")
+"""Besides those whose restart counts against the limit."""
 
 
 class InstanceEnd(NamedTuple):
@@ -130,6 +132,12 @@ def after_end(
     )
     event = Event("JobUpdated", message, rule.severity, {"node": last.node, "attempt": last.attempt})
     return Recovery(status, (event, *recovery.events))
+
+
+def is_recovering(status: JobStatus) -> bool:
+    """Return True if the job is down because it, its node or its instance has failed, or it has been evicted."""
+    last = status.last_exit
+    return status.owes_restart or (status.node is None and last is not None and last.cause in OUTAGE_CAUSES)
 
 
 def completes(spec: JobSpec, last: LastExit, awaited: Collection[str]) -> bool:

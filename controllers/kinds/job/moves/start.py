@@ -272,6 +272,8 @@ def _candidate(builder: DecisionBuilder) -> scheduling.Candidate:
     source = move_record.current_move(builder).source_node
     spare = "prefer" if target is None and _would_prefer_spare_after_eviction(builder, source) else "any"
     fields = {"override_reservation": overrides or migration.spec.override_reservation, "spare": spare}
+    if (drain := builder.view.drains.get(source)) is not None and drain.spec.force:
+        fields["is_urgent"] = True
     is_free = is_draining_node(builder, source) and not _has_fixed_target(migration)
     return scheduling.Candidate(builder, target, fields if is_free else {**fields, "pin": target})
 

@@ -98,6 +98,8 @@ def attempt(
     replay |= {"without": list(without), "excluded": dict(excluded)}
     payload = summary(result.plan, policy.ranking)
     payload["drawn"] = list(random_candidates(result.plan, policy.ranking))
+    if result.plan.spared:
+        payload["spared"] = result.plan.spared
     if members:
         replay["members"] = {
             other.builder.job.name: inputs for other, inputs in zip(candidates[1:], members, strict=True)
@@ -158,10 +160,12 @@ def _member_inputs(candidate: Candidate, ask: Ask) -> Document:
     unset = set() if status.resuming else {"resuming"}
     unset |= {name for name in ("retry", "waited_in_reservation") if getattr(status, name) is None}
     recorded = status.model_dump(mode="json", include=RECORDED_FIELDS, exclude=unset)
-    loan: Document = {"returns_by": ask.request.returns_by} if candidate.builder.job.spec.preemptible else {}
+    derived: Document = {"returns_by": ask.request.returns_by} if candidate.builder.job.spec.preemptible else {}
     if ask.request.lenders:
-        loan["lenders"] = ask.request.lenders
-    optional = {"pin": ask.request.pin, "prefer": ask.prefer, "overrides": {**candidate.overrides, **loan}}
+        derived["lenders"] = ask.request.lenders
+    if ask.request.is_urgent:
+        derived["is_urgent"] = True
+    optional = {"pin": ask.request.pin, "prefer": ask.prefer, "overrides": {**candidate.overrides, **derived}}
     if (fleet := candidate.builder.view.fleet).proxy_targets:
         optional["stalePorts"] = stale_ports.exclusions(ask.request, fleet)
     return {"status": {name: value for name, value in recorded.items() if value != []}, **_nonempty(optional)}

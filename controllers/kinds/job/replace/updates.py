@@ -455,7 +455,7 @@ def _find_node(
     with view.fleet.without([*(own.id for own in view.allocations), *dict.fromkeys((*leaving, *stale))]) as fleet:
         request = placement_request(job, status, view, fleet, {**facts.excluded, **lacking}, now=builder.now)
         result = schedule(
-            [Ask(request, job.uid, preferred or home or None)],
+            [Ask(changed(request, is_urgent=not may_launch), job.uid, preferred or home or None)],
             fleet,
             provisioner,
             seed=seed_of(builder.job.ref, builder.status.attempt),

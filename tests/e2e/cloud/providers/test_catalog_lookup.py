@@ -105,6 +105,13 @@ def test_a_type_with_a_fraction_of_a_gpu_must_be_declared(clouds: Clouds, ec2: C
     assert prices(a_tier("g6f.large", candidateInstanceTypes=[declared]), catalog) == ec2.prices
 
 
+def test_a_tier_that_fetches_prices_does_so_for_its_declared_types(clouds: Clouds, ec2: CatalogEc2) -> None:
+    ec2.prices = {"m6i.large": 0.096, "g4dn.12xlarge": 3.9}
+    declared = {"instanceType": "g4dn.12xlarge", "totalCapacity": 48, "totalCores": 48}
+    tier = a_tier("m6i.large", candidateInstanceTypes=[declared])
+    assert prices(tier, refreshed(clouds, tier)) == ec2.prices
+
+
 def test_gpus_and_architectures_are_read(clouds: Clouds, ec2: CatalogEc2) -> None:
     catalog = refreshed(clouds, a_tier("g4dn.12xlarge", "m7g.large", "p5.48xlarge"))
     assert [(offering.shape.gpus, offering.architecture) for offering in catalog.types] == [

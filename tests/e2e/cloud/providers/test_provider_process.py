@@ -112,6 +112,15 @@ def test_errors_and_the_console_show_no_credential_and_no_join_token(provider):
     assert process.console("r", "1") == "***\nlogin:"
 
 
+def test_a_file_may_state_its_billing_period(provider):
+    assert provider().billing_period() == 0
+    assert provider("BILLING_PERIOD_SECONDS = 3600").billing_period() == 3600
+    assert failure(provider('BILLING_PERIOD_SECONDS = "1h"').check) == (
+        "INVALID",
+        "cannot load mine.py: ValueError: BILLING_PERIOD_SECONDS must be an integer from 0 to 2678400, got '1h'",
+    )
+
+
 def test_a_call_that_hangs_is_killed_with_its_children(provider, tmp_path):
     source = """
         def list_instances(config, region):

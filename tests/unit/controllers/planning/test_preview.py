@@ -116,7 +116,7 @@ def cloud_fleet(store: Store) -> Fleet:
 
 
 def test_plan_counts_shared_instances_once_and_stops_at_the_budget(store: Store) -> None:
-    """Three small jobs need two instances. The rest get an unpriced type, as the budget allows no third small one."""
+    """Three small jobs need two instances. The budget allows no third, and the other type has no price."""
     jobs = [a_job_entry(name, requirements={"requiredCapacity": 1}) for name in ("a", "b", "c")]
     jobs.append(a_job_entry("large", requirements={"requiredCapacity": 3}))
     jobs += [a_job_entry(name, requirements={"requiredCapacity": 2}) for name in ("d", "e")]
@@ -132,16 +132,13 @@ def test_plan_counts_shared_instances_once_and_stops_at_the_budget(store: Store)
         jobs = {node: [job.job for job in placements if job.machine == node] for node in sandbox.launches}
         launches = sandbox.read(partial(sandbox.launches.to_document, jobs))
     small = {"pool": "local", "tier": "spot", "provider": "aws", "region": "eu-central-1", "launchMode": "spot"}
-    large = {**small, "instanceType": "m5.xlarge", "pricePerHour": None}
     small |= {"instanceType": "m5.large", "pricePerHour": 0.1}
     assert launches["machines"] == [
         {"name": "new machine 1", **small, "jobs": ["ch/primary/a", "ch/primary/b"]},
         {"name": "new machine 2", **small, "jobs": ["ch/primary/c"]},
-        {"name": "new machine 3", **large, "jobs": ["ch/primary/large"]},
-        {"name": "new machine 4", **large, "jobs": ["ch/primary/d", "ch/primary/e"]},
     ]
-    assert launches["spend"] == [{"pool": "local", "perHour": 0, "planned": 0.2, "unpriced": 2, "ceiling": 0.25}]
-    assert {placement.outcome for placement in placements} == {"provision"}
+    assert launches["spend"] == [{"pool": "local", "perHour": 0, "planned": 0.2, "unpriced": 0, "ceiling": 0.25}]
+    assert sorted(placement.outcome for placement in placements) == ["provision"] * 3 + ["unschedulable"] * 3
 
 
 @pytest.mark.parametrize(
