@@ -249,6 +249,8 @@ class Agent:
                 watch = NoticeWatcher(MetadataService(self._metadata), self._outbox.add_notice)
                 watching.start_soon(supervised, watch.run)
             await watching.start(self._images.watch)
+            await self._commands.firewall.refresh_drivers()
+            watching.start_soon(supervised, self._commands.firewall.watch, self._connection.reconnect)
             await watching.start(self._supervisor.blobs.watch, self._read_blob)
             await watching.start(self._commands.streams.run, self._connection.dial_for_stream, lambda: self._credential)
             await watching.start(self._commands.copies.run, self._commands.streams.connect)
@@ -354,13 +356,14 @@ class Agent:
         del self._inventory.drivers[self._permanent_drivers :]
         if self._images.version:
             self._inventory.drivers.add(id="container", version=self._images.version, kinds=["image"])
-            self._inventory.drivers.extend(wire.Driver(id=name, version=VERSION) for name in self._tools)
+            names = (*self._tools, *self._commands.firewall.drivers)
+            self._inventory.drivers.extend(wire.Driver(id=name, version=VERSION) for name in names)
         self._inventory.drivers.extend(
             wire.Driver(id=address_driver(rank.ip), version="1") for rank in self._ranks.reports
         )
         for ip, router_id in self._ranks.router_ids.items():
-            names = sum(1 + len(driver.kinds) for driver in self._inventory.drivers)
-            if router_id is not None and names < MAX_DRIVER_NAMES:
+            count = sum(1 + len(driver.kinds) for driver in self._inventory.drivers)
+            if router_id is not None and count < MAX_DRIVER_NAMES:
                 self._inventory.drivers.add(id=router_id_driver(ip), version=str(router_id))
         instances, self._postponed_exits = list_instances(self._supervisor, self._outbox.add_slot_message)
         return wire.Hello(

@@ -93,6 +93,7 @@ class PrivateNetwork:
 
     replica: str
     members: Mapping[str, tuple[str, ...]]
+    is_spread: bool = False
 
 
 @dataclass(frozen=True)
@@ -175,6 +176,8 @@ class StartRequest:
     """Opaque, and returned to the server in each Hello. Stored separately too."""
     routed_ports: tuple[int, ...] = ()
     """The TCP host ports that routes lead to. Stored separately too."""
+    edge_ports: tuple[str, ...] = ()
+    """The entries of `ports` that only the edge may connect to. Stored separately too."""
 
     @property
     def key(self) -> JobKey:
@@ -210,7 +213,7 @@ class StartRequest:
             "account": None,
             "submit_dir": "",
         }
-        elsewhere = ("after", "stamp", "required_paths", "routed_ports")
+        elsewhere = ("after", "stamp", "required_paths", "routed_ports", "edge_ports")
         return {
             name: _field_to_document(value)
             for name, value in vars(self).items()
@@ -274,7 +277,8 @@ def from_document(document: Document) -> StartRequest:
 def _stored_network(document: Document | None) -> PrivateNetwork | None:
     if document is None:
         return None
-    return PrivateNetwork(document["replica"], {job: tuple(names) for job, names in document["members"].items()})
+    members = {job: tuple(names) for job, names in document["members"].items()}
+    return PrivateNetwork(document["replica"], members, document.get("is_spread", False))
 
 
 def _stored_probe(document: Document | None) -> ProbeRequest | None:
@@ -312,6 +316,7 @@ def from_wire(start: wire.Start) -> StartRequest:
         after=tuple(start.after),
         stamp=start.stamp,
         routed_ports=tuple(start.routed_ports),
+        edge_ports=tuple(start.container.edge_ports),
         on_disconnect=start.on_disconnect or "replace",
         takes_over=start.takes_over,
         container=Container(
@@ -391,7 +396,7 @@ def _private_network(start: wire.Start) -> PrivateNetwork:
     except ValueError as error:
         raise InvalidSpec(f"network: {error}") from error
     members.setdefault(start.job, (name,))
-    return PrivateNetwork(replica, members)
+    return PrivateNetwork(replica, members, start.private_network.spread)
 
 
 def _validate(request: StartRequest) -> None:

@@ -241,6 +241,7 @@ def agents(facts: dict[str, Any]) -> Iterator[DoctorFinding]:
         )
         yield DoctorFinding("warn", "public", f"{risk}; see docs/systemd.md#ports")
     yield from (DoctorFinding("warn", "traffic", problem) for problem in facts.get("trafficProblems", ()))
+    yield from (DoctorFinding("FAIL", "network", problem) for problem in facts.get("networkProblems", ()))
     if shared := facts.get("sharedEdgeNodes"):
         risk = f"process jobs on {abridged(shared, MAX_NAMED_AGENTS)} could read the certificates' private keys"
         yield DoctorFinding("warn", "edge", f"{risk}; start those agents with --containers-only --allow edge")

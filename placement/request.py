@@ -12,6 +12,7 @@ from rmctl.placement.errors import InvalidRequest
 from rmctl.resources.commands import quoted
 from rmctl.resources.ports import is_host_port
 from rmctl.resources.records.floating import ADDRESS_DRIVER_PREFIX
+from rmctl.resources.records.links import SPREAD
 from rmctl.resources.records.permissions import EDGE
 from rmctl.resources.selectors import Expression
 
@@ -231,6 +232,11 @@ def label_text(key: str, value: str) -> str:
     if key.startswith(PERMISSION_PREFIX):
         name = key.removeprefix(PERMISSION_PREFIX)
         return f"permission {name} (start its agent with --allow {name})"
+    if key == driver_label(SPREAD):
+        return (
+            "support for network: spread (it needs an agent from 0.8.0, a rootful engine, the package nftables, "
+            "and a private IPv4 --address, such as one from WireGuard)"
+        )
     if key == driver_label(EDGE):
         return "support for the edge (its agent has --containers-only; add --allow edge)"
     if key.startswith(prefix := driver_label(ADDRESS_DRIVER_PREFIX)):

@@ -33,7 +33,7 @@ class Distribution(NamedTuple):
     def list_packages(self, program: str) -> tuple[str, ...]:
         """Return what to install for a program, in order. It is empty if the distribution lacks the program."""
         restic = f"{self.epel} restic" if self.has_restic else ""
-        return tuple({"nginx": self.nginx, "restic": restic}.get(program, program).split())
+        return tuple({"nft": "nftables", "nginx": self.nginx, "restic": restic}.get(program, program).split())
 
 
 # The first match applies.
@@ -138,6 +138,7 @@ has dockerd || {{ [ "$engine" = podman ] && has podman; }} || retry install_pack
 # Debian 13 packages the client separately.
 [ "$manager" != apt ] || has docker || retry install_packages docker-cli
 has rsync || retry install_packages rsync
+has nft || retry install_packages nftables
 {INSTALL_RESTIC}"""
 
 # Podman gets its own units, because podman.socket is in a directory that only root can enter, and others may use it.

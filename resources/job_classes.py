@@ -72,7 +72,7 @@ def _is_compose_service(spec: JobSpec) -> bool:
     Stored bundles do not record that they came from a compose file, but every conversion has set these fields.
     """
     is_optional_container = spec.image is not None and not spec.requirements.essential
-    return is_optional_container and spec.network == "private" and "stop_grace_seconds" in spec.model_fields_set
+    return is_optional_container and spec.network is not None and "stop_grace_seconds" in spec.model_fields_set
 
 
 def breaks_bundle(spec: JobSpec, awaited: Collection[str]) -> bool:

@@ -18,7 +18,9 @@ from tests.proxy_versions import ROOT, download, output_of
 CACHE = ROOT / ".engines"
 TESTS = (
     "tests/e2e/agent/containers/test_image_stores.py",
+    "tests/e2e/agent/containers/test_spread_network.py",
     "tests/e2e/cli/test_apply_build.py",
+    "tests/e2e/traffic/test_edge_only_ports.py",
     "tests/e2e/volumes/test_default_lifetimes.py",
     "tests/e2e/volumes/test_undeclared_data_on_agents.py::test_a_host_directory_ties_a_service_to_its_node",
 )

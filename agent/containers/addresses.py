@@ -9,9 +9,12 @@ from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
 DEFAULT_RANGE = IPv4Network("10.213.0.0/16")
+VIRTUAL_RANGE = IPv4Network("198.19.128.0/20")
+"""The addresses of the names on every spread network. They are reserved for benchmarks, and never leave the node."""
 SUBNET_PREFIX = 24
-MAX_JOBS = 253
-"""The size of a subnet without its network, gateway and broadcast addresses."""
+RESERVED_ADDRESSES = 3
+"""A subnet's network, gateway and broadcast addresses."""
+MAX_JOBS = 256 - RESERVED_ADDRESSES
 ROUTES = Path("/proc/self/net/route")
 MIN_ROUTE_PREFIX = 8
 """Wider routes act as default routes. VPN clients install two /1 routes, for example."""
@@ -70,12 +73,12 @@ def gateway_of(subnet: IPv4Network) -> IPv4Address:
 def assign_addresses(
     subnet: IPv4Network, assigned: Mapping[str, IPv4Address], jobs: Sequence[str]
 ) -> dict[str, IPv4Address]:
-    """Return `assigned` extended with an address for each of at most MAX_JOBS `jobs`.
+    """Return `assigned` extended with an address for each of the `jobs`, which must fit into the subnet.
 
     Running containers may still have a host entry for a removed job, so its address is reused only as a last resort.
     """
     new = [job for job in jobs if job not in assigned]
-    if len(assigned) + len(new) > MAX_JOBS:
+    if len(assigned) + len(new) > subnet.num_addresses - RESERVED_ADDRESSES:
         assigned = {job: address for job, address in assigned.items() if job in jobs}
     taken = {gateway_of(subnet), *assigned.values()}
     free = (address for address in subnet.hosts() if address not in taken)

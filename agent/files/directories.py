@@ -120,6 +120,13 @@ class InstanceDirectory:
     def routed_ports(self) -> tuple[int, ...]:
         return tuple((read_json(self._file("routed.json")) or {}).get("ports", ()))
 
+    def set_edge_ports(self, ports: tuple[str, ...]) -> None:
+        if ports:
+            replace_json(self._file("edge.json"), {"ports": ports}, sync="none")
+
+    def edge_ports(self) -> tuple[str, ...]:
+        return tuple((read_json(self._file("edge.json")) or {}).get("ports", ()))
+
     def shim(self) -> ShimFile | None:
         record = read_json(self._file("shim.json"))
         return None if record is None else ShimFile(**record)

@@ -102,7 +102,8 @@ def read_instance(directory: InstanceDirectory, node: str) -> StoredInstance | N
         return StoredInstance(request, exited(facts, exit_record, directory.consumption(), directory.cut_connections()))
     if directory.stop_requested or not exists(job.pid):  # the shim is still cleaning up
         facts = replace(facts, state="stopping", at=time.time())
-    return StoredInstance(replace(request, stamp=directory.stamp(), routed_ports=directory.routed_ports()), facts)
+    request = replace(request, routed_ports=directory.routed_ports(), edge_ports=directory.edge_ports())
+    return StoredInstance(replace(request, stamp=directory.stamp()), facts)
 
 
 def save_readiness(directory: InstanceDirectory, *, ready: bool, detail: str) -> None:

@@ -20,6 +20,7 @@ from rmctl.agent.jobs.port_addresses import list_bind_addresses
 from rmctl.agent.shim.processes import SELF_CONTAINED
 from rmctl.agent.start_request import StartRequest
 from rmctl.resources.canonical_json import Document
+from rmctl.resources.installation import is_loopback
 from rmctl.resources.names import ONE_OFF_JOB
 from rmctl.resources.ports import port_numbers
 from rmctl.resources.records.container_options import HOST_GATEWAY, SIGNALS, mount_point
@@ -260,6 +261,8 @@ def _port_bindings(request: StartRequest, address: str) -> dict[str, list[Docume
     bindings: dict[str, list[Document]] = {}
     for port in request.ports:
         hosts = list_bind_addresses(container.address_of(port, address))
+        if port in request.edge_ports:  # the node's own proxy may resolve its name to another loopback address
+            hosts = sorted({*hosts, *filter(is_loopback, list_bind_addresses(address))})
         if container.floating_ip and container.floating_ip not in hosts and port not in container.loopback_ports:
             hosts.append(container.floating_ip)
         numbers, protocol = port_numbers(port), port.partition("/")[2]

@@ -12,17 +12,18 @@ import os
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
+from typing import Protocol
 
 import anyio
 import structlog
 from anyio import to_thread
 
 from rmctl.agent.containers import addresses
-from rmctl.agent.containers.addresses import MAX_JOBS, Endpoint, UsedSubnet
+from rmctl.agent.containers.addresses import MAX_JOBS, VIRTUAL_RANGE, Endpoint, UsedSubnet
 from rmctl.agent.containers.engine import Engine, EngineError, Network
 from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.errors import NO_SUBNET, InvalidSpec, JobRejected
@@ -44,6 +45,14 @@ class NetworkRecord:
 
     subnet: IPv4Network
     addresses: Mapping[str, IPv4Address]
+    virtual: Mapping[str, IPv4Address] = field(default_factory=dict)
+    """On a spread network, the address that each name resolves to."""
+
+
+class FirewallHooks(Protocol):
+    async def with_bindings(self, request: StartRequest) -> StartRequest: ...
+    async def prepare(self, request: StartRequest) -> None: ...
+    async def forget_job(self, uid: str) -> None: ...
 
 
 class PrivateNetworks:
@@ -71,8 +80,13 @@ class PrivateNetworks:
 
     def find_address(self, request: StartRequest) -> IPv4Address | None:
         """Return the job's address, or None if it has not joined a private network."""
+        record = self.find_record(request)
+        return None if record is None else record.addresses[request.job]
+
+    def find_record(self, request: StartRequest) -> NetworkRecord | None:
+        """Return the record of the job's network, once the job has an address there."""
         record = None if request.private_network is None else self._records.get(self._name_of(request))
-        return None if record is None else record.addresses.get(request.job)
+        return record if record is not None and request.job in record.addresses else None
 
     async def join(self, request: StartRequest) -> Endpoint:
         """Ensure that the job's network exists, and that all of its members have addresses.
@@ -98,11 +112,19 @@ class PrivateNetworks:
             if record is None or network is None:
                 record = await self._plan_network(name, record)
             record = replace(record, addresses=addresses.assign_addresses(record.subnet, record.addresses, jobs))
+            if request.private_network.is_spread:
+                names = list(dict.fromkeys(name for names in members.values() for name in names))
+                record = replace(record, virtual=addresses.assign_addresses(VIRTUAL_RANGE, record.virtual, names))
             await self._save(name, record)
             network = network or await self._create(name, request, record.subnet)
+        address = record.addresses[request.job]
+        if request.private_network.is_spread:
+            # DNS aliases would list only this node's jobs, and a translated connection to the container itself hangs.
+            entries = {**record.virtual, **dict.fromkeys(members[request.job], address)}
+            return Endpoint(name, address, (), tuple(entries.items()), network.has_stable_gateway)
         has_dns = network.has_dns and not request.container.options.dns  # Podman 4.3 replaces its DNS with these
         hosts = _host_entries(members, record.addresses, has_dns=has_dns)
-        return Endpoint(name, record.addresses[request.job], members[request.job], hosts, network.has_stable_gateway)
+        return Endpoint(name, address, members[request.job], hosts, network.has_stable_gateway)
 
     def _name_of(self, request: StartRequest) -> str:
         """Return the engine's name for the job's network, or "". Its hash separates agents that share an engine."""
@@ -212,11 +234,15 @@ def _host_entries(
 
 
 def _read_record(path: Path) -> NetworkRecord | None:
-    match read_json(path):
-        case {"subnet": str(subnet), "addresses": dict(assigned)}:
+    match {"virtual": {}} | (read_json(path) or {}):
+        case {"subnet": str(subnet), "addresses": dict(assigned), "virtual": dict(virtual)}:
             with suppress(ValueError):
-                return NetworkRecord(IPv4Network(subnet), {job: IPv4Address(text) for job, text in assigned.items()})
+                return NetworkRecord(IPv4Network(subnet), _parse(assigned), _parse(virtual))
     return None
+
+
+def _parse(assigned: Mapping[str, str]) -> dict[str, IPv4Address]:
+    return {name: IPv4Address(text) for name, text in assigned.items()}
 
 
 def _write_record(path: Path, record: NetworkRecord) -> None:
@@ -224,4 +250,5 @@ def _write_record(path: Path, record: NetworkRecord) -> None:
         path.parent.mkdir(mode=PRIVATE_DIRECTORY)
         sync_directory(path.parent.parent)
     assigned = {job: str(address) for job, address in record.addresses.items()}
-    replace_json(path, {"subnet": str(record.subnet), "addresses": assigned})
+    virtual = {name: str(address) for name, address in record.virtual.items()}
+    replace_json(path, {"subnet": str(record.subnet), "addresses": assigned, "virtual": virtual})

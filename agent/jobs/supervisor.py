@@ -60,7 +60,7 @@ from rmctl.agent.jobs.interactive import as_launched
 from rmctl.agent.jobs.job_data import JobData
 from rmctl.agent.jobs.launch import Launched, NotLaunched, launch
 from rmctl.agent.jobs.launch_context import LaunchContext
-from rmctl.agent.jobs.networks import PrivateNetworks
+from rmctl.agent.jobs.networks import FirewallHooks, PrivateNetworks
 from rmctl.agent.jobs.orphans import find_instances, find_on_owner_node, kill_leftover_probes, stop_orphans
 from rmctl.agent.jobs.permissions import NO_PERMISSIONS, Permissions, authorize, resolve_path
 from rmctl.agent.jobs.pinning import NO_CPUSET, Pinning
@@ -150,7 +150,7 @@ class Supervisor:
         self.fence = data / "fence"
         self._key = masking.load_key(data)
         self.node = node
-        self._address = address
+        self.address = address
         self._resources = resources
         self._list_gpus = list_gpus
         self._device_access = device_access
@@ -164,7 +164,8 @@ class Supervisor:
         self.copies = Copies(data, images, self.instances)
         self.data_hooks: DataHooks | None = None
         self.job_data = JobData(data, images, self.copies, has_owners=self._has_owners)
-        self.networks = PrivateNetworks(data, network_range, images, self._list_running)
+        self.networks = PrivateNetworks(data, network_range, images, self.list_running)
+        self.firewall: FirewallHooks | None = None
         self._permissions = permissions
         self._agent_env = dict(os.environ)
         self.shims = ForkClient(launcher_address="" if self._has_owners else os.environ.get(LAUNCHER_VARIABLE, ""))
@@ -193,7 +194,7 @@ class Supervisor:
         """Return the IDs of the running instances."""
         return frozenset(instance.facts.id for instance in self.instances() if instance.facts.alive)
 
-    def _list_running(self) -> list[StartRequest]:
+    def list_running(self) -> list[StartRequest]:
         return [instance.request for instance in self.instances() if instance.facts.alive]
 
     def find(self, instance_id: str) -> JobInstance | None:
@@ -330,8 +331,8 @@ class Supervisor:
         if not prepare and self._is_address_taken(request):
             return CommandDeferred("the previous instance is still using the job's address", PREDECESSOR_RETRY_SECONDS)
         try:
-            request = self._authorize(environment.resolve_references(request, self._address))
-            resolved = environment.resolve_files(files, request, self._address)
+            request = self._authorize(environment.resolve_references(request, self.address))
+            resolved = environment.resolve_files(files, request, self.address)
             if request.slot:
                 request = replace(request, files_version=version_of(request, resolved, self._key))
             prepared = Prepared(self._admit(request, secrets), secrets, resolved, batch)
@@ -358,8 +359,8 @@ class Supervisor:
         except JobRejected as rejection:
             return rejection.detail
         try:
-            resolved = environment.resolve_references(request, self._address)
-            program = environment.with_secrets(resolved, secrets, self._address).command[0]
+            resolved = environment.resolve_references(request, self.address)
+            program = environment.with_secrets(resolved, secrets, self.address).command[0]
             search_path = self._environment(resolved, secrets, {}).get("PATH", os.defpath)
         except JobRejected:  # the start reports an invalid spec
             return None
@@ -369,6 +370,8 @@ class Supervisor:
     async def _localize(self, request: StartRequest, secrets: Mapping[str, str]) -> StartRequest:
         """Find the job's program and its owner's account on this node. Idempotent. Raises JobRejected."""
         request = environment.with_own_rmctl(request, secrets, self._agent_env)
+        if self.firewall is not None:
+            request = await self.firewall.with_bindings(request)
         if not request.owner or request.account is not None:
             return request
         return await wait_in_thread(owners.with_account, request, self._permissions.owner_group, self.node)
@@ -551,6 +554,8 @@ class Supervisor:
                 await self._remove(instance)
         if any(instance.request.private_network is not None for instance in deleted):
             await self.networks.remove_unused()
+        if self.firewall is not None:
+            await self.firewall.forget_job(uid)
         return Applied()
 
     async def _remove_predecessors(self, request: StartRequest) -> CommandDeferred | None:
@@ -596,13 +601,13 @@ class Supervisor:
 
     def authorize_path(self, path: str) -> str:
         """Resolve a directory for backups, which is subject to the rules for a job's mounts. Raises JobRejected."""
-        return resolve_path(path, "", self._permissions, self._list_running(), self._private_paths())
+        return resolve_path(path, "", self._permissions, self.list_running(), self._private_paths())
 
     def _authorize(self, request: StartRequest) -> StartRequest:
         """Check the job's permissions, and resolve its host paths. Raises JobRejected."""
         if not (self._permissions.containers_only and request.container.volumes):
             return authorize(request, self._permissions, (), ())
-        return authorize(request, self._permissions, self._list_running(), self._private_paths())
+        return authorize(request, self._permissions, self.list_running(), self._private_paths())
 
     def _private_paths(self) -> list[Path]:
         owned = (owners.work_directory(self.data), *self._memory.directories) if self._has_owners else ()
@@ -611,9 +616,9 @@ class Supervisor:
     def _admit(self, request: StartRequest, secrets: Mapping[str, str]) -> dict[str, str]:
         """Check that the job fits on this node, and return its environment. Raises JobRejected."""
         env = self._environment(request, secrets, self._list_gpus())
-        environment.with_secrets(request, secrets, self._address)  # rejects unknown references
+        environment.with_secrets(request, secrets, self.address)  # rejects unknown references
         has_engine = bool(request.image and self._images.find_socket())
-        admit(request, self._resources, self._list_running(), has_engine=has_engine)
+        admit(request, self._resources, self.list_running(), has_engine=has_engine)
         return env
 
     async def _launch(self, instance: JobInstance, prepared: Prepared) -> Outcome:
@@ -652,7 +657,7 @@ class Supervisor:
                     access,
                     has_socket=has_socket,
                 )
-            command = as_launched(environment.with_secrets(request, prepared.secrets, self._address)).command
+            command = as_launched(environment.with_secrets(request, prepared.secrets, self.address)).command
             if instance.superseded:
                 return CommandRejected(STOPPED_FIRST, SUPERSEDED)
             result = await in_thread(
@@ -675,7 +680,7 @@ class Supervisor:
                     cgroup_source=partial(scopes.start, access.scope_paths) if request.account else shim_unit,
                     account=request.account,
                     submit_dir=request.submit_dir,
-                    notice=environment.gpu_notice(request, prepared.secrets, self._address),
+                    notice=environment.gpu_notice(request, prepared.secrets, self.address),
                 )
             )
         finally:
@@ -701,12 +706,13 @@ class Supervisor:
             cwd = directories.open_directory(job_directory.parent, job_directory.name, relative_cwd)
         try:
             inherited = self.edge.vacated_ports if request.proxy else ()
-            if (problem := admission.find_taken_port(request, self._address, inherited)) is not None:
+            if (problem := admission.find_taken_port(request, self.address, inherited)) is not None:
                 raise JobRejected(PORT_TAKEN, problem)  # noqa: TRY301 - the handler only closes the descriptor
             instance.directory.create(request.to_document())
             instance.directory.set_dependencies(request.after)
             instance.directory.set_stamp(request.stamp)
             instance.directory.set_routed_ports(request.routed_ports)
+            instance.directory.set_edge_ports(request.edge_ports)
             masking.save_digests(instance.directory.path, prepared.secrets_to_mask(request), self._key)
             if isinstance(instance, SlotInstance):
                 instance.create_files(prepared.batch)
@@ -739,11 +745,13 @@ class Supervisor:
         await to_thread.run_sync(pinning.save, instance.directory, assigned)
 
     async def _join_network(self, instance: JobInstance) -> Endpoint | None:
-        """Prepare the instance's private network, if it has one. Raises JobRejected, EngineError and OSError."""
-        if instance.request.private_network is None:
-            return None
-        endpoint = await self.networks.join(instance.request)
-        instance.target = replace(instance.target, private_address=endpoint.address)
+        """Prepare the instance's private network and firewall rules. Raises JobRejected, EngineError and OSError."""
+        endpoint = None
+        if instance.request.private_network is not None:
+            endpoint = await self.networks.join(instance.request)
+            instance.target = replace(instance.target, private_address=endpoint.address)
+        if self.firewall is not None:
+            await self.firewall.prepare(instance.request)
         return endpoint
 
     def _runner_input(
@@ -763,20 +771,20 @@ class Supervisor:
             raise JobRejected(NO_RUNTIME, f"image {request.image}: this node has no container engine")
         socket = f"{SOCKET_DIRECTORY}/{SOCKET}" if has_socket else ""
         env = environment.build(
-            request, secrets, {}, address=self._address, socket=socket, node=self.node, node_gpus=self._list_gpus()
+            request, secrets, {}, address=self.address, socket=socket, node=self.node, node_gpus=self._list_gpus()
         )
         binds = [f"{self._job_directory(request)}:{JOB_DIRECTORY}"]
         binds += [f"{source}:{path}" for path, source in mounts.items()]
         if has_socket:  # read-only: the job can connect to the socket but cannot replace it
             binds.append(f"{self._socket(request).parent}:{SOCKET_DIRECTORY}:ro")
         return containers.runner_input(
-            as_launched(environment.with_secrets(request, secrets, self._address)),
+            as_launched(environment.with_secrets(request, secrets, self.address)),
             env | instance.pinning.env | access.env,
             engine=engine,
             image=self._images.name_for_engine(request.image, request.container.image_digest),
             binds=binds,
             own=instance.directory,
-            address=self._address,
+            address=self.address,
             owner=str(self.data),
             cpu_list=format_cpu_list(cpus),
             endpoint=endpoint,
@@ -798,7 +806,7 @@ class Supervisor:
             request,
             secrets,
             self._agent_env,
-            address=self._address,
+            address=self.address,
             socket=socket,
             node=self.node,
             directory=str(self._job_directory(request)),
@@ -810,7 +818,7 @@ class Supervisor:
     ) -> JobInstance:
         tcp = next((port_numbers(port)[0] for port in request.ports if port.endswith("/tcp")), 0)
         job_directory = self._job_directory(request)
-        address = context.env.get("RM_NODE_ADDRESS", self._address)  # an earlier agent may have had another --address
+        address = context.env.get("RM_NODE_ADDRESS", self.address)  # an earlier agent may have had another --address
         if request.image:  # the container has its own environment
             wrapper = (*containers.RUNNER, "exec", str(directory.container), request.instance)
             target = ProbeTarget(job_directory, {"PATH": os.defpath}, address, tcp, wrapper)

@@ -5,6 +5,7 @@ Each command is journaled first and executed once, even if it is redelivered.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -18,6 +19,7 @@ from rmctl.agent.containers.engine import EngineError
 from rmctl.agent.containers.images import ImageManager, ImageRequest
 from rmctl.agent.edge.request_log import read_route
 from rmctl.agent.errors import AGENT_FAULT, FINGERPRINT_MISMATCH, NOT_RUNNING, JobRejected
+from rmctl.agent.firewall.keeper import Firewall
 from rmctl.agent.jobs import control
 from rmctl.agent.jobs.probe_trial import try_probes
 from rmctl.agent.jobs.slot import SlotInstance
@@ -45,6 +47,7 @@ from rmctl.api.proto import agent_pb2 as wire
 from rmctl.api.proto.translate import rank_from_wire
 from rmctl.resources.records.blobs import BLOB_DIGEST
 from rmctl.resources.records.effect import INVALID_SPEC, NO_PROGRAM, STOPPED_FIRST, UNSUPPORTED
+from rmctl.resources.records.links import Links
 
 log = structlog.get_logger()
 RECHECK_SECONDS = 10.0
@@ -67,6 +70,8 @@ class CommandExecutor:
         self.ranks = ranks
         self._slots = SlotCommands(supervisor, outbox)
         self.copies = CopyOperations(supervisor, images)
+        self.firewall = Firewall(supervisor, images, self.copies.helpers)
+        supervisor.firewall = self.firewall
         self.streams = StreamDispatcher(supervisor, self.copies)
         self._journal = journal
         self._supervisor = supervisor
@@ -82,7 +87,9 @@ class CommandExecutor:
         while self._in_flight:
             await self._idle.wait()
 
-    async def execute(self, command: wire.Command, is_connected: Callable[[], bool] = lambda: True) -> wire.Result:
+    async def execute(  # noqa: C901 - one case per command
+        self, command: wire.Command, is_connected: Callable[[], bool] = lambda: True
+    ) -> wire.Result:
         """Execute a command after all earlier commands for the same instance have finished.
 
         Exec and Handover are not serialized, because they wait for the job and must not delay a stop. Handovers are
@@ -102,6 +109,9 @@ class CommandExecutor:
             return _result(command.effect_id, await self.copies.execute(command.effect_id, command.copy))
         if command.WhichOneof("action") == "set_rank" and self.ranks is not None:
             return _result(command.effect_id, await self._set_rank(self.ranks, command.set_rank))
+        if command.WhichOneof("action") == "set_links":
+            links = Links.from_document(json.loads(command.set_links))
+            return _result(command.effect_id, await self.firewall.set_links(links))
         if command.WhichOneof("action") == "handover":
             return _result(command.effect_id, await self._hand_over(command.handover))
         if command.WhichOneof("action") == "pull":

@@ -32,6 +32,7 @@ from rmctl.controllers.providers.agent_commands import (
     PullImage,
     ReadOutput,
     RunTasks,
+    SetLinks,
     SetRank,
     SetTimeLimit,
     SignalJob,
@@ -304,7 +305,7 @@ def stop_stray(instance: str) -> StopJob:
     return StopJob(f"stray:{instance}", "stray", instance)
 
 
-def command_to_wire(command: Command) -> wire.Command:  # noqa: C901 - one case per command
+def command_to_wire(command: Command) -> wire.Command:  # noqa: C901, PLR0915 - one case per command
     message = wire.Command(effect_id=command.effect, fingerprint=command.fingerprint)
     match command:
         case StartJob():
@@ -340,6 +341,8 @@ def command_to_wire(command: Command) -> wire.Command:  # noqa: C901 - one case 
             message.exec.argv.extend(command.argv)
             message.exec.timeout_seconds = command.timeout_seconds
             message.exec.input = command.input
+        case SetLinks(links=links):
+            message.set_links = json.dumps(links.to_document())
         case SetRank(rank=rank, close_seconds=close_seconds):
             message.set_rank.CopyFrom(rank_to_wire(rank))
             if close_seconds is not None:
@@ -419,7 +422,9 @@ def _private_network(spec: JobSpec) -> wire.PrivateNetwork | None:
         wire.NetworkMember(job=JobKey(spec.bundle, spec.role, job).wire, names=names)
         for job, names in spec.host_names.items()
     ]
-    return wire.PrivateNetwork(replica=f"{spec.bundle}.{spec.role}", members=members) if members else None
+    if not members:
+        return None
+    return wire.PrivateNetwork(replica=f"{spec.bundle}.{spec.role}", members=members, spread=spec.network == "spread")
 
 
 def _read_output(command: ReadOutput) -> wire.ReadOutput:
@@ -486,7 +491,8 @@ def _container(command: StartJob) -> wire.Container:
         keep_image_volumes=command.keep_image_volumes,
         kept_files=command.kept_files,
         inner_ports={port: inner for port, inner in ports.items() if not port.startswith(f"{inner}/")},
-        loopback_ports=spec.requirements.loopback_ports,
+        loopback_ports=(*spec.requirements.loopback_ports, *command.local_edge_ports),
+        edge_ports=map(host_port, spec.edge_only_mappings),
         login=command.login,
         always_pull=container.pull == "always" and not (command.image_digest or command.pulled),
         image_digest=command.image_digest,

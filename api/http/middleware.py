@@ -28,6 +28,7 @@ from rmctl.api.http.pages.display_names import canonical_page_path
 from rmctl.api.http.pages.render import HOME
 from rmctl.api.http.pages.routes import error_page
 from rmctl.api.http.problems import Problem
+from rmctl.api.http.queries import CLIENT_USER_AGENT
 from rmctl.api.http.services import Caller, Services
 from rmctl.api.http.threads import Threads
 from rmctl.resources import registry
@@ -44,7 +45,6 @@ from rmctl.store.queue import hashed
 PROXY = b"rmctl-door"
 OWNER = Caller("owner")
 """The caller on a Unix socket that provides no peer credentials."""
-CLIENT_USER_AGENT = re.compile(r"rmctl/(\d+\.\d+\.\d+)", re.ASCII)
 VERSIONLESS_PATHS = ("/version", "/healthz", "/livez", "/readyz")
 UPGRADE_CLIENT = (
     "run `git pull && pipx install --force .` in the client's checkout; "

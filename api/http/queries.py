@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import binascii
 import json
+import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Literal, cast
@@ -20,6 +21,7 @@ from rmctl.store.db.transaction import Tx
 
 Validation = Literal["Strict", "Warn", "Ignore"]
 MAX_LIMIT = 10_000
+CLIENT_USER_AGENT = re.compile(r"rmctl/(\d+\.\d+\.\d+)", re.ASCII)
 MAX_MANAGER_LENGTH = 128
 FIELDS = ("metadata.name", "metadata.namespace", "metadata.key")
 NODE_FIELD = "status.node"
@@ -33,6 +35,8 @@ class WriteOptions:
     force: bool = False
     dry_run: bool = False
     validation: Validation = "Strict"
+    client_version: str = ""
+    """Empty unless the client is rmctl."""
     caller: Caller | None = None
     """None for the server's internal writes. Routes get their options from `endpoints.write_options`."""
     owner: str | None = None
@@ -75,8 +79,13 @@ def write_options(query: Query, user_agent: str) -> WriteOptions:
     if validation not in ("Strict", "Warn", "Ignore"):
         raise bad_request(f'fieldValidation: "{printable(validation)}" is not one of Strict, Warn, Ignore')
     manager = query.get("fieldManager") or user_agent.partition("/")[0] or "unknown"
+    client = CLIENT_USER_AGENT.fullmatch(user_agent)
     return WriteOptions(
-        checked_manager(manager), flag(query, "force"), dry_run == "All", cast("Validation", validation)
+        checked_manager(manager),
+        flag(query, "force"),
+        dry_run == "All",
+        cast("Validation", validation),
+        client[1] if client else "",
     )
 
 

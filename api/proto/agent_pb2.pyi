@@ -1375,12 +1375,17 @@ class Command(_message.Message):
     SET_RANK_FIELD_NUMBER: _builtins.int
     SET_TIME_LIMIT_FIELD_NUMBER: _builtins.int
     TRY_PROBES_FIELD_NUMBER: _builtins.int
+    SET_LINKS_FIELD_NUMBER: _builtins.int
     effect_id: _builtins.str
     fingerprint: _builtins.str
     """The agent rejects a repeated effect ID with a different fingerprint."""
     copy: _builtins.str
     """A request for a volume's copy, in JSON; see resources/records/copy_requests.py. A fill or backup is DEFERRED until
     it has ended, and then `position` holds its snapshot. A move's target attaches with the ticket `pull:EFFECT_ID`.
+    """
+    set_links: _builtins.str
+    """A bundle's links, in JSON; see resources/records/links.py. Requires the driver `firewall`. Not journaled: the agent
+    stores the links itself, and the server has one such command in flight per bundle.
     """
     @_builtins.property
     def start(self) -> Global___Start: ...
@@ -1451,12 +1456,13 @@ class Command(_message.Message):
         set_rank: Global___Rank | None = ...,
         set_time_limit: Global___SetTimeLimit | None = ...,
         try_probes: Global___TryProbes | None = ...,
+        set_links: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "copy", b"copy", "exec", b"exec", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "set_rank", b"set_rank", "set_time_limit", b"set_time_limit", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "try_probes", b"try_probes", "write_files", b"write_files"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "copy", b"copy", "exec", b"exec", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "set_links", b"set_links", "set_rank", b"set_rank", "set_time_limit", b"set_time_limit", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "try_probes", b"try_probes", "write_files", b"write_files"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "copy", b"copy", "effect_id", b"effect_id", "exec", b"exec", "fingerprint", b"fingerprint", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "set_rank", b"set_rank", "set_time_limit", b"set_time_limit", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "try_probes", b"try_probes", "write_files", b"write_files"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "check", b"check", "close_stream", b"close_stream", "copy", b"copy", "effect_id", b"effect_id", "exec", b"exec", "fingerprint", b"fingerprint", "forget", b"forget", "handover", b"handover", "open_stream", b"open_stream", "pull", b"pull", "read_log", b"read_log", "read_output", b"read_output", "run_tasks", b"run_tasks", "set_links", b"set_links", "set_rank", b"set_rank", "set_time_limit", b"set_time_limit", "signal", b"signal", "start", b"start", "start_prepared", b"start_prepared", "start_slots", b"start_slots", "stop", b"stop", "try_probes", b"try_probes", "write_files", b"write_files"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["start", "start_prepared", "stop", "signal", "read_log", "pull", "handover", "exec", "forget", "read_output", "write_files", "start_slots", "run_tasks", "check", "open_stream", "close_stream", "copy", "set_rank", "set_time_limit", "try_probes"]  # noqa: Y015
+    _WhichOneofReturnType_action: _TypeAlias = _typing.Literal["start", "start_prepared", "stop", "signal", "read_log", "pull", "handover", "exec", "forget", "read_output", "write_files", "start_slots", "run_tasks", "check", "open_stream", "close_stream", "copy", "set_rank", "set_time_limit", "try_probes", "set_links"]  # noqa: Y015
     _WhichOneofArgType_action: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_action) -> _WhichOneofReturnType_action | None: ...
 
@@ -1816,8 +1822,11 @@ class PrivateNetwork(_message.Message):
 
     REPLICA_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
+    SPREAD_FIELD_NUMBER: _builtins.int
     replica: _builtins.str
     """BUNDLE.ROLE, which identifies the network within the job's project."""
+    spread: _builtins.bool
+    """The members may run on other nodes, as the bundle's links say. Requires the driver `spread`."""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___NetworkMember]:
         """Every job on the network, including the one that is being started."""
@@ -1827,10 +1836,11 @@ class PrivateNetwork(_message.Message):
         *,
         replica: _builtins.str = ...,
         members: _abc.Iterable[Global___NetworkMember] | None = ...,
+        spread: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["members", b"members", "replica", b"replica"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["members", b"members", "replica", b"replica", "spread", b"spread"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2045,6 +2055,7 @@ class Container(_message.Message):
     KEEP_IMAGE_VOLUMES_FIELD_NUMBER: _builtins.int
     FLOATING_IP_FIELD_NUMBER: _builtins.int
     KEPT_FILES_FIELD_NUMBER: _builtins.int
+    EDGE_PORTS_FIELD_NUMBER: _builtins.int
     network: _builtins.str
     """bridge or host. Empty selects the engine's default."""
     user: _builtins.str
@@ -2093,6 +2104,10 @@ class Container(_message.Message):
         stays the same. A blob at such a path is writable if it is a single file.
         """
 
+    @_builtins.property
+    def edge_ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The entries of `ports` that only the edge may connect to. An agent without the driver `firewall` leaves them open."""
+
     def __init__(
         self,
         *,
@@ -2111,10 +2126,11 @@ class Container(_message.Message):
         keep_image_volumes: _builtins.bool = ...,
         floating_ip: _builtins.str = ...,
         kept_files: _abc.Iterable[_builtins.str] | None = ...,
+        edge_ports: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_pull", b"always_pull", "bundle_volumes", b"bundle_volumes", "entrypoint", b"entrypoint", "floating_ip", b"floating_ip", "image_digest", b"image_digest", "inner_ports", b"inner_ports", "keep_image_volumes", b"keep_image_volumes", "kept_files", b"kept_files", "login", b"login", "loopback_ports", b"loopback_ports", "mounts", b"mounts", "network", b"network", "options", b"options", "user", b"user", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["always_pull", b"always_pull", "bundle_volumes", b"bundle_volumes", "edge_ports", b"edge_ports", "entrypoint", b"entrypoint", "floating_ip", b"floating_ip", "image_digest", b"image_digest", "inner_ports", b"inner_ports", "keep_image_volumes", b"keep_image_volumes", "kept_files", b"kept_files", "login", b"login", "loopback_ports", b"loopback_ports", "mounts", b"mounts", "network", b"network", "options", b"options", "user", b"user", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -43,6 +43,10 @@ class ServerDeployment:
         self._session = session
         self._find = cache(partial(_find, session))
 
+    @property
+    def project(self) -> str:
+        return self._session.project
+
     def has_volume(self, bundle: str, volume: str, mounts: Collection[MountPoint]) -> bool:
         live = spec(self._find(Target(BUNDLE, bundle)) or {})
         sources, points = _mounts(live), {(mount.job, mount.target) for mount in mounts}

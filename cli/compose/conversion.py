@@ -26,6 +26,7 @@ from rmctl.cli.compose.translation import (
     process,
     restrictions,
     routes,
+    spread,
 )
 from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
 from rmctl.cli.compose.translation.passwords import MIN_SEARCHED_LENGTH, from_variables
@@ -61,12 +62,15 @@ JOB_STEPS = (
     lifecycle.translate_stop_grace,
 )
 BUNDLE_STEPS = (
+    spread.check_network,
     builds.translate_builds,
     kept_builds.keep_built_images,
     networking.translate_ports,
     networking.choose_host_ports,
     routes.translate_routes,
     networking.translate_aliases,
+    spread.translate_exposed_ports,
+    spread.translate_placement,
     networking.check_network_names,
     restrictions.check_separate_networks,
     restrictions.check_internal_networks,
@@ -75,7 +79,7 @@ BUNDLE_STEPS = (
 )
 FIELD_ORDER = (
     *("jobName", "image", "count", "after", "command", "workingDir", "env", "secretEnv", "files", "container"),
-    *("readiness", "unhealthyAfterSeconds", "restartOn", "stopGraceSeconds", "routes", "requirements"),
+    *("readiness", "unhealthyAfterSeconds", "restartOn", "stopGraceSeconds", "routes", "edgeOnlyPorts", "requirements"),
 )
 NAMED_VALUES = ("environment", "extra_hosts", "sysctls")
 """The service keys whose list syntax lets a variable supply a name that is stored in the bundle."""
@@ -214,7 +218,8 @@ def _spec(bundle: BundleDraft, pool: str | None) -> Document:
     update = {"readyTimeoutSeconds": grace} if grace > UpdateRule().ready_timeout_seconds else None
     named = bundle.named_volumes
     volumes = [{"name": name, "use": named[name].name} if name in named else name for name in sorted(bundle.volumes)]
-    spec: Document = {"pool": pool, "network": "private", "persistentVolumes": True, "volumes": volumes}
+    network = "spread" if bundle.is_spread else "private"
+    spec: Document = {"pool": pool, "network": network, "persistentVolumes": True, "volumes": volumes}
     spec |= {"update": update, "jobs": jobs}
     return {key: value for key, value in spec.items() if value}
 

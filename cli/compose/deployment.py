@@ -32,6 +32,9 @@ class DeployedImages(NamedTuple):
 
 
 class Deployment(Protocol):
+    @property
+    def project(self) -> str: ...
+
     def has_volume(self, bundle: str, volume: str, mounts: Collection[MountPoint]) -> bool:
         """Return True if the local directory with these mounts already has this volume in its place."""
         ...
@@ -43,6 +46,8 @@ class Deployment(Protocol):
 
 class NoDeployment:
     """For the commands that use no server."""
+
+    project = "default"
 
     def has_volume(self, bundle: str, volume: str, mounts: Collection[MountPoint]) -> bool:  # noqa: ARG002
         return False

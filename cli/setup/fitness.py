@@ -9,6 +9,12 @@ from rmctl.cli.setup.plan import HostPlan, SetupRequest
 from rmctl.resources.distributions import advise_installing
 from rmctl.resources.version import is_older
 
+PURPOSES = {
+    "restic": "volumes cannot be backed up",
+    "rsync": "volumes cannot be moved",
+    "nft": "routed ports stay open, and spread networks cannot use the host",
+}
+
 
 def list_warnings(request: SetupRequest, host: HostPlan) -> list[str]:
     return [f"{host.target}: {warning}" for warning in _describe_shortcomings(request, host)]
@@ -20,10 +26,10 @@ def _describe_shortcomings(request: SetupRequest, host: HostPlan) -> Iterator[st
         yield f"{facts.python.executable} is a pre-release of Python, which is untested; replace it with a final one"
     yield from _check_version(facts, "restic", "0.14", "it cannot use the backups of newer hosts")
     if request.docker and host.agent:
-        for program, action in (("restic", "backed up"), ("rsync", "moved")):
+        for program, loss in PURPOSES.items():
             if program not in (*facts.programs, *host.missing_programs):
                 remedy = advise_installing(program, facts.distribution_ids)
-                yield f"{program} is not installed, so volumes cannot be {action}; {remedy}"
+                yield f"{program} is not installed, so {loss}; {remedy}"
     if host.target in request.edges:
         yield from _check_version(facts, "haproxy", "2.4", "it cannot serve HTTP routes")
         yield from _check_version(facts, "nginx", "1.18", "it may not serve TCP and UDP routes")

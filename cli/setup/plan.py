@@ -333,7 +333,7 @@ def _list_engine_programs(facts: HostFacts, engine: Engine) -> tuple[str, ...]:
     distribution = find_distribution(facts.distribution_ids)
     needs: dict[str, set[str]] = {engine: {"podman" if engine == "Podman" else "dockerd"}}
     if distribution:
-        needs |= {name: {name} for name in ("restic", "rsync") if distribution.list_packages(name)}
+        needs |= {name: {name} for name in ("nft", "restic", "rsync") if distribution.list_packages(name)}
         if distribution.manager == "apt":
             needs[engine].add("docker")
     return tuple(name for name, programs in needs.items() if not programs.issubset(facts.programs))

@@ -10,12 +10,13 @@ from rmctl.controllers.admission.lookups import Lookups
 from rmctl.controllers.admission.missing_references import check_secret, not_found
 from rmctl.controllers.admission.referenced_specs import find_nested, list_items
 from rmctl.controllers.admission.route_index import RouteIndex
+from rmctl.controllers.workloads.expansion.traffic_fields import port_index
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.commands import set_secret
 from rmctl.resources.kinds.address import AddressSpec
 from rmctl.resources.kinds.bundle import BundleSpec
 from rmctl.resources.kinds.edge import SERVICE, EdgeSpec
-from rmctl.resources.kinds.job_entry import SecretKey
+from rmctl.resources.kinds.job_entry import SecretKey, container_port
 from rmctl.resources.kinds.node_service import PROJECT
 from rmctl.resources.kinds.route import CHAIN_KEY, MAX_HOSTS, PRIVATE_KEY, RouteEntry, RouteSpec, users_problem
 from rmctl.resources.names import Ref, route_name
@@ -63,6 +64,7 @@ def check_claims(ref: Ref, spec: BundleSpec, lookups: Lookups) -> Iterator[Field
     if excess := list(_check_limits([route for _, route in spec.routes()], previous.values(), routes)):
         yield from excess
         return
+    closed = set(_list_closed_routes(spec))
     for field, route in spec.routes():
         path, old = f"spec.{field}", previous.get(route.claim)
         error = _check_allowed(path, ref, route, old, edge)
@@ -71,7 +73,7 @@ def check_claims(ref: Ref, spec: BundleSpec, lookups: Lookups) -> Iterator[Field
         if error := error or _check_agreement(path, ref, route, routes):
             yield error
         yield from _check_secrets(path, ref, route, lookups)
-        yield from _route_warnings(path, route, edge)
+        yield from _route_warnings(path, route, edge, is_closed=field in closed)
         if loop := routes.find_redirect_loop(ref.project, route):
             yield f"{path}: {route.claim} redirects in a loop: {' -> '.join(loop)}"
 
@@ -143,13 +145,22 @@ def _check_secrets(path: str, ref: Ref, route: RouteEntry, lookups: Lookups) -> 
             )
 
 
-def _route_warnings(path: str, route: RouteEntry, edge: EdgeSpec | None) -> Iterator[str]:
+def _list_closed_routes(spec: BundleSpec) -> Iterator[str]:
+    """Yield the fields of the routes whose port only the edge can reach."""
+    for index, entry in enumerate(spec.jobs):
+        ports = entry.requirements.required_host_ports or ()
+        for number, route in enumerate(entry.routes if entry.edge_only_ports else ()):
+            if (at := port_index(route, ports)) is not None and container_port(ports[at]) in entry.edge_only_ports:
+                yield f"jobs[{index}].routes[{number}]"
+
+
+def _route_warnings(path: str, route: RouteEntry, edge: EdgeSpec | None, *, is_closed: bool) -> Iterator[str]:
     if edge is None:
         yield f"{path}: {route.claim} will not be served until the fleet has an edge; see `rmctl explain edge`"
     elif route.has_tls and route.certificate is None and edge.acme is None:
         yield f"{path}: {route.host} will have no certificate; set `certificate` here, or `acme` in the edge"
     guards = [name for name, value in (("allowFrom", route.allow_from), ("basicAuth", route.basic_auth)) if value]
-    if guards and route.redirect is None:
+    if guards and route.redirect is None and not is_closed:
         yield (
             f"{path}: the job's host port bypasses the {' and '.join(guards)} of {route.claim}; "
             "make sure that only trusted machines can reach its node's address"

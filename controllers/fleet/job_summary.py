@@ -48,6 +48,7 @@ class JobSummary(NamedTuple):
     zone: str | None
     address: str | None
     ports: tuple[str, ...]
+    local_edge_ports: tuple[str, ...] | None
     listeners: dict[str, float] | None
     peers: dict[str, str]
     ready_at: float | None

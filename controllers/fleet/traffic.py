@@ -13,11 +13,12 @@ from rmctl.resources.canonical_json import Document, digest_of, fingerprint, wit
 from rmctl.resources.commands import quoted
 from rmctl.resources.kinds.address import Address, AddressObstacle, AddressSpec
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec, Claim
-from rmctl.resources.kinds.edge import Edge
-from rmctl.resources.kinds.job import JobSpec
+from rmctl.resources.kinds.edge import SERVICE, Edge
+from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_fields.references import first_port
+from rmctl.resources.kinds.node_service import PROJECT
 from rmctl.resources.kinds.route import HTTP, LONGEST_HOLD_SECONDS, Route, RouteEntry, RouteSpec, Users, wildcard_of
-from rmctl.resources.labels import ROUTE_LABEL
+from rmctl.resources.labels import BUNDLE_LABEL, ROUTE_LABEL
 from rmctl.resources.names import Ref, job_ref, to_wire_name
 from rmctl.resources.records.certificate import StoredCertificate
 from rmctl.resources.records.floating import Rank, unit_name
@@ -30,6 +31,11 @@ MAX_NAMED_NODES = 5
 MAX_HELD_REQUESTS = 1000
 CHALLENGES = "acme"
 """The key under which a proxy confirms the thumbprint that it answers challenges with."""
+
+
+def list_edge_nodes(reader: Reader) -> tuple[str, ...]:
+    """Return the nodes that have a proxy, whether or not it is serving."""
+    return tuple(job.spec.job_name for job in reader.by_label(Job, BUNDLE_LABEL, SERVICE, PROJECT))
 
 
 def list_claiming_bundles(tx: Tx, label: spec_index.Label = spec_index.HAS_CLAIMS) -> dict[Ref, BundleSpec]:

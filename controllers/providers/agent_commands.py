@@ -37,6 +37,7 @@ from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.effect_kinds import SET_TIME_LIMIT
 from rmctl.resources.records.floating import Rank
 from rmctl.resources.records.images import name_of
+from rmctl.resources.records.links import Links
 from rmctl.resources.records.task_rows import TaskRow
 
 SERVER_ONLY_FIELDS = JobSpec.attributes_where(lambda use: not use.to_agent)
@@ -95,6 +96,8 @@ class StartRequest:
     """A `StartStamp` in JSON."""
     routed_ports: tuple[int, ...] = ()
     """The TCP host ports that routes lead to. Until they are open, the agent reports where the instance listens."""
+    local_edge_ports: tuple[str, ...] = ()
+    """The edge's ports, if they are published only on loopback because the node cannot set rules."""
     keep_image_volumes: bool = False
     """Whether the image's `VOLUME` paths outlive the instance. It is stored only if the spec does not say so."""
     kept_files: tuple[str, ...] = ()
@@ -327,6 +330,15 @@ class SetRank:
 
 
 @dataclass(frozen=True)
+class SetLinks:
+    """Replace the node's links of one bundle."""
+
+    effect: str
+    fingerprint: str
+    links: Links
+
+
+@dataclass(frozen=True)
 class PullImage:
     """Pull an image and download blobs in the background, unless the node already has them."""
 
@@ -384,6 +396,7 @@ Command = (
     | Handover
     | WriteFiles
     | SetRank
+    | SetLinks
     | PullImage
     | ReadOutput
     | CopyCommand

@@ -18,6 +18,7 @@ from rmctl.controllers.providers.agent_commands import (
     File,
     Handover,
     RunTasks,
+    SetLinks,
     SetRank,
     StartSlots,
     StopJob,
@@ -68,6 +69,7 @@ from rmctl.resources.records.effect_kinds import (
     PULL_IMAGE,
     RESUME_OUTPUT,
     RUN_TASKS,
+    SET_LINKS,
     SET_RANK,
     SET_TIME_LIMIT,
     SIGNAL_JOB,
@@ -80,6 +82,7 @@ from rmctl.resources.records.effect_kinds import (
     TRY_PROBES,
     WRITE_FILES,
 )
+from rmctl.resources.records.links import Links
 from rmctl.resources.resource import ManagedResource
 from rmctl.resources.secret_references import earlier_key
 
@@ -277,7 +280,7 @@ class AgentDriver:
     safe: Mapping[str, Safety] = MappingProxyType(
         {
             **dict.fromkeys((*STARTS, STOP_JOB, RUN_TASKS, WRITE_FILES, *CONTROLS, *HANDOVERS, *COPY_EFFECTS), "token"),
-            **dict.fromkeys((PULL_IMAGE, CHECK_PROGRAM, TRY_PROBES, SET_RANK), "condition"),
+            **dict.fromkeys((PULL_IMAGE, CHECK_PROGRAM, TRY_PROBES, SET_RANK, SET_LINKS), "condition"),
         }
     )
     """Resending a command is safe.
@@ -311,7 +314,7 @@ class AgentDriver:
             return Absent()  # resending is harmless, and reports the progress
         if effect.kind in SLOT_COMMANDS:
             return self._observe_slots(effect, reader)
-        if effect.kind in (*COPY_EFFECTS, SET_RANK):
+        if effect.kind in (*COPY_EFFECTS, SET_RANK, SET_LINKS):
             node = reader.find(Ref("node", effect.target))
             is_gone = node is None or node.status.phase in ENDED
             return Rejected(f"{effect.target} no longer exists", CANCELLED) if is_gone else Absent()
@@ -399,6 +402,8 @@ class AgentDriver:
                     return try_probes_command(effect)
                 case effect_kinds.SET_RANK:
                     return set_rank_command(effect)
+                case effect_kinds.SET_LINKS:
+                    return SetLinks(effect.id, effect.fingerprint, Links.from_document(effect.request))
                 case effect_kinds.PULL_IMAGE:
                     login = self._login(effect, effect.request.get("login"))
                     if isinstance(login, Deferred):
@@ -481,7 +486,7 @@ def _with_reference(effect: EffectRecord, response: ApplyResult) -> ApplyResult:
     """Set an Applied response's reference to the instance or image that the effect targets."""
     if effect.kind in (PAUSE_OUTPUT, *COPY_EFFECTS) or not isinstance(response, Applied):
         return response
-    if effect.kind in (*SLOT_COMMANDS, SET_RANK):
+    if effect.kind in (*SLOT_COMMANDS, SET_RANK, SET_LINKS):
         return Applied(effect.key)
     return Applied(effect.request["image" if effect.kind == PULL_IMAGE else "instance"], response.detail)
 

@@ -44,6 +44,7 @@ from rmctl.resources.names import JobKey, Ref
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.floating import address_driver
 from rmctl.resources.records.images import short_reference
+from rmctl.resources.records.links import SPREAD
 from rmctl.resources.records.permissions import EDGE
 from rmctl.resources.selectors import ANYTHING, Expression, Selector, parse
 from rmctl.resources.values import cache_last
@@ -288,6 +289,7 @@ def _agent_labels(*group: JobSpec) -> dict[str, str]:
     """Return the labels for the drivers and permissions that these jobs need."""
     labels = {driver_label(runner_of(spec)): ANY_VALUE for spec in group}
     labels |= {driver_label(address_driver(spec.floating_ip)): ANY_VALUE for spec in group if spec.floating_ip}
+    labels |= {driver_label(SPREAD): ANY_VALUE for spec in group if spec.is_on_spread_network}
     containers = (spec.container for spec in group if spec.container is not None)
     return labels | {permission_label(name): ANY_VALUE for container in containers for name in container.permissions}
 

@@ -44,6 +44,7 @@ from rmctl.resources.names import Ref
 from rmctl.resources.ports import find_conflict
 from rmctl.resources.quantities import format_milli
 from rmctl.resources.records.floating import ADDRESS_DRIVER_PREFIX
+from rmctl.resources.records.links import SPREAD
 from rmctl.resources.selectors import ANYTHING, Expression, Selector
 
 MAX_SUGGESTIONS = 5
@@ -353,7 +354,7 @@ def _label_text(key: str, value: str) -> str:
         return f"--allow {key.removeprefix(PERMISSION_PREFIX)}"
     if key == driver_label(OWNER):
         return "--run-as-owner"
-    if key == driver_label(CONTAINER) or key.startswith(driver_label(ADDRESS_DRIVER_PREFIX)):
+    if key in map(driver_label, (CONTAINER, SPREAD)) or key.startswith(driver_label(ADDRESS_DRIVER_PREFIX)):
         return label_text(key, value)
     return f"{key}={value}" if value else key
 

@@ -134,9 +134,11 @@ class BundleSpec(Declared, Spec):
     Requires `resiliencePolicy`. On by default if a job has `routes` or `address`, unless the jobs keep data."""
     intra_replica_placement: Annotated[IntraReplicaPlacement, Use("nextStart", "revert")] = IntraReplicaPlacement()
     """Placement of a replica's jobs relative to each other."""
-    network: Annotated[Literal["private"] | None, Use("restart", "revert", to_agent=True)] = None
+    network: Annotated[Literal["private", "spread"] | None, Use("restart", "revert", to_agent=True)] = None
     """`private` runs all jobs of a replica on one node. Containers that do not set `container.network` share a network
-    on which their job names are host names, and only `requiredHostPorts` are published."""
+    on which their job names are host names, and only `requiredHostPorts` are published. `spread` lets the jobs run on
+    different nodes. A name then leads to the TCP container ports in `requiredHostPorts`, also those on 127.0.0.1.
+    Jobs with a bundle volume or a writable host directory share one node."""
     volumes: Annotated[
         tuple[Annotated[BundleVolume, BeforeValidator(_named_volume, json_schema_input_type=Text | BundleVolume)], ...],
         Field(max_length=MAX_VOLUMES),
@@ -347,6 +349,15 @@ class Adjustment(Frozen):
     """The latest generation that did retry them."""
 
 
+class SentLinks(Frozen):
+    """What the nodes have been told about a spread network, or about ports that only the edge may reach."""
+
+    digests: dict[Text, Text] = Field(default_factory=dict)
+    """A digest of the last command to each node."""
+    steps: int = 0
+    """The number of commands so far."""
+
+
 class BundleStatus(Status):
     """The observed state of a bundle."""
 
@@ -386,6 +397,8 @@ class BundleStatus(Status):
     """When the bundle will be deleted because of `deleteAfterSeconds`."""
     adjustment: Adjustment | None = None
     """The latest change that did not retry failed jobs."""
+    links: SentLinks | None = None
+    """Unset unless a node has had firewall rules for the bundle."""
 
     @property
     def oldest_generation_in_use(self) -> int:

@@ -14,6 +14,7 @@ from rmctl.resources.kinds.bundle import BundleSpec, Flag
 from rmctl.resources.kinds.drill import DrillMount
 from rmctl.resources.kinds.failover import ReplicaState
 from rmctl.resources.kinds.job_entry import (
+    LOOPBACK,
     EntryFields,
     JobEntry,
     Names,
@@ -22,6 +23,7 @@ from rmctl.resources.kinds.job_entry import (
     TimeLimit,
     WholeSecret,
     Work,
+    container_port,
 )
 from rmctl.resources.kinds.job_fields.control import Cancellation, Control
 from rmctl.resources.kinds.job_fields.files import JobFile
@@ -125,7 +127,7 @@ class JobSpec(EntryFields, Work, Spec):
     """All jobs in the replica that share this job's node, directly or transitively."""
     separate_from: Names = ()
     """All jobs in the replica that must not share this job's node, regardless of which entry declares the rule."""
-    network: Literal["private"] | None = None
+    network: Literal["private", "spread"] | None = None
     """The bundle's `network`."""
     host_names: Annotated[dict[Text, tuple[Text, ...]], Use("nextStart", "derived", to_agent=True)] = Field(
         default_factory=dict
@@ -256,8 +258,18 @@ class JobSpec(EntryFields, Work, Spec):
 
     @property
     def shares_replica(self) -> bool:
-        """Whether the job shares a network or a volume with its replica, and therefore runs on the replica's node."""
-        return self.network is not None or bool(self.bundle_volumes)
+        """Whether the job runs on the replica's node, because it shares a private network or data with the replica."""
+        return self.network == "private" or bool(self.bundle_volumes) or self.keeps_directories
+
+    @property
+    def is_on_spread_network(self) -> bool:
+        return self.network == "spread" and bool(self.host_names)
+
+    @property
+    def edge_only_mappings(self) -> tuple[str, ...]:
+        """The entries of `requiredHostPorts` that `edgeOnlyPorts` refers to."""
+        ports = (port for port in self.requirements.required_host_ports if port.endswith("/tcp"))
+        return tuple(port for port in ports if container_port(port) in self.edge_only_ports and LOOPBACK not in port)
 
     @property
     def may_run_twice(self) -> bool:
@@ -290,7 +302,7 @@ class JobSpec(EntryFields, Work, Spec):
 
     @property
     def keeps_data(self) -> bool:
-        """Whether the job stores data that ties it to its node: a volume, or a directory under `network: private`."""
+        """Whether the job stores data that ties it to its node: a volume, or a directory under a `network`."""
         return bool(self.bundle_volumes) or self.keeps_own_data
 
     @property
@@ -973,6 +985,8 @@ class JobStatus(Status):
     """The `VOLUME` paths of its image at which the job mounts nothing else, as of its last instance."""
     keeps_image_volumes: bool = False
     """Whether that instance keeps them although the job lacks `persistentVolumes`."""
+    local_edge_ports: tuple[str, ...] | None = None
+    """The host ports that the edge reaches on 127.0.0.1, because the node is its only one and cannot set rules."""
     added_image_volumes: AddedImageVolumes | None = None
     """The last addition to those paths."""
     resuming: bool = False

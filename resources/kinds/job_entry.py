@@ -799,6 +799,11 @@ class EntryFields(Declared):
     """How long an update, restart, move or scale-down waits for the connections to the job's routed ports to close,
     before SIGTERM. During a hold, at most a third of `holdSeconds`. Requires a TCP route. Defaults to 30 with a `host`,
     otherwise 0."""
+    edge_only_ports: Annotated[
+        tuple[Annotated[Int, Field(ge=1, le=65535)], ...], Use("nextStart", "revert", to_agent=True)
+    ] = ()
+    """The TCP container ports in `requiredHostPorts` that only the edge's nodes, and the jobs of a spread network, may
+    connect to. The job's node needs a rootful engine and nftables."""
 
 
 class JobEntry(EntryFields, GivenWork):

@@ -68,6 +68,9 @@ TERMINATE: Final = _declare("Terminate")  # recorded only by 0.1.0, without a re
 SET_RANK: Final = _declare("SetRank")
 ASSOCIATE_ADDRESS: Final = _declare("AssociateAddress", "routine")
 
+# Spread networks, and ports that only the edge may reach.
+SET_LINKS: Final = _declare("SetLinks", "routine")
+
 # Certificates.
 REGISTER_ACCOUNT: Final = _declare("RegisterAccount")
 OPEN_ORDER: Final = _declare("OpenOrder")

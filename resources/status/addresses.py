@@ -31,7 +31,8 @@ def published_endpoints(job: Document) -> list[str]:
     if status.get("phase") != "running" or not address:
         return []
     ports = job["spec"].get("requirements", {}).get("requiredHostPorts", ())
-    return [_endpoint(port, address, status.get("node")) for port in ports]
+    closed = tuple(f":{number}/tcp" for number in job["spec"].get("edgeOnlyPorts", ()))
+    return [_endpoint(port, address, status.get("node")) for port in ports if not port.endswith(closed)]
 
 
 def _endpoint(port: str, node_address: str, node: object) -> str:

@@ -25,7 +25,15 @@ from rmctl.controllers.planning import drain_preview
 from rmctl.controllers.planning.explanation import explain
 from rmctl.controllers.planning.loss_preview import Loss, preview_loss
 from rmctl.controllers.planning.preview import Preview
-from rmctl.controllers.providers.agent_commands import Command, PullImage, StartJob, StartPrepared, StopJob, TryProbes
+from rmctl.controllers.providers.agent_commands import (
+    Command,
+    PullImage,
+    SetLinks,
+    StartJob,
+    StartPrepared,
+    StopJob,
+    TryProbes,
+)
 from rmctl.controllers.providers.agent_driver import AgentDriver, Connections
 from rmctl.controllers.providers.machines.audit import MachineAudit
 from rmctl.controllers.providers.machines.booting import BootWatch
@@ -44,6 +52,7 @@ from rmctl.resources.kinds.job import Job
 from rmctl.resources.names import Ref, from_display_name
 from rmctl.resources.records.agent_report import Driver, Instance, Inventory
 from rmctl.resources.records.effect import Applied, ApplyResult, EffectRecord, Rejected
+from rmctl.resources.records.links import LinkedJob
 from rmctl.store import effects, resources
 from rmctl.store.auth import node_credentials
 from rmctl.store.specs import texts
@@ -96,6 +105,8 @@ class Agent:
     machine: SimInstance | None = None
     starts: list[StartJob] = field(default_factory=list)
     instances: dict[str, Instance] = field(default_factory=dict)
+    links: dict[str, tuple[LinkedJob, ...]] = field(default_factory=dict)
+    """By bundle."""
     reports: int = 0
     rejoins: int = 0
 
@@ -139,6 +150,9 @@ class Agent:
                 result = self.fleet.copy_result(self, command) or self.copies.execute(command.request)
                 self.report_copies()
                 return result
+            case SetLinks():
+                self.links[command.links.bundle] = command.links.jobs
+                return self.fleet.links_result or Applied("")
             case TryProbes():
                 return self.fleet.probe_result or Applied(command.instance)
             case PullImage():
@@ -198,6 +212,7 @@ class ElasticFleet:
         self.copy_result: Callable[[Agent, CopyCommand], ApplyResult | None] = lambda _agent, _command: None
         """Returns the response to a command that must fail or take longer."""
         self.pull_result: ApplyResult | None = None
+        self.links_result: ApplyResult | None = None
         self.probe_result: ApplyResult | None = None
         self.image_volumes: dict[str, tuple[str, ...]] = {}
         """The `VOLUME` paths of each image."""

@@ -43,6 +43,7 @@ PROGRAMS = {
     "keepalived": Program("keepalived", "sbin/keepalived"),
     "kubectl": Program("kubernetes-client"),
     "netavark": Program("netavark", "lib/podman/netavark"),
+    "nft": Program("nftables", "sbin/nft"),
     "nginx": Program("nginx", "sbin/nginx"),
     "nginx-stream": Program("libnginx-mod-stream", "lib/nginx/modules/ngx_stream_module.so"),
     "pebble": Program("pebble"),

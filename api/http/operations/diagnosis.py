@@ -29,6 +29,7 @@ from rmctl.api.http.services import Services
 from rmctl.api.http.threads import Threads
 from rmctl.controllers.definitions.files.misnamed import list_misnamed_on_server
 from rmctl.controllers.fleet import refused_agents
+from rmctl.controllers.fleet.open_ports import describe_network_problems
 from rmctl.controllers.fleet.volumes.lookup import describe_doubt, describe_unchecked, is_interruptible
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.placement import CONTAINER, PROCESS
@@ -178,6 +179,7 @@ def describe_traffic(tx: Tx) -> Document:
     agents = filter(None, (nodes.facts(tx, node) for edge in edges for node in edge.status.nodes))
     return {
         "trafficProblems": [f"{each.ref} {health_of(each).message}" for each in unready],
+        "networkProblems": list(describe_network_problems(tx)),
         "sharedEdgeNodes": [
             each.node for each in agents if any(driver.id == PROCESS for driver in each.inventory.drivers)
         ],

@@ -197,6 +197,8 @@ def apply(
     merged = options.memo.get_or_compute(
         ("merge", ref), inputs, lookups, lambda _: _merge(submission, live, rows, options, yielding=yielding)
     )
+    if live is not None and options.client_version:
+        hooks_of(ref.kind).check_client(live, merged.fields, options.client_version)
     undone = () if live is None else generations.list_undone(tx, live)
     written, store_warnings = _store(
         tx, ref, live, merged.fields, options, lookups, moved=merged.moved, given=submission.system_labels

@@ -17,6 +17,7 @@ from rmctl.api.http.write_rules import (
     hidden_data,
     job_writes,
     migrations,
+    networks,
     pulled_images,
     scaled_counts,
     traffic,
@@ -42,6 +43,7 @@ from rmctl.controllers.admission.webhook import validate_webhook
 from rmctl.controllers.fleet import drains
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.kinds import spare_pool
+from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.schedule import Schedule
 from rmctl.resources.names import Ref
 from rmctl.resources.resource import Spec
@@ -71,6 +73,8 @@ class Hooks(NamedTuple):
     """Checks a resource once its changed spec is stored, except in an undo. Raises Problem."""
     validate_update: Callable[[Any, Document, Document], None] = lambda *_: None
     """Checks a replace or patch, given the resource and its fields before and after."""
+    check_client: Callable[[Any, Document, str], None] = lambda *_: None
+    """Checks an apply by an rmctl client, given the resource, its new fields and the client's version."""
     update_manager: str = ""
     """The field manager for every replace and patch, instead of the caller's."""
     interrupted: Callable[[Tx, Any, Lookups, CrowdedFinder], affected_jobs.Interrupted] = lambda *_: (
@@ -116,6 +120,17 @@ def admit(ref: Ref, spec: Spec, lookups: Lookups) -> list[str]:
     return [finding for finding in findings if isinstance(finding, str)]
 
 
+def _check_new_bundle(tx: Tx, bundle: Bundle, lookups: Lookups) -> None:
+    check_durable_tier(tx, bundle, lookups)
+    if bundle.generation == 1:  # otherwise an undo has restored it
+        networks.check_edge_only_ports(tx, bundle, lookups)
+
+
+def _check_changed_bundle(tx: Tx, bundle: Bundle, lookups: Lookups) -> None:
+    hidden_data.check_bundle(tx, bundle, lookups)
+    networks.check_edge_only_ports(tx, bundle, lookups)
+
+
 def _schedule_hint(schedule: Schedule) -> str:
     """Return a hint for a schedule that targets a job. Such a schedule triggers a reconcile, not a run."""
     jobs = [wakes.key for wakes in schedule.spec.wakes if wakes.kind == "job"]
@@ -144,8 +159,9 @@ HOOKS = {
     "bundle": Hooks(
         check_counts=check_route_count,
         validate=validate_bundle,
-        validate_creation=check_durable_tier,
-        validate_change=hidden_data.check_bundle,
+        validate_creation=_check_new_bundle,
+        validate_change=_check_changed_bundle,
+        check_client=networks.check_client,
         warnings=lambda *write: (*affected_jobs.warn_of_stopped_jobs(*write), *warn_of_failing_probes(*write)),
         interrupted=affected_jobs.interrupted_by_bundle,
         is_restart=lambda live, written: written.spec.restarted_at != live.spec.restarted_at,

@@ -13,6 +13,7 @@ from rmctl.cli.compose.deployment import DeployedImages, Deployment
 from rmctl.cli.compose.findings import Cause, ComposeFinding, warning
 from rmctl.cli.compose.image_build import BuildMode, ImageBuild, SkippedBuild
 from rmctl.cli.compose.local_files import LocalFiles
+from rmctl.cli.compose.nodes import value_of
 from rmctl.cli.compose.project import Project
 from rmctl.cli.compose.result import NamedVolume
 from rmctl.cli.compose.translation import names
@@ -96,6 +97,10 @@ class BundleDraft:
     def document(self) -> Setting:
         return Setting(self.project.document)
 
+    @property
+    def is_spread(self) -> bool:
+        return is_spread(self.document)
+
     @cached_property
     def deployed(self) -> DeployedImages:
         return self.deployment.read_images(names.label(self.project.name))
@@ -144,3 +149,7 @@ class BundleDraft:
             key = with_hash(key, repr(origin.path))
         self.secret_values[key] = value
         return {"secret": self.secret_name, "key": key}
+
+
+def is_spread(document: Setting) -> bool:
+    return value_of(document["x-rmctl"]["network"].node) == "spread"

@@ -14,13 +14,13 @@ DERIVED_PORTS = range(20_000, 29_000)
 """Below the ports of gangs and the kernel's ephemeral ports. A change would restart existing jobs."""
 
 
-def derive_port(bundle: BundleDraft, job: JobDraft, origin: Setting, protocol: str = "tcp") -> int:
+def derive_port(bundle: BundleDraft, job: JobDraft, origin: Setting, protocol: str = "tcp", salt: str = "") -> int:
     """Return the first port, from a hash of the names onwards, that leaves a free port for each replica."""
     taken: set[int] = set()
     for other in bundle.jobs.values():
         for numbers in map(host_numbers, published_ports(other, protocol)):
             taken.update(range(numbers.start, numbers.stop + replica_count(other) - 1))
-    start = zlib.crc32(f"{bundle.project.name}/{job.service.key}".encode()) % len(DERIVED_PORTS)
+    start = zlib.crc32(f"{salt}{bundle.project.name}/{job.service.key}".encode()) % len(DERIVED_PORTS)
     for number in chain(DERIVED_PORTS[start:], DERIVED_PORTS[:start]):
         if taken.isdisjoint(range(number, number + replica_count(job))):
             return number

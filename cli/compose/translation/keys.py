@@ -76,7 +76,8 @@ DEPLOY: Table = {
     "mode": Ignored("the service runs on the bundle's node", ("replicated",)),
     "placement": Ignored(
         "all services run on one node, which can be any node in the pool; "
-        "to choose it, add `x-rmctl: {node: NAME}` or `x-rmctl: {nodeSelector: KEY=VALUE}` to a service"
+        "to choose it, add `x-rmctl: {node: NAME}` or `x-rmctl: {nodeSelector: KEY=VALUE}` to a service. "
+        "To use several nodes, add the top-level line `x-rmctl: {network: spread}`"
     ),
     "endpoint_mode": ADDRESSING,
     "labels": LABELS,
@@ -205,9 +206,18 @@ TOP_LEVEL: Table = {
     "secrets": Each(FILE_SOURCE),
     "configs": Each(FILE_SOURCE),
     "include": CONVERTED,
-    "x-rmctl": {"mergeNetworks": CONVERTED},
+    "x-rmctl": {"mergeNetworks": CONVERTED, "network": CONVERTED},
     "models": Unsupported(),
 }
+SPREAD_DEPLOY: Table = {
+    **DEPLOY,
+    "mode": Ignored("the service runs as often as `replicas` says", ("replicated",)),
+    "placement": {
+        **dict.fromkeys(("constraints", "max_replicas_per_node"), CONVERTED),
+        "preferences": Ignored("replicas prefer different nodes and zones"),
+    },
+}
+SPREAD_TOP_LEVEL: Table = {**TOP_LEVEL, "services": Each({**SERVICE, "deploy": SPREAD_DEPLOY, "expose": CONVERTED})}
 
 
 def check_keys(parent: Setting, table: Table = TOP_LEVEL) -> Iterator[ComposeFinding]:

@@ -55,7 +55,7 @@ def translate_ports(bundle: BundleDraft) -> None:
             with bundle.reporting():
                 mappings = []
                 for port in ports:
-                    mapping, key = _mapping(job, port, port), (port["published"].text, _protocol(port))
+                    mapping, key = _mapping(bundle, job, port, port), (port["published"].text, _protocol(port))
                     if key not in publishers:
                         mappings.append(mapping)
                     first, first_mapping = publishers.setdefault(key, (job, mapping))
@@ -63,7 +63,7 @@ def translate_ports(bundle: BundleDraft) -> None:
                         number = port["published"].quoted
                         raise SettingRejected(port, f'port {number} is already published by "{first.service.key}"')
                 if len(mappings) == len(ports) > MAX_LISTED_PORTS:
-                    mappings = [_mapping(job, ports[0], ports[-1])]
+                    mappings = [_mapping(bundle, job, ports[0], ports[-1])]
                 for mapping in mappings:
                     job.add("requirements.requiredHostPorts", mapping, ports[0])
 
@@ -102,12 +102,12 @@ def _ranges(ports: list[Setting]) -> Iterator[list[Setting]]:
     return ([port for _, port in group] for _, group in groupby(enumerate(ports), range_of))
 
 
-def _mapping(job: JobDraft, first: Setting, last: Setting) -> str:
+def _mapping(bundle: BundleDraft, job: JobDraft, first: Setting, last: Setting) -> str:
     """Return the entry of `requiredHostPorts` for the ports from `first` to `last`."""
     if not first["published"].text.isdigit():
         raise SettingRejected(first, 'rmctl does not choose from a range of host ports; name one, as in "8080:80"')
     prefix = _address_prefix(first)
-    if job.entry.get("count", 1) > 1:
+    if job.entry.get("count", 1) > 1 and not bundle.is_spread:
         raise SettingRejected(
             first,
             "several replicas cannot share a host port; omit it to give each its own, or publish the port of a proxy",

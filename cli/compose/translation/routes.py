@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from rmctl.cli.compose.findings import ComposeFinding
 from rmctl.cli.compose.translation import traefik
-from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft
+from rmctl.cli.compose.translation.draft import BundleDraft, JobDraft, is_spread
 from rmctl.cli.compose.translation.host_ports import derive_port, host_numbers, published_ports, replica_count
-from rmctl.cli.compose.translation.keys import LABELS, check_keys
+from rmctl.cli.compose.translation.keys import LABELS, SPREAD_TOP_LEVEL, TOP_LEVEL, check_keys
 from rmctl.cli.compose.translation.setting import Setting, SettingRejected
 from rmctl.cli.compose.translation.traefik import Router
 from rmctl.cli.compose.translation.traefik_middlewares import Middleware, route_settings
@@ -24,7 +24,8 @@ HOST_LABEL, PORT_LABEL = "rmctl.host", "rmctl.port"
 def key_findings(document: Setting) -> list[ComposeFinding]:
     """Check the keys, except for those of Traefik's network, which `translate_routes` ignores."""
     proxies = {network.path for network in traefik.proxy_networks(document)}
-    return [finding for finding in check_keys(document) if finding.path[:2] not in proxies]
+    findings = check_keys(document, SPREAD_TOP_LEVEL if is_spread(document) else TOP_LEVEL)
+    return [finding for finding in findings if finding.path[:2] not in proxies]
 
 
 def translate_routes(bundle: BundleDraft) -> None:
@@ -153,4 +154,6 @@ def _publish(bundle: BundleDraft, job: JobDraft, target: int, origin: Setting) -
         return target
     number = derive_port(bundle, job, origin)
     job.add("requirements.requiredHostPorts", f"{number}{'+' if replica_count(job) > 1 else ''}:{target}/tcp", origin)
+    if not mappings:  # otherwise the author has opened it, as part of a range
+        job.add("edgeOnlyPorts", target, origin)
     return number

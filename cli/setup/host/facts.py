@@ -38,7 +38,7 @@ REHEARSAL_PARENT = "/var/tmp"  # noqa: S108 (systemd creates a private directory
 RESTORED_FROM = f"{CONFIGURATION}/restored-from"
 BACKUP_DROP_IN = f"{UNIT_DIRECTORY}/rmctl-server.service.d/setup-backups.conf"
 OWNERS_DROP_IN = f"{UNIT_DIRECTORY}/rmctl-agent.service.d/with-owners.conf"
-PROGRAMS = ("docker", "dockerd", "haproxy", "nginx", "podman", "restic", "rsync")
+PROGRAMS = ("docker", "dockerd", "haproxy", "nft", "nginx", "podman", "restic", "rsync")
 VERSION_ARGUMENTS = {"haproxy": "-v", "nginx": "-V", "restic": "version"}
 STREAM_MODULE_FILES = ("etc/nginx/modules-enabled/*-stream.conf", "usr/share/nginx/modules/mod-stream.conf")
 """The files through which the edge's configuration loads the module."""

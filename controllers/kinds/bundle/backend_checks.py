@@ -125,6 +125,8 @@ def find_place(job: Job, route: RouteEntry, index: int, view: BundleView) -> Pla
     address = view.peers.addresses.get(node)
     if not (address and port):
         return None
+    if f"{port}/{route.protocol}" in (job.status.local_edge_ports or ()):
+        address = "127.0.0.1"
     return Place(job=job_display_name(job.name), node=node, address=address, port=port)
 
 

@@ -21,6 +21,8 @@ from rmctl.controllers.kinds.bundle.jobs import (
     held_document,
     texts_of,
 )
+from rmctl.controllers.kinds.bundle.link_view import observe_links
+from rmctl.controllers.kinds.bundle.links import with_links, with_rebinding
 from rmctl.controllers.kinds.bundle.members import member_counts
 from rmctl.controllers.kinds.bundle.replica_data import changed_volumes, plan_data, with_replica_data
 from rmctl.controllers.kinds.bundle.rollout import RolloutPlan, plan_rollout
@@ -87,7 +89,9 @@ class BundleController:
         self._cache = ExpansionCache()
 
     def observe(self, resource: Bundle, reader: FleetReader) -> BundleView:
-        return observe(resource, reader)
+        view = observe(resource, reader)
+        links = observe_links(resource, view.jobs, reader)
+        return view if links is None else changed(view, links=links)
 
     def decide(self, resource: Bundle, view: BundleView, facts: Facts) -> Decision:
         if resource.deleting:
@@ -95,6 +99,8 @@ class BundleController:
             decision = _deleting(resource, view)
         else:
             decision = _reconcile(resource, view, self._cache, facts.now)
+        if view.links is not None:
+            decision = with_links(decision, resource, view.jobs, view.links)
         assert isinstance(decision.status, BundleStatus)
         templates = templates_to_enqueue(resource, decision.status, view.used_templates)
         return changed(decision, enqueue=(*decision.enqueue, *templates)) if templates else decision
@@ -131,7 +137,7 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
     specs: Mapping[str, Document] = with_replica_data(addressing.documents, data)
     if failover.active is not None and bundle.spec.replica_count == 2 and not problem:
         specs = with_failover_setting(specs, requested[0].document)
-    specs = with_replica_state(specs, retained, failover, view)
+    specs = with_rebinding(with_replica_state(specs, retained, failover, view), view.jobs, view.links, now)
     children = changes(bundle, retained, specs, jobs)
     written = changed(view, jobs=as_written(view.jobs, children)) if children else view
     status = _status(bundle, written, expected, broken, changed(plan, waiting=addressing.waiting), problem)

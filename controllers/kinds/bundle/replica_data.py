@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from rmctl.controllers.kinds.bundle.view import BundleView
 from rmctl.controllers.messages import starting_over
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob, run_fingerprint
+from rmctl.controllers.workloads.expansion.replica_fields import shares_node
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document, without
 from rmctl.resources.instants import latest, rfc3339
@@ -151,6 +152,8 @@ def with_replica_data(documents: Mapping[str, Document], plan: DataPlan) -> dict
 def _with_data(document: Document, plan: DataPlan, restarted_at: float | None) -> Document:
     if "network" not in document and "bundleVolumes" not in document:
         return document
+    if not shares_node(document.get("network"), document.get("bundleVolumes", ()), document):
+        return without(document, "dataNode", "volumeIds")
     data = plan.replicas.get(document["role"], NO_DATA)
     fields = {
         "dataNode": data.node,

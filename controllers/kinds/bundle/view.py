@@ -12,6 +12,7 @@ from rmctl.controllers.fleet.liveness.hearing import Hearing
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.rollout_origin import observe_change
 from rmctl.controllers.fleet.traffic import find_edge
+from rmctl.controllers.kinds.bundle.link_view import LinkView
 from rmctl.controllers.kinds.bundle.retiring_routes import read_displaced
 from rmctl.controllers.kinds.bundle.route_moves import Handovers, PortMove, read_handovers
 from rmctl.controllers.kinds.bundle.surplus import Obstacles, find_obstacles, has_removed_active_backup
@@ -113,6 +114,7 @@ class BundleView:
     """Read only if a job has to be created during a rollout, or may have to fall back."""
     can_fall_back: bool = False
     """Whether a fallback is enabled, and `good_version` could start."""
+    links: LinkView | None = None
 
     def checks_of(self, job: str) -> list[BackendCheck]:
         return [checks[job] for checks in self.checks.values() if job in checks]

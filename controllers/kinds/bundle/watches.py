@@ -15,7 +15,7 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_fields.references import reference_of
-from rmctl.resources.kinds.route import Route
+from rmctl.resources.kinds.route import HTTP, Route
 from rmctl.resources.kinds.template import Template
 from rmctl.resources.labels import HAS_FORMER_JOBS, USES_OTHERS, uses_label
 from rmctl.resources.names import Ref, bundle_of, job_display_name
@@ -46,6 +46,7 @@ def _awaits_starts(bundle: Bundle) -> bool:
     """
     return (
         bundle.spec.resilience_policy is None
+        and bundle.spec.network != "spread"
         and not (bundle.status.members or bundle.status.uses or any(bundle.spec.claims()))
         and not bundle.status.jobs.waiting
         and conditions.find(bundle.status.conditions, "Available") is not None
@@ -108,6 +109,12 @@ def _routed_bundles(tx: Tx, edge: Edge) -> list[Ref]:
     return [] if read_check_results(tx, edge) is None else list(list_claiming_bundles(tx))
 
 
+def _bundles_behind_proxy(tx: Tx, job: Job) -> list[Ref]:
+    """Return the bundles whose ports must admit the node of this job, if it is a proxy."""
+    bundles = list_claiming_bundles(tx) if job.spec.proxy == HTTP else {}
+    return [ref for ref, spec in bundles.items() if any(entry.edge_only_ports for entry in spec.jobs)]
+
+
 def _awaited_bundles(_tx: Tx, job: Job) -> list[Ref]:
     """Return the other bundles in the job's `after`, whose `deleteAfterSeconds` it postpones while it is waiting."""
     if not job.spec.after:
@@ -133,6 +140,7 @@ BUNDLE_WATCHES = (
         Edge, _routed_bundles, on=("status",), when=lambda before, after: before.status.nodes != after.status.nodes
     ),
     Watches(Job, _bundles_routing_to, when=_listing_changed, needs_label=("route", HAS_FORMER_JOBS)),
+    Watches(Job, _bundles_behind_proxy, when=lambda before, after: before.status.address != after.status.address),
     Watches(Route, _next_claimants, on=("removal",)),
     Watches(Template, referring("bundle"), on=("spec", "removal")),
 )

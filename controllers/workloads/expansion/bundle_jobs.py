@@ -147,7 +147,7 @@ def expand(
             errors.append(FieldError(f"spec.jobs[{index}].{probe_error[0]}", probe_error[1]))
     sharing = sharing_entries(spec, merged)
     rules = _rules_of_jobs(spec, sharing)
-    if sharing or spec.persistent_volumes:
+    if sharing or spec.network or spec.persistent_volumes:
         merged = [{**work, **replica_fields(spec, merged, index)} for index, work in enumerate(merged)]
     expected = [
         job
@@ -170,7 +170,7 @@ def expand(
     errors += [
         FieldError(f"spec.jobs[{job.entry}].{field}", problem)
         for job in expected
-        if job.spec.tasks is None or not job.spec.shares_replica  # `replica_conflicts` has rejected such an array
+        if job.spec.tasks is None or not (job.spec.shares_replica or job.spec.network)  # see `replica_conflicts`
         for field, problem in array_problems(job.spec, job.texts_with_references())
     ]
     ports = {job.key.job: job.spec.requirements.host_ports for job in expected}

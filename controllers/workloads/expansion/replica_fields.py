@@ -14,12 +14,22 @@ PRIVATE = "network: private"
 
 
 def sharing_entries(spec: BundleSpec, merged: Sequence[Document]) -> tuple[str, ...]:
-    """Return the entries that share the replica's network or volumes, and therefore its node.
+    """Return the entries that share the replica's private network or data, and therefore its node.
 
     `merged` holds each entry merged with its template.
     """
     entries = zip(spec.jobs, merged, strict=True)
-    return tuple(entry.job_name for entry, work in entries if spec.network or _mounted_volumes(spec, work))
+    return tuple(
+        entry.job_name for entry, work in entries if shares_node(spec.network, _mounted_volumes(spec, work), work)
+    )
+
+
+def shares_node(network: str | None, bundle_volumes: Sequence[str], work: Document) -> bool:
+    """Like `JobSpec.shares_replica`, for a document."""
+    if network == "private" or bundle_volumes:
+        return True
+    sources = map(split_mode, work.get("container", {}).get("volumes", {}).values())
+    return network == "spread" and any(source.startswith("/") and not mode for source, mode in sources)
 
 
 def replica_fields(spec: BundleSpec, merged: Sequence[Document], index: int) -> Document:
@@ -58,18 +68,22 @@ def replica_conflicts(spec: JobSpec) -> Iterator[tuple[str, str]]:
     if spec.network is None and spec.container is not None and spec.container.aliases:
         yield "container.aliases", f"requires {PRIVATE} in the bundle's spec"
     if spec.network is not None and spec.migration_strategy != "stopThenStart":
-        problem = f"cannot be combined with {PRIVATE}, whose jobs all stop before they move; use stopThenStart"
+        problem = f"cannot be combined with network: {spec.network}, whose jobs all stop before they move"
+        problem += "; use stopThenStart"
         alternative = "With two or more members, one keeps running during an update"
         yield "migrationStrategy", f'"{spec.migration_strategy}" {problem}. {alternative}'
-    if spec.shares_replica:
+    if spec.shares_replica or spec.network:
         feature = PRIVATE if spec.network else f'the bundle volume "{spec.bundle_volumes[0]}"'
         problem = f"cannot be combined with {feature}, which keeps the jobs on one node; use a separate bundle"
+        if spec.network == "spread":
+            problem = "cannot be combined with network: spread; use a separate bundle"
         yield from ((field, problem) for field, value in (("tasks", spec.tasks), ("gang", spec.gang_size)) if value)
 
 
 def separation_problems(spec: BundleSpec, sharing: Sequence[str]) -> Iterator[FieldError]:
     """Report `separateFrom` between entries that share the replica's node, and `node` fields that disagree."""
-    cause = f"{PRIVATE} keeps all jobs" if spec.network else "jobs that mount a bundle volume run"
+    causes = {"private": f"{PRIVATE} keeps all jobs", "spread": "jobs with a bundle volume or a writable directory run"}
+    cause = causes.get(spec.network or "", "jobs that mount a bundle volume run")
     pinned = next((entry for entry in spec.jobs if entry.job_name in sharing and entry.node is not None), None)
     for index, entry in enumerate(spec.jobs):
         if entry.job_name not in sharing:

@@ -327,7 +327,7 @@ def test_a_drain_moves_a_project_unless_it_has_data(fleet: ContainerFleet, shop:
     shop.ok("drain", "main")
     shop.ok("wait", "bundle/shop")
     assert shop.host() is fleet.hosts["spare"]
-    assert fleet.hosts["main"].podman("ps", "--quiet") == ""
+    assert fleet.hosts["main"].podman("ps", "--filter=label=rmctl.job", "--quiet") == ""
     shop.assert_serving()
 
     shop.ok("uncordon", "main")

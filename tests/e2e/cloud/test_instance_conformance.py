@@ -33,9 +33,9 @@ SHAPE = {"totalCapacity": 2, "totalCores": 1, "memoryMiB": 512, "capabilities": 
 GPU = {"id": "gpu-0", "class": "gpu", "attributes": {"gpuModel": "T4"}}
 HALF_A_T4 = {"requiredGpuCapacity": 0.5, "requiredGpuModel": "T4"}
 SAME_AZ = {"resiliencePolicy": {"sameAz": "forbid"}}
-OPTIONAL_TOOLS = {"rmctl/driver.restic", "rmctl/driver.rsync"}
+OPTIONAL_TOOLS = {f"rmctl/driver.{name}" for name in ("restic", "rsync", "firewall", "spread")}
 UNPLANNED = {*OPTIONAL_TOOLS, *(f"rmctl/driver.{name}" for name in ("arch", *FEATURE_DRIVERS))}
-"""These depend on the machine's image, and no job is placed by them."""
+"""These depend on the machine's image, and no instance is launched for them."""
 
 
 class Provider(NamedTuple):

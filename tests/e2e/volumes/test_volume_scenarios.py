@@ -218,7 +218,7 @@ def test_a_drain_moves_every_acknowledged_row(site: DatabaseSite, victim: str) -
     assert (site.rows() >= 1000 + len(acknowledged), site.status(JOB)["node"]) == (True, "b")
     assert set(acknowledged) <= set(site.sql("SELECT id FROM orders").split())
     until(lambda: [copy["node"] for copy in site.status("volume/shop/pg_data")["copies"]], lambda nodes: nodes == ["b"])
-    assert site.hosts["a"].podman("ps", "--quiet") == ""
+    until(lambda: site.hosts["a"].podman("ps", "--quiet"), lambda running: not running)
     assert victim == "nobody" or {"filling", "stopping", "copying", "starting", "removing"} <= set(phases)
     assert [name for name in site.hosts["a"].volumes() if ".IMAGE-" not in name] == []
 

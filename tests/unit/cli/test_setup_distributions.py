@@ -32,12 +32,12 @@ from tests.support.setup_plans import AGENT, empty, installing, upgrading
 
 ROCKY = ("rocky", "rocky9", "rhel", "centos", "fedora")
 UBUNTU = ("apt", "ubuntu", "ubuntu22", "debian")
-APT = "apt: haproxy, nginx, libnginx-mod-stream, Docker, restic, rsync"
+APT = "apt: haproxy, nginx, libnginx-mod-stream, Docker, nftables, restic, rsync"
 DNF = "dnf: haproxy, nginx, nginx-mod-stream"
 PACKAGES = {
-    "Oracle": f"{DNF}, Podman, oracle-epel-release-el9, restic, rsync",
-    "Amazon": f"{DNF}, Docker, rsync",
-    **dict.fromkeys(("Rocky", "AlmaLinux"), f"{DNF}, Podman, epel-release, restic, rsync"),
+    "Oracle": f"{DNF}, Podman, nftables, oracle-epel-release-el9, restic, rsync",
+    "Amazon": f"{DNF}, Docker, nftables, rsync",
+    **dict.fromkeys(("Rocky", "AlmaLinux"), f"{DNF}, Podman, nftables, epel-release, restic, rsync"),
     **dict.fromkeys(("Debian", "Ubuntu"), APT),
 }
 
@@ -84,14 +84,16 @@ def test_the_plan_shows_what_the_steps_install(image: str, tmp_path: Path, monke
 
 
 def test_a_dnf_host_keeps_its_docker() -> None:
-    host = installing(empty("a", distribution_ids=ROCKY, programs=("dockerd", "restic", "rsync")), docker=True).head
+    host = installing(
+        empty("a", distribution_ids=ROCKY, programs=("dockerd", "nft", "restic", "rsync")), docker=True
+    ).head
     assert (host.engine, host.packages) == ("Docker", ())
 
 
 def test_a_node_whose_distribution_has_podman_gets_its_socket() -> None:
     agent = replace(AGENT, is_adopted=False)
     host = upgrading(b={"distribution_ids": ROCKY, "programs": ("podman",), "agent": agent}, docker=True).hosts[1]
-    assert (host.packages, host.starts_engine) == (("epel-release", "restic", "rsync"), True)
+    assert (host.packages, host.starts_engine) == (("nftables", "epel-release", "restic", "rsync"), True)
 
 
 def test_a_new_engine_is_started_even_for_an_adopted_agent() -> None:

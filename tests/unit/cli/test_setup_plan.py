@@ -249,7 +249,7 @@ def test_a_checkout_cannot_be_installed(capsys: pytest.CaptureFixture[str], monk
     assert "runs from a checkout" in capsys.readouterr().err
 
 
-DOCKER_HOST = ("dockerd", "restic", "rsync")
+DOCKER_HOST = ("dockerd", "nft", "restic", "rsync")
 EDGE_HOST = ("haproxy", "nginx")
 WARNINGS = {
     "restic 0.12.1 is older than 0.14": installing(empty("a", program_versions={"restic": "0.12.1"})),
@@ -258,7 +258,7 @@ WARNINGS = {
     ),
     "nginx has no stream module": installing(empty("a", programs=EDGE_HOST, lacks_stream_module=True), edges=("a",)),
     "rsync is not installed": installing(
-        empty("a", distribution_ids=("suse",), programs=("dockerd", "restic")), docker=True
+        empty("a", distribution_ids=("suse",), programs=("dockerd", "nft", "restic")), docker=True
     ),
     "/usr/bin/python3.11 is a pre-release": installing(empty("a", python=replace(PYTHON, is_prerelease=True))),
     "restic is not installed": installing(empty("a", distribution_ids=("amzn",)), docker=True),

@@ -80,6 +80,7 @@ CHANGED_VALUES: dict[str, Any] = {
     "ready_at": 7.0,
     "ports": ("7",),
     "listeners": {"127.0.0.1:7": 7.0},
+    "local_edge_ports": ("21000/tcp",),
     "peers": {"db": "10.0.0.9:7"},
     "ready_lists": {"web": (Place(job="ch/primary/web", address="10.0.0.9", port=7),)},
     "proxied": {"app.example.com": "7"},

@@ -61,6 +61,7 @@ def start(
     owner_generation: int = 0,
     stamp: str = "",
     routed_ports: tuple[int, ...] = (),
+    local_edge_ports: tuple[str, ...] = (),
     data_rule: DataRule = NO_RULE,
 ) -> Effect:
     """Build a StartJob effect. `key` is the instance key and defaults to the job's role.
@@ -91,6 +92,7 @@ def start(
         owner_generation=owner_generation,
         stamp=stamp,
         routed_ports=routed_ports,
+        local_edge_ports=local_edge_ports,
         keep_image_volumes=data_rule.keeps_image_volumes and not job.spec.keeps_image_volumes,
         kept_files=data_rule.kept_files,
         is_first_run=is_first_run and instance.attempt > 1,

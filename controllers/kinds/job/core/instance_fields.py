@@ -25,7 +25,18 @@ UNPLACED = Placement(
     node=None, tier=None, zone=None, instance_id=None, instance_key=None, devices=(), gpu_index=None, reservation=None
 )
 NO_PROCESS = dict.fromkeys(
-    ("address", "pid", "cpus", "gpu_problem", "unpinned_reason", "started_at", "ready_at", "startup", "listeners")
+    (
+        "address",
+        "pid",
+        "cpus",
+        "gpu_problem",
+        "unpinned_reason",
+        "started_at",
+        "ready_at",
+        "startup",
+        "listeners",
+        "local_edge_ports",
+    )
 )
 """The fields that an agent's report fills in, apart from the ports, which a job keeps when it moves."""
 

@@ -12,7 +12,7 @@ from rmctl.controllers.fleet.new_routes import list_new_hosts
 from rmctl.controllers.fleet.node_loss import fenced, has_machine_ended, is_machine_ending
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.fleet.rollout_origin import expects_undo
-from rmctl.controllers.fleet.traffic import read_bundle_tags, read_table
+from rmctl.controllers.fleet.traffic import list_edge_nodes, read_bundle_tags, read_table
 from rmctl.controllers.fleet.volumes.image_volumes import list_holding, list_in_bundle
 from rmctl.controllers.fleet.volumes.lookup import list_users, needs_durable_node
 from rmctl.controllers.fleet.volumes.returning_jobs import find_former_data
@@ -174,6 +174,8 @@ class JobView:
     """The jobs whose ready lists may contain this job's address: its siblings, and jobs that refer to its bundle."""
     routes: Sequence[Route] = ()
     """The bundle's routes, if the job's entry has any."""
+    edge_nodes: Sequence[str] = ()
+    """Read only if the job has `edgeOnlyPorts`."""
     expects_undo: bool = False
     """If the version that is being rolled out fails, another one follows by itself. Read only during a hold."""
     address: Address | None = None
@@ -347,6 +349,7 @@ def observe(job: Job, reader: FleetReader, *, has_kept_spec: bool = False) -> Jo
         own = changed(
             own,
             routes=reader.owned(Route, job.owner) if job.spec.routed and job.owner else (),
+            edge_nodes=list_edge_nodes(reader) if job.spec.edge_only_ports else (),
             expects_undo=job.status.hold_until is not None and expects_undo(job, reader),
             address=reader.by_name(Address, job.spec.address) if job.spec.address else None,
             table=read_table(job.spec, reader) if job.spec.proxy else None,

@@ -13,11 +13,15 @@ from rmctl.controllers.kinds.job.stop.open_requests import own_routes, routed_po
 from rmctl.controllers.workloads.disruption.stop_chain import dependency_names
 from rmctl.controllers.workloads.peers import restarting_references
 from rmctl.controllers.workloads.rollout.inputs import timeless_version
+from rmctl.placement import driver_label
 from rmctl.resources.canonical_json import fingerprint
+from rmctl.resources.installation import is_loopback
 from rmctl.resources.kinds.job import Job, JobStatus, Move
+from rmctl.resources.kinds.job_entry import host_port
 from rmctl.resources.kinds.job_fields.references import format_peers
 from rmctl.resources.kinds.job_fields.survivor import StartStamp
 from rmctl.resources.records.effect import Effect
+from rmctl.resources.records.links import FIREWALL
 
 
 def build_start(
@@ -44,6 +48,7 @@ def build_start(
         after=dependency_names(job, view.sibling_jobs),
         stamp=stamp_of(builder, devices, status).model_dump_json(by_alias=True, exclude_defaults=True),
         routed_ports=routed_ports(builder, job.spec.requirements.host_ports) if has_tcp_route else (),
+        local_edge_ports=_local_edge_ports(builder, node),
     )
     if move is not None:
         return start(move.gpu_index, key=target_key(job, move), takes_over=move.strategy == "handover")
@@ -55,6 +60,17 @@ def build_start(
         table=view.table and ready_lists.table_for_start(builder),
     )
     return effect if leader is None else effects.prepare(effect, instance)  # a gang's members begin together
+
+
+def _local_edge_ports(builder: DecisionBuilder, node: str) -> tuple[str, ...]:
+    """A node that cannot set rules can still close the edge's ports, if no other node has a proxy."""
+    spec = builder.job.spec
+    if not (spec.edge_only_ports and spec.routed) or not {node}.issuperset(builder.view.edge_nodes):
+        return ()
+    view = builder.view.fleet.node(node)
+    if view is None or view.label(driver_label(FIREWALL)) is not None or is_loopback(builder.view.node(node).address):
+        return ()
+    return tuple(map(host_port, spec.edge_only_mappings))
 
 
 def stamp_of(builder: DecisionBuilder, devices: tuple[str, ...], status: JobStatus) -> StartStamp:

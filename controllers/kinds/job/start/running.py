@@ -191,6 +191,7 @@ def _report_instance(builder: DecisionBuilder, allocation: Allocation, row: Inst
         cpus=row.cpus,
         unpinned_reason=row.unpinned_reason,
         ports=row.ports,
+        local_edge_ports=_local_edge_ports(builder, row),
         started_at=row.started_at,
         ready_at=row.ready_at,
         image_digest=row.image_digest or builder.status.image_digest,
@@ -312,6 +313,13 @@ def _report_added_image_volumes(builder: DecisionBuilder, row: Instance) -> Deci
         return builder
     builder = builder.with_status(added_image_volumes=AddedImageVolumes(generation=builder.job.generation, paths=paths))
     return builder.adding(events=[Event("JobUpdated", describe_addition(path), "Warning") for path in paths])
+
+
+def _local_edge_ports(builder: DecisionBuilder, row: Instance) -> tuple[str, ...] | None:
+    start = instances.start_of(builder.view, row.id)
+    if start is None:
+        return builder.status.local_edge_ports
+    return tuple(start.request.get("localEdgePorts", ())) or None
 
 
 def _image_volumes(builder: DecisionBuilder, row: Instance) -> tuple[str, ...]:

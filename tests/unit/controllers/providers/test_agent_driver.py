@@ -130,6 +130,7 @@ def test_the_driver_declares_retry_safety_for_every_supported_kind():
         "InspectCopy",
         "ListBackups",
         "RemoveCopy",
+        "SetLinks",
         "SetRank",
         "SignalJob",
         "SetTimeLimit",

@@ -1,0 +1,1 @@
+"""The nftables rules that connect spread networks, and keep private ports private."""
