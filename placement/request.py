@@ -176,8 +176,13 @@ class Request:
         return tuple(dict.fromkeys(self.ports + self.group_ports))
 
     @property
+    def gpu_count(self) -> int:
+        """The number of GPUs that the job and its group use, entirely or in part."""
+        return sum(ask.count for ask in (*self.devices, *self.group_devices) if ask.kind == "gpu")
+
+    @property
     def wants_gpus(self) -> bool:
-        return any(ask.kind == "gpu" for ask in (*self.devices, *self.group_devices))
+        return self.gpu_count > 0
 
     @property
     def selector_in_force(self) -> tuple[Expression, ...]:

@@ -223,6 +223,7 @@ NodeReason = (
     | Annotated[Literal["AgentFailed", "AgentTooOld", "AddressChanged"], Meaning("needsOperator", needs_agent=True)]
     | Annotated[Literal["GpuFailed"], Meaning("needsOperator", stays_ready=True, needs_agent=True, alert_seconds=300)]
     | Annotated[Literal["UnusedVolumes", "KeptResults"], Meaning("needsOperator", stays_ready=True, alert_seconds=300)]
+    | Annotated[Literal["UnusedGpus"], Meaning("needsOperator", stays_ready=True, alert_seconds=900)]
     | Annotated[Literal["StaleDatabase", "ForeignDatabase"], NEEDS_OPERATOR]
 )
 InterruptionReason = (
@@ -341,7 +342,7 @@ DetailReason = Literal[
     # nodes
     "Open", "Closed", "Drained", "Dedicated", "Overclaimed", "Unreachable",
     "Healthy", "Unhealthy", "Rejections", "BlackHole", "SpotInterruption", "Rebalance",
-    "AllHeld", "PullFailed", "Volumes", "UnusedVolumes", "SavingResults", "KeptResults",
+    "AllHeld", "PullFailed", "Volumes", "UnusedVolumes", "SavingResults", "KeptResults", "OtherJobs", "UnusedGpus",
     # pools and spare pools
     "AtMaxNodes", "OutOfStock", "LookupFailed", "NoMatchingTypes", "BadCredentials", "Throttled", "BootTimeout",
     "Recovered", "MassLoss", "NodesBack", "Reclaims", "NoReclaims",

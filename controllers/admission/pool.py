@@ -8,14 +8,15 @@ from rmctl.controllers.admission.expanded_jobs import FENCE_MARGIN_TEXT, MIN_LOS
 from rmctl.controllers.admission.lookups import ErrorsAndWarnings, Lookups
 from rmctl.resources.kinds.cloud_traits import is_provider_file, settings_table, traits_of
 from rmctl.resources.kinds.launch_rules import launch_warnings
-from rmctl.resources.kinds.pool import BUILT_IN_KINDS, PoolSpec
+from rmctl.resources.kinds.pool import BUILT_IN_KINDS, Limits, PoolSpec
 from rmctl.resources.names import Ref
 from rmctl.resources.validation import FieldError, first_errors
 
 
 def validate_pool(ref: Ref, spec: PoolSpec, lookups: Lookups) -> ErrorsAndWarnings:
     errors = _lost_timeout(ref, spec, lookups) + _criteria(spec, lookups.criteria()) + _kinds(ref, spec, lookups)
-    return [*errors, *_missing_prices(spec), *_tiers_without_machine(spec), *_unused_ages(spec), *launch_warnings(spec)]
+    errors += [*_missing_prices(spec), *_project_budgets(spec)]
+    return [*errors, *_tiers_without_machine(spec), *_unused_ages(spec), *launch_warnings(spec)]
 
 
 def _lost_timeout(ref: Ref, spec: PoolSpec, lookups: Lookups) -> list[FieldError]:
@@ -62,6 +63,14 @@ def _missing_prices(spec: PoolSpec) -> Iterator[FieldError]:
                     f"required: limits.spendPerHour cannot count {shape.instance_type} without it",
                     "0 exempts the type from the limit",
                 )
+
+
+def _project_budgets(spec: PoolSpec) -> Iterator[FieldError]:
+    """It would pass for a counted resource, of which no job uses any."""
+    for name, project in spec.queue.projects.items() if spec.queue else ():
+        for key in sorted(project.limits.keys() & {field.alias for field in Limits.model_fields.values()}):
+            path = f"spec.queue.projects.{name}.limits.{key}"
+            yield FieldError(path, "is a limit of the whole pool", "move it to spec.limits, or limit gpu or vcpu here")
 
 
 def _criteria(spec: PoolSpec, known: Collection[str]) -> list[FieldError]:

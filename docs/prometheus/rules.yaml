@@ -279,3 +279,10 @@ groups:
         annotations:
           summary: "Node resources that report KeptResults: {{ $value }}"
           command: rmctl get node -A
+      - alert: RmctlNodeUnusedGpus
+        expr: sum by (instance) (rm_resources{kind="node", condition="Ready", reason="UnusedGpus"}) > 0
+        for: 900s
+        labels: {severity: ticket}
+        annotations:
+          summary: "Node resources that report UnusedGpus: {{ $value }}"
+          command: rmctl get node -A

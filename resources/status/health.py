@@ -37,7 +37,9 @@ UNUSED_VOLUMES: Final = "UnusedVolumes"
 """The verdict on an idle cloud instance that is retained only for data that no job uses."""
 KEPT_RESULTS: Final = "KeptResults"
 """The verdict on an idle cloud instance that is retained only for results that the server could not copy."""
-RETAINED_IDLE: Final = (UNUSED_VOLUMES, KEPT_RESULTS)
+UNUSED_GPUS: Final = "UnusedGpus"
+"""The verdict on a GPU instance that only jobs without GPUs keep running."""
+RETAINED_IDLE: Final = (UNUSED_VOLUMES, KEPT_RESULTS, UNUSED_GPUS)
 AUDIT_REFUSED: Final = "AuditRefused"
 POOL_WARNINGS: Final = (AUDIT_REFUSED, "Unpriced")
 """The conditions of a pool that has capacity, but may be billed for more than it knows, and the verdicts on it."""

@@ -41,7 +41,7 @@ def covered_by(problem: ProblemCondition) -> tuple[tuple[str | None, str], ...]:
             return ((problem.uid, "Stalled"),)
         case "Ready" if problem.reason == "NoBackend":
             return ((problem.owner, "Available"),)
-        case "StaleEdge" | "GpuFailed" | "UnusedVolumes" | "KeptResults":
+        case "StaleEdge" | "GpuFailed" | "UnusedVolumes" | "KeptResults" | "UnusedGpus":
             return ((problem.uid, "Ready"),)
         case _:
             return ()

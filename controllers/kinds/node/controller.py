@@ -52,6 +52,7 @@ from rmctl.resources.records.agent_report import NodeFacts
 from rmctl.resources.records.allocation import DRAINING, Allocation
 from rmctl.resources.records.event import Event
 from rmctl.resources.records.machine import LaunchBackoff
+from rmctl.resources.status.health import UNUSED_GPUS
 from rmctl.resources.values import changed
 
 RESUME_POLL_SECONDS = 10.0
@@ -377,6 +378,23 @@ def request_drain(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
     return builder.with_status(idle_since=since).adding(changes=drains).requeue_at(None if expired else until)
 
 
+def report_unused_gpus(builder: NodeDecisionBuilder) -> NodeDecisionBuilder:
+    """Jobs without GPUs get a GPU instance only as a last resort. They are healthy, so only an operator moves them."""
+    node, pool = builder.node, builder.view.pool_spec
+    if not termination.has_unused_gpus(node, pool, builder.view.job_allocations):
+        return builder
+    if find(builder.conditions, retained_volumes.RETAINED) is not None:
+        return builder
+    earlier = find(node.status.conditions, retained_volumes.RETAINED)
+    since = builder.now if earlier is None else earlier.last_transition_time
+    due = since + machine.tier_of(node, pool).idle_seconds
+    message = f"is running only jobs without GPUs{retained_volumes.describe_price(node)}"
+    if builder.now < due:
+        return builder.reporting(condition("Retained", True, "OtherJobs", message)).requeue_at(due)
+    remedy = f"To move them and release it, run {quoted('drain', node.name)}"
+    return builder.reporting(condition("Retained", True, UNUSED_GPUS, f"{message}. {remedy}"))
+
+
 def _has_nothing_to_wait_for(builder: NodeDecisionBuilder) -> bool:
     """No job can move off a lost node, so its drain would only delay the replacements that its instance blocks."""
     view = builder.view
@@ -446,6 +464,7 @@ STEPS: tuple[Step, ...] = (
     terminate_instance,
     block_scheduling,
     request_drain,
+    report_unused_gpus,
     warm_spare,
     report_readiness,
     enqueue_dependents,

@@ -424,6 +424,10 @@ def test_one_invalid_document_rejects_the_whole_batch(
             {"tiers": [ELASTIC], "limits": {"spendPerHour": 1}},
             "spec.tiers[0].candidateInstanceTypes[0].pricePerHour: required: limits.spendPerHour cannot count",
         ),
+        (
+            {"tiers": [FIXED], "queue": {"projects": {"*": {"limits": {"spendPerHour": 1}}}}},
+            "spec.queue.projects.*.limits.spendPerHour: is a limit of the whole pool",
+        ),
         ({"tiers": [{**FIXED, "name": "Spot Tier/ü"}]}, ', got "Spot Tier/ü"'),
         (
             {"tiers": [{**FIXED, "region": "eu central"}]},

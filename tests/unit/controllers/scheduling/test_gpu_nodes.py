@@ -7,6 +7,7 @@ import pytest
 from rmctl.controllers.planning.replay import replay
 from rmctl.controllers.providers.machines.cloud import CallFailed
 from rmctl.resources.durations import DAY, HOUR
+from rmctl.resources.status.health import assess
 from rmctl.store import events
 from tests.support.billed_fleet import G4, M5, M5_2X, P4D, a_billed_fleet, a_type, gpus, tier
 from tests.support.builders import a_bundle, a_job_entry
@@ -108,6 +109,38 @@ class TestRentedInstances:
         assert serve(fleet) == machine
         assert serve(fleet, "second", 8, gpu=8) == GPU
         assert fleet.wait_of("second") == 120
+
+    @pytest.mark.parametrize(
+        ("small", "entry", "machine"),
+        [
+            (G4, {}, "g4dn.2xlarge"),
+            (G4, {"seconds": HOUR}, GPU),
+            (G4, {"requirements": {"requiredGpuModel": "A100", "requiredGpuCapacity": 1}, "gpu": 0}, GPU),
+            (a_type("one", 8, 5.0, 1), {}, GPU),
+            (a_type("one", 8, None, 1), {}, GPU),
+        ],
+        ids=["service", "run", "needs the model", "dearer per GPU", "no price"],
+    )
+    def test_a_service_with_one_gpu_does_not_keep_eight_running(self, a_fleet, small, entry, machine):
+        fleet = train(a_fleet(tier("cloud", small, P4D)), 0.1)
+        assert serve(fleet, "infer", 2, **{"gpu": 1, **entry}) == machine
+
+    def test_one_that_only_other_jobs_keep_running_becomes_a_problem(self, a_fleet):
+        fleet = train(a_fleet(tier("cloud", M5, P4D, maxNodes=2)))
+        serve(fleet)
+        name = fleet.node_of("web")
+
+        def verdict():
+            return assess("node", fleet.get(f"node/{name}").status.conditions)
+
+        fleet.run(HOUR - 600)
+        assert ("train" in fleet.finished, verdict().reason) == (True, "Connected")
+        fleet.run(600)
+        assert verdict().reason == "UnusedGpus"
+        assert f"rmctl drain {name}" in verdict().message
+        fleet.add("second", 8, 8, HOUR)
+        fleet.advance(5)
+        assert verdict().reason == "Connected"
 
     def test_a_gang_launches_instances_without_gpus(self, a_fleet):
         fleet = train(a_fleet(tier("cloud", M5, P4D)))
