@@ -123,7 +123,8 @@ def _check_outcome(tx: Tx, run: RunRecord, body: Document) -> None:
 def fork_run(tx: Tx, run: RunRecord, display_id: str) -> RunRecord:
     """Start a new attempt from the newest one, since an earlier attempt lacks the steps that have completed since."""
     owner = resources.by_uid(tx, run.uid)
-    if owner is None or owner.deletion_timestamp is not None:
+    # A run that the deletion itself has requested is its cleanup, which must be possible to retry.
+    if owner is None or (owner.deletion_timestamp is not None and run.created_at <= owner.deletion_timestamp):
         name = f"{run.owner.kind}/{resources.keys_of(tx, [run.owner]).get(run.owner, run.owner.name)}"
         raise Problem(409, "Conflict", f'run "{display_id}": its resource {name} has been deleted or is being deleted')
     newest = workflow_runs.find(tx, run.uid, run.key)

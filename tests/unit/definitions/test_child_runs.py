@@ -243,6 +243,17 @@ def test_run_of_a_deleted_resource_cannot_be_forked() -> None:
         assert trial.get("s") is None
 
 
+def test_the_cleanup_of_a_deletion_can_be_forked() -> None:
+    with a_site_with_cleanup() as trial:
+        trial.delete("s")
+        trial.clock.advance(1)
+        trial.run()
+        (cleanup,) = [run for run in trial.runs("s") if run.key == "cleanup"]
+        trial._store.write(lambda tx: workflow_runs.cancel(tx, cleanup, "it hangs"))
+        retry = trial._store.write(lambda tx: fork_run(tx, replace(cleanup, state="failed"), "it"))
+        assert (retry.key, retry.state, retry.attempt) == ("cleanup", "pending", 2)
+
+
 def test_doctor_reports_why_runs_have_no_worker() -> None:
     with a_site() as trial:
         (run,) = trial.runs("s")
