@@ -41,6 +41,8 @@ from rmctl.resources.substitution import (
 from rmctl.resources.values import changed
 
 PROVIDER = "agents"
+SPREADING = "/spread"
+"""Ends the key of a pull on a node that the job can do without."""
 HANDOVER = {"pause": PAUSE_OUTPUT, "apply": APPLY_POSITION, "resume": RESUME_OUTPUT}
 
 
@@ -212,9 +214,9 @@ def _endpoint_values(place: Place) -> Document:
     return {EACH_ADDRESS: place.address, EACH_PORT: str(place.port)}
 
 
-def pull(job: Job, node: str) -> Effect:
+def pull(job: Job, node: str, suffix: str = "") -> Effect:
     """Build the command that fetches the current spec's image and blobs ahead of the next run."""
-    return Effect(PULL_IMAGE, f"{pull_key_prefix(job)}{node}", PROVIDER, pull_request(job), target=node)
+    return Effect(PULL_IMAGE, f"{pull_key_prefix(job)}{node}{suffix}", PROVIDER, pull_request(job), target=node)
 
 
 def check_program(job: Job, node: str) -> Effect:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from rmctl.controllers.kinds.job.core import exits, kept_spec, messages
 from rmctl.controllers.kinds.job.core.conversions import placement_request
 from rmctl.controllers.kinds.job.core.decision import DecisionBuilder
-from rmctl.controllers.kinds.job.core.effects import HANDOVER, check_program, pull, pull_key_prefix
+from rmctl.controllers.kinds.job.core.effects import HANDOVER, SPREADING, check_program, pull, pull_key_prefix
 from rmctl.controllers.kinds.job.core.instances import InstanceId, Running
 from rmctl.controllers.kinds.job.core.life import REPLACEABLE
 from rmctl.controllers.kinds.job.core.restart_policy import NO_EXCLUSION, with_new_run, without_failures
@@ -24,7 +24,7 @@ from rmctl.controllers.kinds.job.moves import progress as moves
 from rmctl.controllers.kinds.job.moves import start as move_start
 from rmctl.controllers.kinds.job.place import queueing, sibling_claims
 from rmctl.controllers.kinds.job.place.scheduling import seed_of
-from rmctl.controllers.kinds.job.replace import cron
+from rmctl.controllers.kinds.job.replace import cron, spreading
 from rmctl.controllers.kinds.job.start import after, shared_node
 from rmctl.controllers.kinds.job.stop import stopping
 from rmctl.controllers.messages import refused_start
@@ -314,8 +314,28 @@ def _prepare_node(
         return builder.deferring(cause, "Replacing", f"the new instance is waiting for a node: {description}"), None
     if builder.status.deferred is None and nomination is None and (isinstance(verdict, Proceed) or verdict.is_brief):
         builder = _await_siblings(builder, cause, verdict, [*refusals, *lacking], may_launch=node is None)
-    must_stay = bool(builder.view.budget.protected_users)  # a free choice of node could change its address
-    return builder, node if lacking or must_stay else preferred
+    if builder.view.budget.protected_users:  # another node would change its address
+        return builder, node
+    preferred = node if lacking else preferred
+    if preferred is not None and builder.status.deferred is None and isinstance(verdict, Proceed):
+        return _spread(builder, cause, preferred, [*refusals, *lacking])
+    return builder, preferred
+
+
+def _spread(
+    builder: DecisionBuilder, cause: DisruptionCause, node: str, refusals: list[Refusal]
+) -> tuple[DecisionBuilder, str]:
+    """Prepare a node with fewer of the entry's members, if the pool's ranking prefers it. `node` is ready already."""
+    pulls = {record.target: record for record in spreading.list_pulls(builder)}
+    everyone = {job.uid for job in builder.view.sibling_jobs}
+    for choices in spreading.list_choices(builder, node):
+        tried = min(choices & pulls.keys(), default=None)
+        fit = _find_node(builder, tried, refusals, may_launch=True, staying=everyone, among={node, *choices})
+        if fit.node in choices and fit.nomination is None:
+            has_pulled = fit.node in pulls and pulls[fit.node].state == "applied"
+            builder, _ = _ensure_image(builder, cause, fit.node, has_pulled=has_pulled, suffix=SPREADING)
+            return builder if builder.status.deferred else _ensure_program(builder, cause, fit.node), fit.node
+    return builder, node
 
 
 def _await_siblings(
@@ -391,7 +411,7 @@ def _ensure_program(builder: DecisionBuilder, cause: DisruptionCause, node: str)
 
 
 def _ensure_image(
-    builder: DecisionBuilder, cause: DisruptionCause, node: str | None, *, has_pulled: bool
+    builder: DecisionBuilder, cause: DisruptionCause, node: str | None, *, has_pulled: bool, suffix: str = ""
 ) -> tuple[DecisionBuilder, str | None]:
     node_view = None if node is None else builder.view.fleet.node(node)
     spec = builder.job.spec
@@ -402,7 +422,7 @@ def _ensure_image(
     tag_suffices = not (has_blobs or always_pulls or spec.exact_image)
     if has_pulled or (tag_suffices and short_reference(spec.image or "") in node_view.images):
         return builder, node
-    pull_effect = pull(builder.job, node_view.name)
+    pull_effect = pull(builder.job, node_view.name, suffix)
     pulling_now = builder.deferring(cause, "Pulling", _describe_pull(spec), Ref("node", node_view.name))
     return pulling_now.adding(effects=() if pull_effect.key in builder.view.effects else (pull_effect,)), None
 
@@ -420,6 +440,7 @@ def _current_records(builder: DecisionBuilder, kind: str) -> list[EffectRecord]:
         record
         for record in builder.view.effects.values()
         if record.kind == kind and record.key.startswith(pull_key_prefix(builder.job))
+        if not record.key.endswith(SPREADING)
         if (node := builder.view.fleet.node(record.target)) is not None
         if builder.job.spec.node_service or not node.no_schedule
     ]
@@ -432,8 +453,9 @@ def _find_node(
     *,
     may_launch: bool,
     staying: Collection[str] = (),
+    among: Collection[str] = (),
 ) -> Fit:
-    """Find a node for the new instance, preferably the current node.
+    """Find a node for the new instance: the best of `among` if that is given, or else preferably the current node.
 
     If a cloud instance has to be launched first and `may_launch` is set, there is neither a node nor a problem.
     The siblings that the same change replaces count as gone, except for those whose UIDs are in `staying`.
@@ -445,6 +467,11 @@ def _find_node(
     assert view.pool is not None
     home = "" if allocation is None else allocation.node
     lacking = _exclusions(refusals)
+    if among:
+        others = (node.name for node in view.fleet.pool(job.spec.pool) if node.name not in among)
+        lacking |= dict.fromkeys(others, "it would not spread the entry's jobs")
+    else:
+        preferred = preferred or home or None
     status = updated(builder.status, refusals=(), **NO_EXCLUSION)
     provisioner = view.provisioner(view.pool)
     lacks_program = any(refusal.node == home and not refusal.image for refusal in refusals)
@@ -455,7 +482,7 @@ def _find_node(
     with view.fleet.without([*(own.id for own in view.allocations), *dict.fromkeys((*leaving, *stale))]) as fleet:
         request = placement_request(job, status, view, fleet, {**facts.excluded, **lacking}, now=builder.now)
         result = schedule(
-            [Ask(changed(request, is_urgent=not may_launch), job.uid, preferred or home or None)],
+            [Ask(changed(request, is_urgent=not may_launch), job.uid, preferred)],
             fleet,
             provisioner,
             seed=seed_of(builder.job.ref, builder.status.attempt),
