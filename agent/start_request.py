@@ -339,7 +339,7 @@ def from_wire(start: wire.Start) -> StartRequest:
         warning_signal=start.warning_signal,
         warning_seconds=start.warning_seconds,
         unmasked_env=tuple(start.unmasked_env),
-        private_network=_private_network(start) if start.HasField("private_network") else None,
+        private_network=_private_network(start),
         interactive=INTERACTIVE in start.env,
         writable_directory=WRITABLE_DIRECTORY in start.env,
     )
@@ -381,13 +381,19 @@ def _environment(start: wire.Start) -> dict[str, str]:
     return env | {name: value for name, value in extra.items() if value}
 
 
-def _private_network(start: wire.Start) -> PrivateNetwork:
+def _private_network(start: wire.Start) -> PrivateNetwork | None:
     """Parse and validate the job's network. The job is a member even if the server's list is out of date."""
+    if not (start.guest_of or start.HasField("private_network")):
+        return None
+    if not start.image or start.container.network:
+        raise InvalidSpec("network: only a container without container.network can join a private network")
+    if start.guest_of:
+        if not SAFE_ID.fullmatch(start.guest_of):
+            raise InvalidSpec(f'guestOf: expected BUNDLE.ROLE, got "{start.guest_of}"')
+        return PrivateNetwork(start.guest_of, {start.job: ()})
     replica, _, name = start.job.rpartition(".")
     if start.private_network.replica != replica:
         raise InvalidSpec(f'network: expected the replica "{replica}", got "{start.private_network.replica}"')
-    if not start.image or start.container.network:
-        raise InvalidSpec("network: only a container without container.network can join a private network")
     try:
         members = {
             member.job: tuple(dict.fromkeys(map(check_host_name, member.names)))

@@ -29,7 +29,7 @@ from rmctl.agent.containers.images import ImageManager
 from rmctl.agent.errors import NO_SUBNET, InvalidSpec, JobRejected
 from rmctl.agent.jobs.containers import OWNER
 from rmctl.agent.shim.files import PRIVATE_DIRECTORY, read_json, replace_json, sync_directory
-from rmctl.agent.start_request import StartRequest, directory_name
+from rmctl.agent.start_request import PrivateNetwork, StartRequest, directory_name
 
 REPLICA = "rmctl.replica"
 """The label that names a network's replica."""
@@ -93,8 +93,8 @@ class PrivateNetworks:
 
         Raises JobRejected if no subnet or address is free, and EngineError or OSError if a retry may succeed.
         """
-        assert request.private_network is not None
-        name, members = self._name_of(request), request.private_network.members
+        joined = self._with_hosts(request)
+        name, members = self._name_of(request), joined.members
         if len(members) > MAX_JOBS:
             raise InvalidSpec(f"network: a private network has at most {MAX_JOBS} jobs, got {len(members)}")
         async with self._lock:
@@ -112,19 +112,32 @@ class PrivateNetworks:
             if record is None or network is None:
                 record = await self._plan_network(name, record)
             record = replace(record, addresses=addresses.assign_addresses(record.subnet, record.addresses, jobs))
-            if request.private_network.is_spread:
+            if joined.is_spread:
                 names = list(dict.fromkeys(name for names in members.values() for name in names))
                 record = replace(record, virtual=addresses.assign_addresses(VIRTUAL_RANGE, record.virtual, names))
             await self._save(name, record)
             network = network or await self._create(name, request, record.subnet)
         address = record.addresses[request.job]
-        if request.private_network.is_spread:
+        if joined.is_spread:
             # DNS aliases would list only this node's jobs, and a translated connection to the container itself hangs.
             entries = {**record.virtual, **dict.fromkeys(members[request.job], address)}
             return Endpoint(name, address, (), tuple(entries.items()), network.has_stable_gateway)
         has_dns = network.has_dns and not request.container.options.dns  # Podman 4.3 replaces its DNS with these
         hosts = _host_entries(members, record.addresses, has_dns=has_dns)
         return Endpoint(name, address, members[request.job], hosts, network.has_stable_gateway)
+
+    def _with_hosts(self, request: StartRequest) -> PrivateNetwork:
+        """Return the job's network. A guest, which has no name, learns the others' from the containers on this node."""
+        network = request.private_network
+        assert network is not None
+        if network.members[request.job]:
+            return network
+        name = self._name_of(request)
+        for other in self._list_running():
+            if (host := other.private_network) is not None and self._name_of(other) == name:
+                members = {**host.members, **network.members}
+                network = PrivateNetwork(network.replica, members, network.is_spread or host.is_spread)
+        return network
 
     def _name_of(self, request: StartRequest) -> str:
         """Return the engine's name for the job's network, or "". Its hash separates agents that share an engine."""

@@ -413,6 +413,7 @@ def _start(command: StartJob) -> wire.Start:
         container=None if spec.image is None else _container(command),
         files=map(_file, command.files),
         private_network=_private_network(command.spec),
+        guest_of=(spec.guest_of or "").replace("/", "."),
         proxy=spec.proxy is not None,
     )
 

@@ -1659,6 +1659,7 @@ class Start(_message.Message):
     TIME_LIMIT_SECONDS_FIELD_NUMBER: _builtins.int
     UNMASKED_ENV_FIELD_NUMBER: _builtins.int
     PRIVATE_NETWORK_FIELD_NUMBER: _builtins.int
+    GUEST_OF_FIELD_NUMBER: _builtins.int
     PROXY_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     SUBMIT_DIR_FIELD_NUMBER: _builtins.int
@@ -1698,6 +1699,8 @@ class Start(_message.Message):
     """The job's replica number, passed as RM_MEMBER. 0 means 1."""
     time_limit_seconds: _builtins.float
     """The instance is stopped this long after its process starts. 0 means no limit."""
+    guest_of: _builtins.str
+    """Instead of that, the BUNDLE.ROLE in the same project whose network the container joins without a name."""
     proxy: _builtins.bool
     """Run the edge's proxy that `command` names, with the configuration in the file `proxy.conf`. The agent chooses the
     arguments. Requires the driver `edge`.
@@ -1794,6 +1797,7 @@ class Start(_message.Message):
         time_limit_seconds: _builtins.float = ...,
         unmasked_env: _abc.Iterable[_builtins.str] | None = ...,
         private_network: Global___PrivateNetwork | None = ...,
+        guest_of: _builtins.str = ...,
         proxy: _builtins.bool = ...,
         owner: _builtins.str = ...,
         submit_dir: _builtins.str = ...,
@@ -1806,7 +1810,7 @@ class Start(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "container", b"container", "gpu_index", b"gpu_index", "liveness", b"liveness", "private_network", b"private_network", "readiness", b"readiness"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "after", b"after", "attempt", b"attempt", "capacity_milli", b"capacity_milli", "command", b"command", "container", b"container", "cores", b"cores", "defer_start", b"defer_start", "devices", b"devices", "env", b"env", "files", b"files", "gpu_index", b"gpu_index", "image", b"image", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "liveness", b"liveness", "log_mib", b"log_mib", "member", b"member", "memory_mib", b"memory_mib", "on_disconnect", b"on_disconnect", "owner", b"owner", "parameters", b"parameters", "ports", b"ports", "private_network", b"private_network", "project", b"project", "proxy", b"proxy", "readiness", b"readiness", "required_paths", b"required_paths", "routed_ports", b"routed_ports", "run_as", b"run_as", "run_time", b"run_time", "secret_env", b"secret_env", "stamp", b"stamp", "stop_grace_seconds", b"stop_grace_seconds", "submit_dir", b"submit_dir", "takes_over", b"takes_over", "time_limit_seconds", b"time_limit_seconds", "unmasked_env", b"unmasked_env", "warning_seconds", b"warning_seconds", "warning_signal", b"warning_signal", "working_dir", b"working_dir"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index", "after", b"after", "attempt", b"attempt", "capacity_milli", b"capacity_milli", "command", b"command", "container", b"container", "cores", b"cores", "defer_start", b"defer_start", "devices", b"devices", "env", b"env", "files", b"files", "gpu_index", b"gpu_index", "guest_of", b"guest_of", "image", b"image", "instance_id", b"instance_id", "instance_key", b"instance_key", "job", b"job", "job_uid", b"job_uid", "liveness", b"liveness", "log_mib", b"log_mib", "member", b"member", "memory_mib", b"memory_mib", "on_disconnect", b"on_disconnect", "owner", b"owner", "parameters", b"parameters", "ports", b"ports", "private_network", b"private_network", "project", b"project", "proxy", b"proxy", "readiness", b"readiness", "required_paths", b"required_paths", "routed_ports", b"routed_ports", "run_as", b"run_as", "run_time", b"run_time", "secret_env", b"secret_env", "stamp", b"stamp", "stop_grace_seconds", b"stop_grace_seconds", "submit_dir", b"submit_dir", "takes_over", b"takes_over", "time_limit_seconds", b"time_limit_seconds", "unmasked_env", b"unmasked_env", "warning_seconds", b"warning_seconds", "warning_signal", b"warning_signal", "working_dir", b"working_dir"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__gpu_index: _TypeAlias = _typing.Literal["gpu_index"]  # noqa: Y015
     _WhichOneofArgType__gpu_index: _TypeAlias = _typing.Literal["_gpu_index", b"_gpu_index"]  # noqa: Y015

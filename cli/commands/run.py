@@ -79,7 +79,7 @@ def run(
         list[str] | None, typer.Option(metavar="NAME=SECRET/KEY", help="variable from a secret; repeatable")
     ] = None,
     like: Annotated[
-        str, typer.Option(metavar="JOB", help="job whose image, user, pool, variables and files to use")
+        str, typer.Option(metavar="JOB", help="job whose image, user, pool, network, variables and files to use")
     ] = "",
     stdin: Annotated[bool, typer.Option("-i", "--stdin", help="pass stdin, and bypass the job's log")] = False,
     tty: Annotated[bool, typer.Option("-t", "--tty", help="run in a terminal, and bypass the job's log")] = False,
@@ -196,8 +196,7 @@ def run(
     if tty:
         require_terminal()
     if like:
-        like_pool, inherited = copy_settings(session, find_job(session, like))
-        one_off = one_off._replace(inherited=inherited, pool=pool or ("" if node else like_pool))
+        one_off = copy_settings(session, find_job(session, like), one_off)
     bundle = submit(session, one_off, lambda sent: print_info(str(sent)), is_attached=not detach)
     if detach:
         out(str(bundle))

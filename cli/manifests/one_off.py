@@ -167,6 +167,7 @@ def _entry(run: OneOff, resolved: Resolved) -> Document:
         "interactive": run.interactive or None,
         "writableDirectory": bool(run.fetch or keeps_files) or None,
         "node": run.node or None,
+        "guestOf": inherited.get("guestOf"),
         "files": files or None,
         "workingDir": own_directory if resolved.blob or run.fetch else inherited.get("workingDir"),
         "timeLimitSeconds": run.time_limit_seconds,

@@ -37,7 +37,7 @@ from rmctl.resources.kinds.job_fields.tasks import MAX_SLOTS, GivenTasks
 from rmctl.resources.kinds.job_fields.warning import StopWarning
 from rmctl.resources.kinds.route import MAX_HOSTS, RouteEntry
 from rmctl.resources.model import Bool, Count, Frozen, Int, Number, Text, duplicates
-from rmctl.resources.names import MAX_LABEL, VOLUME, capability_problem, label_problem
+from rmctl.resources.names import MAX_LABEL, ROLES, VOLUME, capability_problem, label_problem
 from rmctl.resources.ports import MAX_RANGE_PORTS, find_clash, format_numbers, is_range, port_numbers
 from rmctl.resources.quantities import milli
 from rmctl.resources.quoting import quoted
@@ -74,6 +74,13 @@ PROBE_URL = re.compile(
     r"/.*|https?://(localhost|127(\.[0-9]{1,3}){3}|\$\{node\.address\})(:([0-9]{1,5}|\$\{[^}]+\}))?(/.*)?", re.ASCII
 )
 """The URLs that an HTTP probe may request, which are restricted to the job's own node."""
+
+
+def _replica(text: str) -> str:
+    bundle, _, role = text.partition("/")
+    if label_problem(bundle) or role not in ROLES:
+        raise ValueError(f'"{text}" is not a replica; write BUNDLE/primary or BUNDLE/backup')
+    return text
 
 
 def _label(value: str) -> str:
@@ -783,6 +790,11 @@ class EntryFields(Declared):
     `runToCompletion`."""
     writable_directory: Annotated[Bool, Use("nextStart", "revert", to_agent=True)] = False
     """Let every user in the container write to the job's directory. Set by `rmctl run --fetch`."""
+    guest_of: Annotated[Annotated[Text, AfterValidator(_replica)] | None, Use("restart", "revert", to_agent=True)] = (
+        None
+    )
+    """A replica in the same project, as BUNDLE/ROLE, whose network the container joins without a name. One of the
+    replica's containers must be running on the job's `node`. Set by `rmctl run --like`."""
     after: Annotated[After, Use("nextStart", "revert")] = Field(default_factory=dict)
     """The entries that the job waits for, as JOB in the same replica or as BUNDLE/JOB. Each maps to `ready`,
     `completed`, `ended` (completed or failed), or `settled` (ready, `NotReady`, exited or stopped). Only the first

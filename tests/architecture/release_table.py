@@ -23,5 +23,5 @@ RELEASES = (
     Release("0.5.0", "0021", "103a3a89d478", commit="8907bdf71"),
     Release("0.6.0", "0023", "d050364c83a3", commit="51e40b606"),
     Release("0.7.0", "0025", "d5a017ae7f6a", commit="4bbe958ae"),
-    Release("0.8.0", "0027", "864fd055c2d5"),
+    Release("0.8.0", "0027", "5580756eb841"),
 )

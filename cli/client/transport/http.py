@@ -95,6 +95,7 @@ class _UnbufferedResponse(HTTPResponse):
 class ServerFacts:
     """What the responses have revealed about the server. All connections of a session share one instance."""
 
+    version = VERSION
     is_supported = False
     """Whether the last version that a response named is one that this client works with."""
     knows_member = False
@@ -525,6 +526,7 @@ class ApiClient:
     def _check_version(self, version: str, connection: HTTPConnection) -> None:
         """Raise Unreachable unless this client works with the server's version."""
         is_other_major = _major_version(version) != _major_version(VERSION)
+        self.server.version = version
         self.server.is_supported = not (is_other_major or is_older(version, MIN_VERSION))
         if is_other_major or (self.checks_version and not self.server.is_supported):
             connection.close()  # the response stays unread

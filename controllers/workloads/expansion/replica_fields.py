@@ -72,12 +72,24 @@ def replica_conflicts(spec: JobSpec) -> Iterator[tuple[str, str]]:
         problem += "; use stopThenStart"
         alternative = "With two or more members, one keeps running during an update"
         yield "migrationStrategy", f'"{spec.migration_strategy}" {problem}. {alternative}'
+    if spec.guest_of is not None:
+        yield from (("guestOf", problem) for problem in _guest_conflicts(spec))
     if spec.shares_replica or spec.network:
         feature = PRIVATE if spec.network else f'the bundle volume "{spec.bundle_volumes[0]}"'
         problem = f"cannot be combined with {feature}, which keeps the jobs on one node; use a separate bundle"
         if spec.network == "spread":
             problem = "cannot be combined with network: spread; use a separate bundle"
         yield from ((field, problem) for field, value in (("tasks", spec.tasks), ("gang", spec.gang_size)) if value)
+
+
+def _guest_conflicts(spec: JobSpec) -> Iterator[str]:
+    """A guest has one address on one node, and does not follow the replica when that moves."""
+    if spec.image is None or spec.node is None or not spec.run_to_completion:
+        yield "requires image, node and runToCompletion"
+    if spec.network is not None or (spec.container is not None and spec.container.network is not None):
+        yield "cannot be combined with the bundle's network or container.network"
+    if spec.tasks is not None or spec.gang_size is not None or spec.migration_strategy != "stopThenStart":
+        yield "cannot be combined with tasks, gang, or a migrationStrategy other than stopThenStart"
 
 
 def separation_problems(spec: BundleSpec, sharing: Sequence[str]) -> Iterator[FieldError]:

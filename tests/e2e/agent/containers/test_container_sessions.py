@@ -58,10 +58,10 @@ def test_a_port_on_a_private_network_is_forwarded_after_many_resets(fleet: Conta
         scenarios.check_resets(local, RESETS)
 
 
-def test_like_warns_of_the_private_network(fleet: ContainerFleet) -> None:
+def test_like_has_the_user_and_the_private_network(fleet: ContainerFleet) -> None:
     ensure_database(fleet)
-    result = fleet.rmctl("run", "-i", "--like=shop/db", "--", "id", "-u")
-    assert (result.code, result.out, "without the private network of job/shop" in result.err) == (0, "1234\n", True)
+    result = fleet.rmctl("run", "-i", "--like=shop/db", "--", "sh", "-c", "id -u | nc db 7000")
+    assert (result.code, result.out, result.err) == (0, "1234\n", "")
 
 
 def test_a_user_other_than_root_can_write_results_to_fetch(fleet: ContainerFleet, tmp_path: Path) -> None:

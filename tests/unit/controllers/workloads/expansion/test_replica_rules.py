@@ -13,6 +13,7 @@ from rmctl.resources.kinds.template import TemplateSpec
 from rmctl.resources.validation import Invalid, parse
 from tests.support.builders import a_bundle, a_job_entry
 
+GUEST: dict[str, Any] = {"guestOf": "db/primary", "node": "n1", "runToCompletion": True}
 PRIVATE = {"network": "private"}
 ONE_NODE = "network: private keeps all jobs on one node"
 PORT = {"requirements": {"requiredHostPorts": ["80/tcp"]}}
@@ -89,6 +90,10 @@ def test_a_job_restarts_to_join_the_network_or_share_a_volume_but_not_for_a_new_
         ([container("a", "data", gang=True, count=2)], {"volumes": ["data"]}, "jobs[0].gang", 'bundle volume "data"'),
         ([container("a", count=2, **PORT)], PRIVATE, "jobs[0].requirements.requiredHostPorts", "already used"),
         ([container("a", container={"aliases": ["b"]})], {}, "jobs[0].container.aliases", "requires network: private"),
+        ([container("a", guestOf="db/primary")], {}, "jobs[0].guestOf", "requires image, node and runToCompletion"),
+        ([container("a", **GUEST)], PRIVATE, "jobs[0].guestOf", "cannot be combined with the bundle's network"),
+        ([container("a", **GUEST, migrationStrategy="overlap")], {}, "jobs[0].guestOf", "other than stopThenStart"),
+        ([container("a", guestOf="other/db/primary")], {}, "jobs[0].guestOf", "write BUNDLE/primary"),
         ([container("a", "data:rw")], {}, "jobs[0].container.volumes", "or a volume name"),
         ([container("a")], {"volumes": ["Data"]}, "volumes[0]", '"Data" must be up to 63 of a-z'),
         ([container("a")], {"volumes": ["data", "data"]}, "volumes", 'duplicate value "data"'),
