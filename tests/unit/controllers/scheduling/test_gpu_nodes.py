@@ -114,16 +114,21 @@ class TestRentedInstances:
         ("small", "entry", "machine"),
         [
             (G4, {}, "g4dn.2xlarge"),
-            (G4, {"seconds": HOUR}, GPU),
+            (G4, {"seconds": HOUR}, "g4dn.2xlarge"),
             (G4, {"requirements": {"requiredGpuModel": "A100", "requiredGpuCapacity": 1}, "gpu": 0}, GPU),
             (a_type("one", 8, 5.0, 1), {}, GPU),
             (a_type("one", 8, None, 1), {}, GPU),
         ],
         ids=["service", "run", "needs the model", "dearer per GPU", "no price"],
     )
-    def test_a_service_with_one_gpu_does_not_keep_eight_running(self, a_fleet, small, entry, machine):
+    def test_a_job_with_one_gpu_does_not_keep_eight_running(self, a_fleet, small, entry, machine):
         fleet = train(a_fleet(tier("cloud", small, P4D)), 0.1)
         assert serve(fleet, "infer", 2, **{"gpu": 1, **entry}) == machine
+
+    def test_a_gang_of_small_gpu_jobs_stays_together(self, a_fleet):
+        fleet = train(a_fleet(tier("cloud", G4, P4D)), 0.1)
+        fleet.add("ddp", 2, 1, count=4, gang=True)
+        assert fleet.live_types() == [GPU]
 
     def test_one_that_only_other_jobs_keep_running_becomes_a_problem(self, a_fleet):
         fleet = train(a_fleet(tier("cloud", M5, P4D, maxNodes=2)))
