@@ -207,7 +207,9 @@ PoolReason = (
     Annotated[Literal["HasCapacity"], HEALTHY]
     | Annotated[Literal["NodesUnavailable"], BLOCKED]
     | Annotated[Literal["NoNodes", "RolloutFailed", "UpdateBlocked"], NEEDS_OPERATOR]
-    | Annotated[Literal["AuditRefused", "Unpriced"], Meaning("needsOperator", stays_ready=True, alert_seconds=900)]
+    | Annotated[
+        Literal["AuditRefused", "Unpriced", "OverLimit"], Meaning("needsOperator", stays_ready=True, alert_seconds=900)
+    ]
 )
 SparePoolReason = (
     Annotated[Literal["AtTarget"], HEALTHY]
@@ -326,7 +328,7 @@ DetailType = Literal[
     "Schedulable", "Unhealthy", "DevicesUnhealthy", "GpuFailed", "Interrupted", "ImagesPrefetched", "Retained",
     "CapacityShort", "CatalogDegraded", "ProviderDegraded", "RemediationHeld", "Survives", "Churn", "AuditRefused",
     "Underflow", "Flapping", "Unusable", "Abortable", "Booked", "IdleCost", "Preempted", "ServerErrors", "StaleEdge",
-    "RouteFailing", "Unpriced",
+    "RouteFailing", "Unpriced", "OverLimit",
 ]
 DetailReason = Literal[
     # jobs and bundles

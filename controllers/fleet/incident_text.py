@@ -35,6 +35,7 @@ PREDICATES = {
     "Unreachable": ("is unreachable", "are unreachable"),
     "AuditRefused": ("cannot list its cloud instances", "cannot list their cloud instances"),
     "Unpriced": ("has an instance type without a price", "have instance types without a price"),
+    "OverLimit": ("is over its spending limit", "are over their spending limits"),
     "NoNodes": ("has no nodes", "have no nodes"),
     "Waiting": ("is waiting", "are waiting"),
     "Deleting": ("is being deleted", "are being deleted"),

@@ -163,6 +163,7 @@ class PoolController:
         troubles = _troubles(resource, view, tiers)
         avoided = avoided_zones.track(resource, view.nodes, view.server_started_at, facts.now)
         remarks = (*troubles.values(), *avoided_zones.describe(resource, avoided, view.supply))
+        spend = _spend(resource, view)
         unpriced = _list_unpriced(resource, view)
         in_use = {*resource.status.open_without_price, *(node.spec.instance_type for node in view.nodes)}
         open_without_price = tuple(name for name in unpriced if name in in_use)
@@ -171,6 +172,7 @@ class PoolController:
             *_provider_state(resource, troubles),
             *_audit_state(view),
             *_price_state(unpriced, open_without_price),
+            *_limit_state(spend),
             *_churn(resource, reclaims, recommendations),
             *retained_volumes.pool_conditions(view.nodes),
             *catalog_conditions(resource, view.catalogs),
@@ -191,7 +193,7 @@ class PoolController:
             waiting_jobs=view.waiting_jobs,
             queue=view.queue,
             tiers=tiers,
-            spend=_spend(resource, view),
+            spend=spend,
             open_without_price=open_without_price,
             reclaims=reclaims,
             recommendations=recommendations,
@@ -280,6 +282,16 @@ def _price_state(unpriced: Sequence[str], still_open: Sequence[str]) -> Iterable
         outcome = f"{', '.join(still_open)} can exceed the limit" if still_open else "no such instance is launched"
         message = f"spendPerHour needs a price for {', '.join(unpriced)}, so {outcome}; set pricePerHour"
         yield condition("Unpriced", True, "Unpriced", message)
+
+
+def _limit_state(spend: Spend | None) -> Iterable[Condition]:
+    """A lowered limit stops no job, and a backlog may keep the instances busy."""
+    if spend is not None and spend.ceiling is not None and spend.per_hour > spend.ceiling:
+        message = (
+            f"its instances cost {spend.per_hour:g} per hour, more than spendPerHour ({spend.ceiling:g}); "
+            f"to release one once its runs have ended, run {quoted('drain NODE')}"
+        )
+        yield condition("OverLimit", True, "OverLimit", message)
 
 
 def _last_refusal(pool: Pool, tier: Tier, view: PoolView, now: float) -> BackOff | None:

@@ -41,8 +41,8 @@ UNUSED_GPUS: Final = "UnusedGpus"
 """The verdict on a GPU instance that only jobs without GPUs keep running."""
 RETAINED_IDLE: Final = (UNUSED_VOLUMES, KEPT_RESULTS, UNUSED_GPUS)
 AUDIT_REFUSED: Final = "AuditRefused"
-POOL_WARNINGS: Final = (AUDIT_REFUSED, "Unpriced")
-"""The conditions of a pool that has capacity, but may be billed for more than it knows, and the verdicts on it."""
+POOL_WARNINGS: Final = (AUDIT_REFUSED, "Unpriced", "OverLimit")
+"""The conditions of a pool that has capacity, but may be billed for more than it should, and the verdicts on it."""
 ROUTE_FAILING: Final = "RouteFailing"
 """The condition of a bundle whose jobs are ready but are not serving its route's clients, and the verdict on it."""
 STALE_EDGE: Final = "StaleEdge"

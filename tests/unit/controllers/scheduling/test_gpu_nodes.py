@@ -116,7 +116,7 @@ class TestRentedInstances:
             (G4, {}, "g4dn.2xlarge"),
             (G4, {"seconds": HOUR}, "g4dn.2xlarge"),
             (G4, {"requirements": {"requiredGpuModel": "A100", "requiredGpuCapacity": 1}, "gpu": 0}, GPU),
-            (a_type("one", 8, 5.0, 1), {}, GPU),
+            (a_type("one", 8, 5.0, 1), {}, "one"),
             (a_type("one", 8, None, 1), {}, GPU),
         ],
         ids=["service", "run", "needs the model", "dearer per GPU", "no price"],
@@ -124,6 +124,10 @@ class TestRentedInstances:
     def test_a_job_with_one_gpu_does_not_keep_eight_running(self, a_fleet, small, entry, machine):
         fleet = train(a_fleet(tier("cloud", small, P4D)), 0.1)
         assert serve(fleet, "infer", 2, **{"gpu": 1, **entry}) == machine
+
+    def test_it_shares_a_busy_instance_that_costs_less_per_gpu(self, a_fleet):
+        fleet = a_fleet(tier("cloud", a_type("one", 8, 5.0, 1), P4D))
+        assert [serve(fleet, "train", 8, gpu=4), serve(fleet, "infer", 2, gpu=1)] == [GPU, GPU]
 
     def test_a_gang_of_small_gpu_jobs_stays_together(self, a_fleet):
         fleet = train(a_fleet(tier("cloud", G4, P4D)), 0.1)

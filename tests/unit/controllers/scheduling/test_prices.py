@@ -76,6 +76,15 @@ class TestUnknownPrices:
         assert fleet.live_types() == [LARGE]  # the running instance counts now
         assert verdict(fleet).reason == "HasCapacity"
 
+    def test_a_pool_above_its_lowered_limit_is_a_problem(self, a_fleet):
+        fleet = a_fleet(tier("cloud", M5), limits=LIMIT)
+        fleet.add("web", 2)
+        fleet.run(600)
+        fleet.apply(POOL, {"limits": {"spendPerHour": 0.05}})
+        assert verdict(fleet).reason == "OverLimit"
+        fleet.apply(POOL, {"limits": {"spendPerHour": 0.096}})
+        assert verdict(fleet).reason == "HasCapacity"
+
     @pytest.mark.parametrize(("mode", "machine"), [("on-demand", "m5.large"), ("reserved", LARGE)])
     def test_an_earlier_tier_without_prices_is_no_saving_unless_it_is_reserved(self, a_fleet, mode, machine):
         fleet = a_fleet(tier("late", M5), disruption={"improve": ["earlierTier"]})
