@@ -18,7 +18,7 @@ from rmctl.cli.manifests.compose_options import NO_OPTIONS, ComposeOptions
 from rmctl.cli.manifests.file_inlining import BadFile, inline_files, list_local_paths
 from rmctl.cli.manifests.files import STDIN, ManifestSource, checkout_sources, sources
 from rmctl.cli.manifests.manifest import API_VERSION, Manifest
-from rmctl.cli.manifests.parameter_literals import find_changed_literals
+from rmctl.cli.manifests.parameter_literals import find_changed_literals, keep_variables_as_written
 from rmctl.cli.output.terminal import print_info, safe, warn
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.documents.json import read_json
@@ -94,6 +94,7 @@ def load(
             continue
         for parsed in documents:
             has_documents = True
+            keep_variables_as_written(parsed)
             for position, warning in () if names_only else find_changed_literals(parsed):
                 line, column = lines.at(position.offset)
                 warn(f"{source.name}:{line}:{column}: {warning}")

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 from rmctl.resources.documents.text import Parsed, Position
 from rmctl.resources.records.messages import abridged
 
 MAX_NAMED_VALUES = 5
-PARAMETER_FIELDS = {"parameters", "matrix", "list", "variables"}
+PARAMETER_FIELDS = {"parameters", "matrix", "list"}
 PARENT_FIELDS = {"items", "spec", "job", "jobs", "tasks"}
 KINDS = ("bundle", "template", "nodeservice", "gitsync", "list")
 
 
 def find_changed_literals(parsed: Parsed) -> Iterator[tuple[Position, str]]:
     """Yield the position of the first changed value in each set of parameters, and a warning about all of them."""
-    for value, position in _parameter_sets(parsed.value, parsed.position):
+    for value, position in _find_fields(parsed.value, parsed.position, PARAMETER_FIELDS):
         if changes := list(_changes(value, position)):
             first = changes[0][0]
             listed = list(dict.fromkeys(f"{place.literal} as {text}" for place, text in changes))
@@ -24,14 +24,22 @@ def find_changed_literals(parsed: Parsed) -> Iterator[tuple[Position, str]]:
             yield first, f"{position.path}: the job receives {abridged(listed, MAX_NAMED_VALUES)}; {remedy}"
 
 
-def _parameter_sets(value: Any, position: Position) -> Iterator[tuple[Any, Position]]:
+def keep_variables_as_written(parsed: Parsed) -> None:
+    """Make a string of each variable of a Git sync that would change, since `1.10` and `1.1` are different tags."""
+    for variables, position in _find_fields(parsed.value, parsed.position, {"variables"}):
+        for name, place in position.fields.items():
+            if place.literal and any(_changes(variables[name], place)):
+                variables[name] = place.literal
+
+
+def _find_fields(value: Any, position: Position, names: Collection[str]) -> Iterator[tuple[Any, Position]]:
     if isinstance(value, dict) and str(value.get("kind", "bundle")).lower().replace("-", "") not in KINDS:
         return
     for part, child in position.fields.items():
-        if part in PARAMETER_FIELDS:
+        if part in names:
             yield value[part], child
         elif part in PARENT_FIELDS or isinstance(part, int):
-            yield from _parameter_sets(value[part], child)
+            yield from _find_fields(value[part], child, names)
 
 
 def _changes(value: Any, position: Position) -> Iterator[tuple[Position, str]]:

@@ -41,6 +41,18 @@ def test_a_flag_is_a_number_or_a_boolean_only_if_it_reads_back_as_written(text, 
     assert (parsed, type(parsed)) == (value, type(value))
 
 
+def test_the_variables_of_a_sync_stay_as_written(tmp_path, capsys):
+    variables = "{tag: 1.10, pin: 0123, count: 3, cpu: 0.5, debug: true, host: a}"
+    path = tmp_path / "sync.yaml"
+    path.write_text(
+        f"{{apiVersion: rmctl/v1, kind: git-sync, metadata: {{name: s}}, spec: {{variables: {variables}}}}}"
+    )
+    (sync,) = load([str(path)])
+    expected = {"tag": "1.10", "pin": "0123", "count": 3, "cpu": 0.5, "debug": True, "host": "a"}
+    assert sync.document["spec"]["variables"] == expected
+    assert capsys.readouterr().err == ""
+
+
 @pytest.mark.parametrize("flag", ["x", "=1", "a.b=1"])
 def test_a_malformed_flag_is_refused(flag):
     with pytest.raises(UsageError, match="expected NAME=VALUE"):
