@@ -32,14 +32,16 @@ def published_endpoints(job: Document) -> list[str]:
         return []
     ports = job["spec"].get("requirements", {}).get("requiredHostPorts", ())
     closed = tuple(f":{number}/tcp" for number in job["spec"].get("edgeOnlyPorts", ()))
-    return [_endpoint(port, address, status.get("node")) for port in ports if not port.endswith(closed)]
+    is_spread = job["spec"].get("network") == "spread"
+    return [_endpoint(port, address, status.get("node"), is_spread) for port in ports if not port.endswith(closed)]
 
 
-def _endpoint(port: str, node_address: str, node: object) -> str:
+def _endpoint(port: str, node_address: str, node: object, is_spread: bool) -> str:
     """Format a port such as `8180:80/tcp` or `127.0.0.1:8180:80/udp`."""
     numbers, _, protocol = port.partition("/")
     first, *rest = numbers.split(":")
     suffix = "" if protocol == "tcp" else f"/{protocol}"
     if "." in first:
-        return f"{first}:{rest[0]}{suffix} (only from node {node})"
+        peers = " and the bundle's jobs" if is_spread and protocol == "tcp" else ""
+        return f"{first}:{rest[0]}{suffix} (only from node {node}{peers})"
     return f"[{node_address}]:{first}{suffix}" if ":" in node_address else f"{node_address}:{first}{suffix}"
