@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from rmctl.agent.jobs.cleanup import stop_all
 from tests.support import container_nodes
 from tests.support.builders import a_pool
 from tests.support.cli_runs import CliResult
@@ -30,6 +31,8 @@ class ContainerLan(Lan):
         self.engines: dict[str, ContainerNode] = {}
         self.addresses: dict[str, str] = {}
         """The `--address` of the nodes that do not use their machine's."""
+        self.flags: tuple[str, ...] = ("--no-gpus",)
+        """Further options of every agent."""
         self._stack = engines
 
     def add_node(self, name: str, *labels: str, prefers_docker: bool = False) -> Machine:
@@ -56,15 +59,23 @@ class ContainerLan(Lan):
     def _agent_flags(self, name: str) -> tuple[str, ...]:
         engine = f"--engine=unix:{self.engines[name].socket}"
         address = f"--address={self.addresses.get(name, self.machines[name].ip)}"
-        return (*super()._agent_flags(name), engine, address, "--no-gpus")
+        return (*super()._agent_flags(name), engine, address, *self.flags)
+
+    def stop_jobs(self) -> None:
+        """Call this before the engines stop, or a shim that has missed its container's exit waits for its engine."""
+        for name, agent in self.agents.items():
+            agent.popen.kill()
+            agent.popen.wait()
+            stop_all(self.directory / "agents" / name, grace=0)
 
     def compose(self, text: str, *flags: str) -> CliResult:
         (path := self.directory / "compose.yaml").write_text(text)
         return self.rmctl("apply", "-f", str(path), *flags)
 
-    def deploy(self, text: str, *flags: str) -> None:
+    def deploy(self, text: str, *flags: str) -> str:
         result = self.compose(text, "--wait", "--timeout=100s", *flags)
         assert result.code == 0, f"{result}\n{self.ok('get', 'jobs', '-A')}\n{self.agent_log()}"
+        return result.out
 
     def agent_log(self) -> str:
         return (self.directory / "agent.log").read_text()[-3000:]
@@ -108,13 +119,15 @@ def _a_docker_node(machine: Machine) -> Iterator[ContainerNode]:
 
 
 @contextmanager
-def a_container_lan() -> Iterator[ContainerLan]:
+def a_container_lan(**environment: str) -> Iterator[ContainerLan]:
     with tempfile.TemporaryDirectory(prefix="rmctl-") as directory, ExitStack() as cleanup:
         engines = ExitStack()
         lan = ContainerLan(Path(directory), engines)
+        lan.environment |= environment
+        lan.cwd = lan.directory
         cleanup.callback(lan.end)
         cleanup.enter_context(engines)
-        cleanup.callback(lambda: [agent.popen.kill() for agent in lan.agents.values()])
+        cleanup.callback(lan.stop_jobs)
         lan.start_server()
         tiers = [{"name": "local", "kind": "local-servers", "scaleOut": "fixed", "packingStrategy": "spread"}]
         lan.apply("pool", "default", a_pool(tiers=tiers))

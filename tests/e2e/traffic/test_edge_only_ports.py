@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.container_lan import LAN_PROGRAMS, a_container_lan, request_from, serving
+from tests.support.container_lan import HAS_DOCKER, LAN_PROGRAMS, a_container_lan, request_from, serving
+from tests.support.traffic_clients import in_background
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.needs(*LAN_PROGRAMS, "haproxy"), pytest.mark.night, pytest.mark.timeout(600)]
@@ -52,12 +53,6 @@ def port_of(lan) -> str:
 
 def directly(lan, node: str) -> str:
     return request_from(lan.hub, f"{lan.machines[node].ip}:{port_of(lan)}")
-
-
-def restart_agent(lan, name: str, address: str) -> None:
-    lan.stop_agent(name)
-    lan.addresses[name] = address
-    lan.start_agent(name)
 
 
 @pytest.mark.parametrize("node", ["a", "b", "c"])
@@ -109,18 +104,40 @@ def test_the_default_bridge_is_filtered(lan):
     assert directly(lan, "b") == DROPPED
 
 
-@pytest.mark.parametrize("node", ["a", "c"])
-def test_a_named_address(lan, node):
-    for machine in lan.machines.values():
-        machine.run(f"echo {lan.machines[node].ip} named-{node} >>/etc/hosts")
-    restart_agent(lan, node, f"named-{node}")
-    try:
-        lan.deploy(blog(node))
+def test_a_named_address():
+    """A node keeps the address that it joined with, so this needs its own fleet."""
+    with a_container_lan() as lan:
+        hosts = "".join(f"{lan.add_machine(name).ip} named-{name}\n" for name in "ab")
+        for name in "ab":
+            lan.machines[name].run(f"echo '{hosts}' >>/etc/hosts")
+            lan.addresses[name] = f"named-{name}"
+            lan.add_node(name, f"edge={name}")
+        lan.apply("edge", "edge", {"nodes": "edge=a"})
+
+        for node in "ab":
+            assert lan.get(f"node/{node}")["status"]["address"] == f"named-{node}"
+            lan.deploy(blog(node))
+            until(lambda: through(lan, "a") == "blog")
+            assert directly(lan, node) == DROPPED
+            lan.ok("delete", "bundle/blog", "--wait")
+
+
+@pytest.mark.skipif(not HAS_DOCKER, reason="Podman does not forward IPv6 connections to an IPv4 network")
+def test_an_ipv6_address():
+    with a_container_lan() as lan:
+        lan.hub.run("ip address add fd77::1/64 dev lan nodad")
+        for name in "ab":
+            lan.addresses[name] = f"fd77::{name}"
+            lan.add_machine(name).run(f"ip address add fd77::{name}/64 dev eth0 nodad")
+            lan.add_node(name, f"edge={name}", prefers_docker=name == "b")
+        lan.apply("edge", "edge", {"nodes": "edge=a"})
+        lan.deploy(blog("b"))
 
         until(lambda: through(lan, "a") == "blog")
-        assert directly(lan, node) == DROPPED
-    finally:
-        restart_agent(lan, node, lan.machines[node].ip)
+        assert request_from(lan.hub, f"[fd77::b]:{port_of(lan)}") == DROPPED
+
+        lan.ok("label", "node/b", "edge=a", "--overwrite")
+        until(lambda: through(lan, "b") == "blog")
 
 
 def test_a_neighbor_cannot_route_to_a_private_network(lan):
@@ -145,3 +162,30 @@ def test_a_flushed_ruleset_fails_closed_and_returns(lan):
     lan.machines["c"].run("nft flush ruleset")
     until(lambda: lan.tables("c") and through(lan, "a") == "blog")
     assert directly(lan, "c") == DROPPED
+
+
+@pytest.mark.parametrize("node", ["a", "c"])
+def test_a_flush_under_requests_lets_no_stranger_in(lan, node):
+    lan.deploy(blog(node))
+    until(lambda: through(lan, "a") == "blog")
+    before, url = lan.instances(), f"-m 0.2 {lan.machines[node].ip}:{port_of(lan)}"
+    visitors, strangers = [], []
+
+    def visit(stop):
+        while not stop.wait(0.05):
+            visitors.append(through(lan, "a"))
+
+    def bypass(stop):
+        while not stop.wait(0.05):
+            strangers.append(request_from(lan.hub, url))
+
+    with in_background(visit), in_background(bypass):
+        for _ in range(3):
+            lan.machines[node].run("nft flush ruleset")
+            until(lambda: lan.tables(node))
+            count = len(visitors)
+            until(lambda count=count: visitors[count:].count("blog") >= 5)
+
+    assert DROPPED in strangers
+    assert set(strangers) <= {DROPPED, REFUSED}
+    assert lan.instances() == before

@@ -287,3 +287,16 @@ def test_a_firewall_between_the_nodes_is_named(lan):
     finally:
         lan.machines["a"].run("nft delete table inet own")
     lan.wait("bundle/shop", "AllRunning")
+
+
+@night
+def test_a_fleet_of_one_node():
+    with a_container_lan() as lan:
+        lan.add_node("b")
+        output = lan.deploy(shop(db_node="b"))
+
+        assert re.search(r"shop/db is published on 127.0.0.1:\d+ \(only from node b and the bundle's jobs\)", output)
+        assert lan.statuses()["shop/migrate"]["phase"] == "completed"
+        assert lan.shell("shop/web-2", FETCH.format("postgres:5432")) == "db"
+        assert "Connection refused" in lan.shell("shop/worker", FETCH.format("db:5433"))
+        until(lambda: pages(lan, "shop/worker", "web:3000") == {"web-1", "web-2", "web-3"})
