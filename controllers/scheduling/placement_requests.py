@@ -40,7 +40,7 @@ from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.job_entry import WHOLE_GPU
 from rmctl.resources.kinds.pool import InstanceShape, PoolSpec, Tier
 from rmctl.resources.kinds.reservation import Reservation, ReservationSpec, names_as_holder, ref_within
-from rmctl.resources.names import JobKey, Ref
+from rmctl.resources.names import NODE_NAME, JobKey, Ref
 from rmctl.resources.quantities import milli
 from rmctl.resources.records.floating import address_driver
 from rmctl.resources.records.images import short_reference
@@ -109,7 +109,8 @@ def request_for(
     """Build the job's placement request, given the other jobs in both replicas of its bundle.
 
     `pin` is the node that holds the job's data. A co-located job may also be pinned to a node. No node fits a job whose
-    own data and replica's data are on different nodes, because one of them would be empty.
+    own data and replica's data are on different nodes, because one of them would be empty. Nor does any fit a job whose
+    `node` is not where its data is.
 
     `durable` keeps a job that is not pinned off interruptible nodes. `awaited` is as for `classify`.
 
@@ -142,6 +143,9 @@ def request_for(
         )
     required_nodes = (job_spec.node for job_spec in (spec, *(member.spec for member in group)))
     pin = pin or spec.data_node or next(filter(None, required_nodes), None)
+    selector = _selector(spec, *(member.spec for member in group if first))
+    if spec.node is not None and spec.node != pin:  # as a selector, it still lets a paused job resume
+        selector += (Expression(NODE_NAME, "In", (spec.node,)),)
     durable = bool(durable) and pin is None
     if durable:
         reclaimable = [node.name for node in fleet.pool(spec.pool) if node.interruptible]
@@ -171,7 +175,7 @@ def request_for(
         group_ports=tuple(port for member in unplaced for port in member.spec.requirements.host_ports),
         labels=capability_labels(tuple(dict.fromkeys(capabilities)))
         | _agent_labels(spec, *(member.spec for member in group)),
-        selector=_selector(spec, *(member.spec for member in group if first)),
+        selector=selector,
         excluded=dict(excluded or {}),
         second_chance=second_chance,
         exclusive=exclusive(spec, group),

@@ -833,7 +833,8 @@ class JobEntry(EntryFields, GivenWork):
     tasks: Annotated[GivenTasks, Use("live", "revert")] = None
     """Makes the job an array, which runs its command once per task. A number is short for `{total: N}`."""
     node: Annotated[JobName | None, Use("restart", "revert")] = None
-    """Pins the job, and the jobs co-located with it, to this node. The job waits while the node is unavailable."""
+    """Pins the job, and the jobs co-located with it, to this node. The job waits while the node is unavailable, or its
+    data is on another node."""
     co_locate_with: Annotated[Names, Use("nextStart", "revert", copied=False)] = ()
     """Jobs in the same replica that must run on the same node as this one. The group is scheduled as a unit."""
     separate_from: Annotated[Names, Use("nextStart", "revert", copied=False)] = ()

@@ -183,8 +183,8 @@ class VolumeGroup:
     def volumes_on(self, node: str) -> list[Volume]:
         return [volume for volume in self.volumes if volume.node == node]
 
-    def move_problem(self, source: Site) -> str | None:
-        """Return why the group cannot leave the node, or None."""
+    def move_problem(self, source: Site, target: str | None = None) -> str | None:
+        """Return why the group cannot leave the node, or None. It may go to the node that a job's new spec names."""
         if not source.connected:
             return f"{source.name} is not connected"
         if source.is_too_old:
@@ -192,8 +192,9 @@ class VolumeGroup:
         if RSYNC not in source.drivers:
             return f"rsync is not installed on {source.name}"
         for job in self.jobs:
-            if job.spec.node is not None or job.spec.node_service:
-                return f"{job.ref} can run only on {job.spec.node or source.name}"
+            pin = job.spec.node
+            if job.spec.node_service or pin == source.name or (pin and target not in (None, pin)):
+                return f"{job.ref} can run only on {pin or source.name}"
             if job.spec.container is not None and job.spec.container.writable_directories:
                 return f"{job.ref} writes to the host directory {job.spec.container.writable_directories[0]}"
         bundles = sorted({job.spec.bundle for job in self.jobs if job.status.node is not None})

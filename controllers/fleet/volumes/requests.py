@@ -253,7 +253,7 @@ def _get_moving_group(tx: Tx, volume: Volume, target: str | None) -> list[tuple[
     assert volume.node is not None
     group = VolumeGroup.of(volume, Reader(tx, 0.0))
     problem = f"it is already on {volume.node}" if target == volume.node else None
-    if problem := problem or group.move_problem(_site(tx, volume.node)):
+    if problem := problem or group.move_problem(_site(tx, volume.node), target):
         raise VolumeRefused(volume.ref, f"cannot move: {problem}")
     undeclared = (each for job in group.jobs for each in list_moving(job, volume.node, Reader(tx, 0.0)))
     refs = dict.fromkeys(member.ref for member in (*group.volumes_on(volume.node), *undeclared))

@@ -150,7 +150,8 @@ CIRCUMSTANCES: Mapping[Circumstance, CircumstanceTerms] = {
     ),
     "keptSpec": CircumstanceTerms(
         frozenset({"UpdateBlocked"}),
-        "a job with a kept spec is disrupted by a change of addresses, or by a backup during a halt",
+        "a job with a kept spec is disrupted by a change of addresses, by a backup during a halt, "
+        "or by a volume move while its update does not fit",
     ),
     "forced": CircumstanceTerms(
         frozenset({"Protected", "UpdateBlocked", "LastReady", "Active"}), "`--force`, an interruption"

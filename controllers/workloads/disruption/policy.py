@@ -294,7 +294,7 @@ def waived_rules(subject: Subject, request: Request, budget: Budget) -> frozense
         "overlap": request.overlap,
         "allAtOnce": budget.all_at_once and request.cause in ROLLED_OUT,
         "switchOnly": request.switch_only,
-        "keptSpec": subject.keeps_spec and _goes_ahead_unchanged(request, subject.pending_change),
+        "keptSpec": subject.keeps_spec and _goes_ahead_unchanged(request, subject),
         "forced": request.forced,
         "nearDeadline": request.near_deadline,
         "committed": request.committed,
@@ -302,8 +302,15 @@ def waived_rules(subject: Subject, request: Request, budget: Budget) -> frozense
     return CAUSES[request.cause].waives.union(*(terms.waives for name, terms in CIRCUMSTANCES.items() if applies[name]))
 
 
-def _goes_ahead_unchanged(request: Request, pending: PendingChange) -> bool:
-    """A job is useless with a dead address, and a backup is what a careful operator takes before an undo."""
+def _goes_ahead_unchanged(request: Request, subject: Subject) -> bool:
+    """A job is useless with a dead address, and a backup is what a careful operator takes before an undo.
+
+    A change that does not fit on the node of the job's data can proceed only once that data has moved.
+    """
+    pending = subject.pending_change
+    if request.cause == "volumeMove":
+        deferred = subject.job.status.deferred
+        return pending != "preparing" and deferred is not None and deferred.reason == "NoFit"
     if request.cause == "addresses":
         return pending != "preparing"
     return pending == "halted" and request.cause in ("backup", "scheduledBackup")

@@ -30,7 +30,15 @@ from rmctl.controllers.kinds.job.core.restart_policy import (
 from rmctl.controllers.kinds.job.core.transitions import to_pending
 from rmctl.controllers.kinds.job.core.view import RECONNECT_SECONDS, Sibling
 from rmctl.controllers.kinds.job.gate.gate import skip_restored_ids
-from rmctl.controllers.kinds.job.place import late_outcome, launches, member_turns, port_reuse, queueing, scheduling
+from rmctl.controllers.kinds.job.place import (
+    late_outcome,
+    launches,
+    member_turns,
+    misplaced_data,
+    port_reuse,
+    queueing,
+    scheduling,
+)
 from rmctl.controllers.kinds.job.place.departure import plan_departure
 from rmctl.controllers.kinds.job.place.full_instance import advise_drain
 from rmctl.controllers.kinds.job.place.idle import decide_if_idle
@@ -429,6 +437,8 @@ def _without_lost_data(builder: DecisionBuilder) -> DecisionBuilder:
 def _describe_pin(builder: DecisionBuilder, request: Request, rejection: str) -> str:
     if request.pin is None:
         return ""
+    if conflict := misplaced_data.describe(builder, request):
+        return conflict
     former = builder.view.former_data
     if rejection and former is not None and former.node == request.pin:
         return f"it is pinned to {request.pin}, which holds its {former.describe()} but {rejection}"

@@ -22,7 +22,7 @@ from rmctl.controllers.kinds.job.gate import gate, permits
 from rmctl.controllers.kinds.job.gate.permits import Deferred
 from rmctl.controllers.kinds.job.moves import progress as moves
 from rmctl.controllers.kinds.job.moves import start as move_start
-from rmctl.controllers.kinds.job.place import queueing, sibling_claims
+from rmctl.controllers.kinds.job.place import misplaced_data, queueing, sibling_claims
 from rmctl.controllers.kinds.job.place.scheduling import seed_of
 from rmctl.controllers.kinds.job.replace import cron, spreading
 from rmctl.controllers.kinds.job.start import after, shared_node
@@ -492,7 +492,7 @@ def _find_node(
         if isinstance(result, NoFit):
             if (nomination := queueing.find_victims(builder, request, fleet, provisioner)) is not None:
                 return Fit(nomination.nodes[0].node, nomination=nomination)
-            return Fit(None, result.describe(fleet, provisioner.policy))
+            return Fit(None, misplaced_data.describe(builder, request) or result.describe(fleet, provisioner.policy))
     if result.assignments[0].machine is None:
         return Fit(result.placed.node)
     return Fit(None, "" if may_launch else describe_plan(result.plan))

@@ -1,0 +1,70 @@
+"""A change that rules out the node of a job's data waits until the data has been moved."""
+
+from __future__ import annotations
+
+import pytest
+
+from rmctl.controllers.fleet.volumes.requests import VolumeRefused
+from tests.fixtures.controller_fleets import one_node_fleet_with_backup_secret  # noqa: F401
+from tests.support.shop_bundle import DB, SHOP, WEB, deploy, running, service, set_active
+from tests.support.shop_volume import DATA, mounted, run, shop, shop_with_data
+
+MOVE = "allow a again, or move the data with `rmctl migrate volume/shop/primary/pg_data"
+
+
+@pytest.mark.parametrize("network", ["private", None])
+@pytest.mark.parametrize(
+    ("fields", "conflict", "target"),
+    [
+        ({"node": "b"}, "its `node` is b", "b"),
+        ({"nodeSelector": "rmctl/name!=a"}, 'its `nodeSelector` is "rmctl/name!=a"', None),
+    ],
+)
+def test_the_old_instance_runs_until_its_data_is_moved(fleet, network, fields, conflict, target):
+    deploy(fleet, service("db", "pg_data", node="a"), volumes=["pg_data"], network=network)
+    mounted(fleet).writes = DATA
+    fleet.join("b")
+
+    deploy(fleet, service("db", "pg_data", **fields), volumes=["pg_data"], network=network)
+    fleet.advance(120, step=10)
+
+    assert len(fleet.agents["a"].starts) == 1
+    assert f"{conflict}, but its data is on a; {MOVE}{' --to b' if target else ''}`" in fleet.condition(SHOP)[1]
+
+    fleet.exit(DB, 1)
+    fleet.advance(30, step=5)
+    assert running(fleet) == {"a": ["db"]}
+
+    run(fleet, "move", node=target)
+    fleet.advance(30, step=5)
+    assert running(fleet) == {"b": ["db"]}
+    assert mounted(fleet).writes == DATA
+    assert fleet.condition(SHOP)[0] == "AllRunning"
+
+
+def test_a_stopped_job_does_not_start_on_the_wrong_node(fleet):
+    shop_with_data(fleet, node="a")
+    set_active(fleet, active=False)
+    shop(fleet, node="b")
+    set_active(fleet, active=True)
+    fleet.advance(10)
+
+    assert running(fleet) == {}
+    assert MOVE in fleet.condition(DB)[1]
+
+
+def test_a_job_that_shares_the_network_waits_too(fleet):
+    shop_with_data(fleet, service("web"))
+
+    shop(fleet, service("web", node="b"))
+    fleet.advance(10)
+
+    assert len(fleet.agents["a"].starts) == 2
+    assert MOVE in fleet.condition(WEB)[1]
+    fleet.join("c")
+    with pytest.raises(VolumeRefused, match="web can run only on b"):
+        run(fleet, "move", node="c")
+
+    run(fleet, "move", node="b")
+    fleet.advance(30, step=5)
+    assert running(fleet) == {"b": ["db", "web"]}
