@@ -356,6 +356,8 @@ class SentLinks(Frozen):
     """A digest of the last command to each node."""
     steps: int = 0
     """The number of commands so far."""
+    chosen: tuple[Text, ...] = ()
+    """The jobs to which a node may still be sending new connections, because it has been told that they are ready."""
 
 
 class BundleStatus(Status):

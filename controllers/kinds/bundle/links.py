@@ -41,10 +41,14 @@ def with_links(decision: Decision, bundle: Bundle, jobs: Sequence[Job], view: Li
     digests, steps = dict(before.digests), before.steps
     pending = {record.target: record for record in view.effects if not record.final}
     effects, cancelled = [], []
+    is_confirmed = True
     for node in sorted({*wanted, *digests, *pending}):
         is_outdated = digests.get(node) != wanted.get(node)
         is_abandoned = node not in view.inventories or (bundle.deleting and node not in wanted)
         if (record := pending.get(node)) is not None:
+            # Waiting does not help a node that is disconnected, or has failed with the current links.
+            if not record.error or (record.code == RULES_FAILED and is_outdated):
+                is_confirmed = False
             if record.error and not record.cancelled and (is_outdated or is_abandoned):
                 cancelled.append(record.key)
                 digests[node] = UNKNOWN
@@ -54,19 +58,24 @@ def with_links(decision: Decision, bundle: Bundle, jobs: Sequence[Job], view: Li
             digests.pop(node, None)
         elif is_outdated:
             steps += 1
+            is_confirmed = False
             request = links if node in wanted else Links(bundle.project, bundle.name)
             effects.append(Effect(SET_LINKS, f"links/{steps}", AGENTS, request.to_document(), target=node))
             digests[node] = wanted.get(node, UNKNOWN)
             if node not in wanted:
                 del digests[node]
     assert isinstance(decision.status, BundleStatus)
-    status = updated(decision.status, links=SentLinks(digests=digests, steps=steps) if steps else None)
+    chosen = {job.job for job in links.jobs if job.is_ready}.union(() if is_confirmed else before.chosen)
+    sent = SentLinks(digests=digests, steps=steps, chosen=tuple(sorted(chosen)))
+    status = updated(decision.status, links=sent if steps else None)
+    released = (job.ref for job in jobs if job.name in before.chosen and job.name not in chosen)  # see `delisting`
     decision = changed(
         decision,
         status=status if bundle.deleting else _with_readiness(status, bundle, list(pending.values()), effects),
         finalizers=None if bundle.deleting and digests else decision.finalizers,
         effects=tuple(effects),
         cancel=tuple(cancelled),
+        enqueue=(*decision.enqueue, *released),
         changes=(ForgetEffects(tuple(record for record in view.effects if record.final)),),
     )
     return decision.requeued_within(RECHECK_SECONDS) if pending or effects else decision

@@ -174,6 +174,8 @@ class JobView:
     """The jobs whose ready lists may contain this job's address: its siblings, and jobs that refer to its bundle."""
     routes: Sequence[Route] = ()
     """The bundle's routes, if the job's entry has any."""
+    is_chosen_by_name: bool = False
+    """A node of its spread network may still be sending it new connections. Read only if an instance is alive."""
     edge_nodes: Sequence[str] = ()
     """Read only if the job has `edgeOnlyPorts`."""
     expects_undo: bool = False
@@ -503,10 +505,12 @@ def _with_owner(job: Job, view: JobView, reader: FleetReader, *, may_start: bool
     has_held_jobs = isinstance(owner, Bundle) and (owner.status.held or owner.status.surplus)
     if owner is not None and (owner.status.rollout.groups or has_held_jobs):
         view = _with_rollout(job, view, owner, reader)
+    links = owner.status.links if isinstance(owner, Bundle) else None
     return changed(
         view,
         budget=read_budget(owner, reader) if may_start or view.drains else Budget.of(owner),
         owner_restarted_at=None if owner is None else latest_restart(owner),
+        is_chosen_by_name=links is not None and job.name in links.chosen,
         is_owner_staying=owner is not None and not owner.deleting,
         owner_entries=owner.spec.jobs if isinstance(owner, Bundle) else (),
         owner_versions=() if owner is None else owner.status.versions or (),

@@ -2,8 +2,8 @@
 
 An instance that is about to be stopped is no longer the job's current instance, so the bundles have already removed it
 from their ready lists. Each job that uses such a list enqueues the stopping job once it has been signalled to reload
-(see `ready_lists`), and so do a route and an address once they have left the instance. The wait is recorded in the
-stopping job's status.
+(see `ready_lists`), and so do a route, an address and a spread network's bundle once they have left the instance. The
+wait is recorded in the stopping job's status.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def hold_stops(builder: DecisionBuilder) -> DecisionBuilder:
     """Set `status.pendingStops` to the obsolete instances that must not be stopped yet."""
     before = {stop.instance: stop for stop in builder.status.pending_stops}
     view = builder.view
-    if not (before or view.routes or view.address or _may_be_in_ready_list(builder)):
+    if not (before or view.routes or view.address or builder.job.spec.is_on_spread_network or _may_be_in_ready_list(builder)):
         return builder
     delisted = {instance for instance, stop in before.items() if stop.dependents}  # see `stop_order`
     keep = builder.protected_instances | delisted
@@ -103,10 +103,8 @@ def _wait(
 
 
 def warn_of_timeout(builder: DecisionBuilder, action: str, waiting_for: tuple[str, ...], limit: str) -> DecisionBuilder:
-    fronts = (
-        each.ref for each in (*builder.view.routes, builder.view.address) if each and str(each.ref) == waiting_for[0]
-    )
-    first = next(fronts, job_ref(waiting_for[0], builder.job.project))
+    fronts = (builder.job.belongs_to, *(each.ref for each in (*builder.view.routes, builder.view.address) if each))
+    first = next((ref for ref in fronts if str(ref) == waiting_for[0]), job_ref(waiting_for[0], builder.job.project))
     message = (
         f"is {action} while still listed by {', '.join(waiting_for)}: no reload within"
         f" {limit}, so requests may fail. See {quoted('why', first)}"
@@ -115,7 +113,7 @@ def warn_of_timeout(builder: DecisionBuilder, action: str, waiting_for: tuple[st
 
 
 def _users_with_alternative(builder: DecisionBuilder, row: Instance) -> Iterator[tuple[str, bool]]:
-    """Yield each ready list, route and address of this job's entry, with whether it may still be using the instance.
+    """Yield each ready list, route, address and spread network of the job, with whether it may be using the instance.
 
     One that has no other ready instance to fall back on is left out, since delaying the stop would not help it,
     unless it is a route that can hold requests in the meantime.
@@ -148,6 +146,19 @@ def _users_with_alternative(builder: DecisionBuilder, row: Instance) -> Iterator
             yield str(route.ref), is_using
     if (address := builder.view.address) is not None and (has_successor or set(address.status.listed) - {row.node}):
         yield str(address.ref), row.node in address.status.holders
+    if spec.is_on_spread_network and _has_ready_namesake(builder):
+        yield str(job.belongs_to), builder.view.is_chosen_by_name
+
+
+def _has_ready_namesake(builder: DecisionBuilder) -> bool:
+    """Return True if one of the job's names, which may be an alias, also leads to another ready job."""
+    spec = builder.job.spec
+    names = set(spec.host_names.get(spec.job_name, ()))
+    return any(
+        not names.isdisjoint(other.spec.host_names.get(other.spec.job_name, ()))
+        for other in builder.view.sibling_jobs
+        if other.spec.role == spec.role and is_serving(other) and not other.deleting
+    )
 
 
 def _same_entry(builder: DecisionBuilder) -> list[Job]:

@@ -7,11 +7,13 @@ import json
 import pytest
 
 from rmctl.controllers.fleet.open_ports import describe_network_problems
+from rmctl.controllers.providers.agent_commands import StopJob
 from rmctl.resources.records.agent_report import Driver
-from rmctl.resources.records.effect import Deferred
+from rmctl.resources.records.effect import Deferred, Unknown
 from rmctl.resources.records.links import FIREWALL, RULES_FAILED, SPREAD, LinkedPort
 from rmctl.store import resources
 from tests.support.builders import a_bundle, a_job_entry
+from tests.support.elastic_fleet import Agent
 from tests.support.http_serving import API, a_document, serving
 from tests.support.traffic_fleet import TRAFFIC_DRIVERS, traffic_fleet
 
@@ -67,6 +69,58 @@ def test_a_move_reaches_the_clients_node_and_restarts_nobody(fleet):
     assert (db.node, db.names, db.ports, db.is_ready) == ("c", ("db",), (LinkedPort(5432, 21000),), True)
     assert holders(fleet) == {"b", "c"}
     assert len(fleet.agents["b"].starts) == 1
+
+
+def pool(**fields) -> dict:
+    return spread(entry("api", "127.0.0.1:21000+:80/tcp", **{"count": 2, **fields}), entry("client", node="c"))
+
+
+@pytest.fixture
+def choices(fleet, monkeypatch) -> dict[str, set[str]]:
+    """For each stopped instance, the nodes that were still sending new connections to its job."""
+    choices, execute = {}, Agent.execute
+
+    def record(agent, command):
+        if isinstance(command, StopJob):
+            job = agent.instances[command.instance].job
+            links = ((name, each) for name, other in fleet.agents.items() for each in other.links.get("shop", ()))
+            choices.setdefault(command.instance, {name for name, each in links if each.job == job and each.is_ready})
+        return execute(agent, command)
+
+    monkeypatch.setattr(Agent, "execute", record)
+    return choices
+
+
+@pytest.mark.parametrize("change", ["drain", "deploy", "scale"])
+def test_a_member_stops_only_once_no_node_chooses_it(fleet, choices, change):
+    deploy(fleet, pool(nodeSelector="rmctl/name!=c"))
+    fleet.advance(70, step=10)
+    began = fleet.clock.time
+
+    if change == "drain":
+        fleet.apply("drain/a", {"node": "a"})
+    else:
+        fields = {"count": 1} if change == "scale" else {"env": {"VERSION": "2"}}
+        fleet.apply("bundle/shop", pool(nodeSelector="rmctl/name!=c", **fields))
+    fleet.wait(lambda: choices, 60)
+    assert fleet.clock.time - began < 10
+    fleet.advance(120, step=2)
+
+    assert list(choices.values()) == [set()] * (2 if change == "deploy" else 1)
+
+
+@pytest.mark.parametrize(("is_connected", "seconds"), [(False, 8), (True, 13)])
+def test_a_silent_node_delays_a_stop_only_briefly(fleet, choices, is_connected, seconds):
+    deploy(fleet, pool(nodeSelector="rmctl/name!=c"))
+    if is_connected:
+        fleet.links_result = Unknown("no response")
+    else:
+        fleet.disconnect("c")
+
+    fleet.apply("drain/a", {"node": "a"})
+    fleet.advance(seconds)
+
+    assert len(choices) == 1
 
 
 def test_only_the_jobs_with_data_share_a_node(fleet):
