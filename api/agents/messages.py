@@ -420,8 +420,8 @@ def _start(command: StartJob) -> wire.Start:
 
 def _private_network(spec: JobSpec) -> wire.PrivateNetwork | None:
     members = [
-        wire.NetworkMember(job=JobKey(spec.bundle, spec.role, job).wire, names=names)
-        for job, names in spec.host_names.items()
+        wire.NetworkMember(job=JobKey(spec.bundle, spec.role, job).wire, names=spec.list_names_of(job))
+        for job in spec.host_names
     ]
     if not members:
         return None

@@ -24,6 +24,7 @@ from rmctl.resources.kinds.job_entry import (
     WholeSecret,
     Work,
     container_port,
+    member_name,
 )
 from rmctl.resources.kinds.job_fields.control import Cancellation, Control
 from rmctl.resources.kinds.job_fields.files import JobFile
@@ -264,6 +265,14 @@ class JobSpec(EntryFields, Work, Spec):
     @property
     def is_on_spread_network(self) -> bool:
         return self.network == "spread" and bool(self.host_names)
+
+    def list_names_of(self, job: str) -> tuple[str, ...]:
+        """Return a job's `host_names`, and `web-1` for the first of several members, whose name leads to them all."""
+        names, numbered = self.host_names[job], f"{job}-1"
+        has_second_member = job in self.host_names.get(member_name(job, 2), ())
+        if has_second_member and not any(numbered in taken for taken in self.host_names.values()):
+            return (*names, numbered)
+        return names
 
     @property
     def edge_only_mappings(self) -> tuple[str, ...]:

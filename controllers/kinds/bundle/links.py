@@ -101,7 +101,7 @@ def _derive(bundle: Bundle, placed: Sequence[Job], view: LinkView) -> Links:
     for job in sorted(placed, key=lambda job: job.name):
         node, spec = job.status.node or "", job.spec
         if node in view.inventories and not is_loopback(address := view.inventories[node].address):
-            names = spec.host_names[spec.job_name] if spec.is_on_spread_network else ()
+            names = spec.list_names_of(spec.job_name) if spec.is_on_spread_network else ()
             ports = tuple(_list_ports(job, has_rules=view.can_set_rules(node)))
             is_ready = bool(names) and is_serving(job) and not job.deleting
             jobs.append(LinkedJob(job.name, job.uid, node, address, names, ports, is_ready))

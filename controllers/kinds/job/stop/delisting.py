@@ -38,7 +38,9 @@ def hold_stops(builder: DecisionBuilder) -> DecisionBuilder:
     """Set `status.pendingStops` to the obsolete instances that must not be stopped yet."""
     before = {stop.instance: stop for stop in builder.status.pending_stops}
     view = builder.view
-    if not (before or view.routes or view.address or builder.job.spec.is_on_spread_network or _may_be_in_ready_list(builder)):
+    if not (
+        before or view.routes or view.address or builder.job.spec.is_on_spread_network or _may_be_in_ready_list(builder)
+    ):
         return builder
     delisted = {instance for instance, stop in before.items() if stop.dependents}  # see `stop_order`
     keep = builder.protected_instances | delisted

@@ -109,6 +109,7 @@ def test_members_spread_and_reach_each_other(lan, db_node):
         assert "Connection refused" in lan.shell(f"shop/{job}", FETCH.format("db:5433"))
     until(lambda: pages(lan, "shop/worker", "web:3000") == {"web-1", "web-2", "web-3"})
     assert pages(lan, "shop/worker", "web-2:3000") == {"web-2"}
+    assert pages(lan, "shop/worker", "web-1:3000") == {"web-1"}
 
     lan.shell("shop/web-2", "rm /well")
     until(lambda: pages(lan, "shop/worker", "web:3000") == {"web-1", "web-3"})

@@ -123,6 +123,19 @@ def test_a_silent_node_delays_a_stop_only_briefly(fleet, choices, is_connected, 
     assert len(choices) == 1
 
 
+@pytest.mark.parametrize(("other", "names"), [("client", ("api", "api-1")), ("api-1", ("api",))])
+def test_the_first_member_has_a_name_of_its_own_unless_that_is_taken(fleet, other, names):
+    deploy(fleet, spread(entry("api", count=2), entry(other)))
+
+    linked = {job.job: job.names for job in fleet.agents[node_of(fleet, other)].links["shop"]}
+    assert linked == {
+        "shop.primary.api": names,
+        "shop.primary.api-2": ("api-2", "api"),
+        f"shop.primary.{other}": (other,),
+    }
+    assert fleet.get("job/shop.primary.api").spec.host_names["api"] == ("api",)
+
+
 def test_only_the_jobs_with_data_share_a_node(fleet):
     volume, directory = {"volumes": {"/data": "data"}}, {"volumes": {"/files": "/srv/files"}}
     jobs = entry("db", container=volume), entry("files", container=directory), entry("web", count=3)
