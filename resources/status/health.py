@@ -41,8 +41,7 @@ UNUSED_GPUS: Final = "UnusedGpus"
 """The verdict on a GPU instance that only jobs without GPUs keep running."""
 RETAINED_IDLE: Final = (UNUSED_VOLUMES, KEPT_RESULTS, UNUSED_GPUS)
 AUDIT_REFUSED: Final = "AuditRefused"
-POOL_WARNINGS: Final = (AUDIT_REFUSED, "Unpriced", "OverLimit")
-"""The conditions of a pool that has capacity, but may be billed for more than it should, and the verdicts on it."""
+"""The condition of a pool whose provider is refusing to list its instances, and the verdict on it."""
 ROUTE_FAILING: Final = "RouteFailing"
 """The condition of a bundle whose jobs are ready but are not serving its route's clients, and the verdict on it."""
 STALE_EDGE: Final = "StaleEdge"
@@ -172,9 +171,10 @@ def assess(
     retained = by_type.get("Retained")
     if kind == "node" and retained is not None and retained.reason in RETAINED_IDLE and ready.reason == "Connected":
         return ResourceHealth(kind, "False", retained.reason, retained.message)
-    for name in POOL_WARNINGS if kind == "pool" else ():
-        if name in by_type and ready.reason == "HasCapacity":
-            return ResourceHealth(kind, "False", name, f"{message}, but {on_one_line(by_type[name].message)}", stalled)
+    if kind == "pool" and ready.reason == "HasCapacity":
+        for name, warning in by_type.items():
+            if meaning_of(kind, name).stays_ready:  # such a condition is present only while it is true
+                return ResourceHealth(kind, "False", name, f"{message}, but {on_one_line(warning.message)}", stalled)
     borrowed = is_borrowed(ready.reason, ready.cause)
     awaits_run = (
         run in ("pending", "running") and ready.status != "True" and (borrowed or _may_describe_run(kind, ready.reason))
