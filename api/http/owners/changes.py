@@ -217,6 +217,7 @@ class _Attempt:
         uncreated = [child.manifest.ref for child in held if not resources.contains(tx, child.manifest.ref)]
         self.premature += omitted.list_renamed(left_out, written.created)
         self.premature += omitted.list_dependents(tx, written.refs, uncreated)
+        self.premature += omitted.list_template_users(tx, written.refs, self.held)
         omitted.hold_predecessors(left_out, held, uncreated)
         return written
 

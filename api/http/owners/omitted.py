@@ -16,6 +16,7 @@ from rmctl.api.http.owners.safeguards import MustWait
 from rmctl.api.http.write_rules.references import References
 from rmctl.api.http.write_rules.scaled_counts import entries_of
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
+from rmctl.controllers.workloads.expansion.bundle_jobs import template_names
 from rmctl.resources.kinds.bundle import Bundle, BundleSpec
 from rmctl.resources.labels import KEEP_ANNOTATION, after_label, uses_label
 from rmctl.resources.names import Ref
@@ -113,6 +114,16 @@ def list_dependents(tx: Tx, written: Iterable[Ref], uncreated: Collection[Ref]) 
                 jobs = expected_jobs(ref, bundle.spec, References(tx))
                 if used := [labels[key] for job in jobs for key in job.labels if key in labels]:
                     yield MustWait(ref, f"is waiting for {used[0]}, which it refers to", hint="")
+
+
+def list_template_users(tx: Tx, written: Iterable[Ref], held: Collection[Ref]) -> Iterator[MustWait]:
+    """Hold back each bundle whose template must wait, or it would run with another owner's, or an outdated one."""
+    templates = {ref.name: ref for ref in held if ref.kind == "template"}
+    for ref in written if templates else ():
+        bundle = resources.find(tx, ref)
+        names = template_names(bundle.spec) if isinstance(bundle, Bundle) else ()
+        if used := [templates[name] for name in names if name in templates]:
+            yield MustWait(ref, f"is waiting for {used[0]}, which it uses", hint="")
 
 
 def _may_be_renamed(old: AnyResource, new: Child) -> bool:

@@ -561,3 +561,11 @@ def test_two_scalers_name_each_other(user, fleet):
     assert fleet.condition("app/y", "Contested")[1].startswith("app/x also sets the count of b/web, to 2")
     user.advance(31)
     assert fleet.get("bundle/b").generation == 4
+
+
+@pytest.mark.parametrize("entry", [{"jobName": "jb"}, {"template": "jb"}])
+def test_a_bundle_waits_for_its_template_instead_of_running_with_that_of_another_owner(user, entry):
+    user.apply("app/a", {"own": {"template/jb": {"env": {"DB": "shared"}}}})
+    own = {"template/jb": {"env": {"DB": "staging"}}, "bundle/c": web(**entry), "bundle/other": web()}
+    user.apply("app/b", {"own": own})
+    assert [bundle.name for bundle in user.fleet.list("bundle")] == ["other"]
