@@ -69,7 +69,13 @@ def _list_network_nodes(session: Session, job: Document) -> list[str]:
         if status(member).get("phase") in ("starting", "running") and status(member).get("startedAt")
     ]
     members.sort(key=lambda member: (not status(member).get("dataNode"), status(member)["startedAt"]))
+    if placement := _placement(job):  # its secrets belong on the nodes where the job itself may run
+        members.sort(key=lambda member: _placement(spec(member)) != placement)
     return [status(member)["node"] for member in members]
+
+
+def _placement(job: Document) -> Document:
+    return {field: job[field] for field in ("node", "nodeSelector") if job.get(field)}
 
 
 def _list_files(session: Session, job: Document) -> dict[str, Document | str]:
