@@ -31,8 +31,9 @@ ALERT = """\
 apiVersion: rmctl/v1
 kind: alert
 metadata: {name: ops}
-spec: {to: [{url: {secret: chat, key: hook}}], resolveAfterSeconds: 0}
+spec: {to: [{url: {secret: chat, key: hook}}], resolveAfterSeconds: 0, scope: project}
 """
+"""It leaves out the server, which reports the jumps of its clock."""
 
 
 class Stage:

@@ -268,7 +268,7 @@ def test_a_failing_dump_adds_no_backup_and_raises_an_alert(site: DatabaseSite) -
     assert not any(snapshot.get("tags") and "good" in snapshot["tags"] for snapshot in snapshots_in(repository))
     with a_hook() as (url, calls):
         site.ok("secret", "set", "chat", "hook", stdin=url)
-        spec = {"to": [{"url": {"secret": "chat", "key": "hook"}}]}
+        spec = {"to": [{"url": {"secret": "chat", "key": "hook"}}], "scope": "project"}
         until(lambda: "should have one every" in site.ok("why", "volume/shop/pg_data"))
         site.apply({"apiVersion": "rmctl/v1", "kind": "alert", "metadata": {"name": "ops"}, "spec": spec})
         assert [item["condition"] for item in calls.get(timeout=60)[1]["items"]] == ["BackupOverdue"]
