@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from rmctl.api.http.presenters.report import Section
-from rmctl.resources.kinds.job import Job
+from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.names import NODE_NAME, job_display_name
 from rmctl.resources.records.messages import abridged
@@ -25,7 +25,7 @@ def warn_of_unselected_jobs(tx: Tx, before: Node, after: Node) -> Iterator[str]:
     names: dict[tuple[str, str], list[str]] = {}
     for uid in dict.fromkeys(allocation.uid for allocation in ledger.list_job_allocations(tx, after.name)):
         job = resources.by_uid(tx, uid)
-        if isinstance(job, Job) and not job.deleting and _selects(job, before) and not _selects(job, after):
+        if isinstance(job, Job) and not job.deleting and selects(job.spec, before) and not selects(job.spec, after):
             names.setdefault((job.project, job.spec.node_selector), []).append(job_display_name(job.name))
     for (project, selector), jobs in sorted(names.items()):
         subjects = f"{abridged(sorted(jobs), MAX_NAMED)} in project {project}"
@@ -38,7 +38,7 @@ def mismatch_section(tx: Tx, jobs: Iterable[Job]) -> Section:
     for job in jobs:
         if job.spec.node_selector and job.status.node and job.status.phase == "running" and not job.status.deferred:
             node = resources.by_name(tx, Node, job.status.node)
-            if node is not None and not _selects(job, node):
+            if node is not None and not selects(job.spec, node):
                 names.setdefault((node.name, job.spec.node_selector), []).append(job_display_name(job.name))
     rows = [_describe_mismatch(node, selector, abridged(each, MAX_NAMED)) for (node, selector), each in names.items()]
     return Section("node-selector", "Node selector", (*rows, CONSEQUENCE) if rows else ())
@@ -52,8 +52,8 @@ def label_flags(job: Job) -> Iterator[str]:
             yield f"{expression.key}={expression.values[0] if expression.operator == 'In' else 'VALUE'}"
 
 
-def _selects(job: Job, node: Node) -> bool:
-    return parse(job.spec.node_selector).matches({**node.labels, NODE_NAME: node.name})
+def selects(spec: JobSpec, node: Node) -> bool:
+    return parse(spec.node_selector).matches({**node.labels, NODE_NAME: node.name})
 
 
 def _describe_mismatch(node: str, selector: str, jobs: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rmctl.api.http.presenters.node_selectors import selects
 from rmctl.api.http.problems import conflict, invalid
 from rmctl.controllers.admission.expanded_jobs import expected_jobs
 from rmctl.controllers.admission.lookups import Lookups
@@ -13,7 +14,6 @@ from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job, JobSpec
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.records.messages import abridged
-from rmctl.resources.selectors import parse
 from rmctl.resources.validation import FieldError
 from rmctl.resources.version import is_older
 from rmctl.store import listing, resources
@@ -50,5 +50,4 @@ def check_edge_only_ports(tx: Tx, bundle: Bundle, lookups: Lookups) -> None:
 
 
 def _may_run_on(spec: JobSpec, node: Node) -> bool:
-    is_selected = parse(spec.node_selector or "").matches(node.labels)
-    return node.spec.pool == spec.pool and spec.node in (None, node.name) and is_selected
+    return node.spec.pool == spec.pool and spec.node in (None, node.name) and selects(spec, node)

@@ -201,6 +201,8 @@ def test_only_a_new_port_is_refused_if_a_node_cannot_close_it(fleet):
     refused = apply(fleet, ROUTED)
     assert refused.status_code == 422
     assert "c would leave the port open to everyone" in refused.text
+    by_name = {**ROUTED, "jobs": [{**ROUTED["jobs"][0], "nodeSelector": "rmctl/name=c"}]}
+    assert "c would leave the port open to everyone" in apply(fleet, by_name).text
 
     deploy(fleet, {**ROUTED, "jobs": [{**ROUTED["jobs"][0], "edgeOnlyPorts": [], "node": "c"}]})
     assert apply(fleet, {**ROUTED, "jobs": [{**ROUTED["jobs"][0], "node": "c"}]}).status_code == 200
