@@ -57,8 +57,7 @@ def training(seed: int) -> Figures:
             seconds = random.uniform(2, 6) * HOUR
             needed += seconds / HOUR
             fleet.at(day * DAY + random.uniform(8, 16) * HOUR, fleet.add, f"train{day}", 32, 8, seconds)
-        _add_small_jobs(fleet, random)
-        _add_crashes(fleet, seed, [f"job/web{number}/primary/main" for number in range(12)])
+        _add_small_jobs(fleet, random, seed)
         fleet.run(WEEK)
         return {
             "the bill": fleet.bill(),
@@ -138,8 +137,7 @@ def reserved_and_spot(seed: int) -> Figures:
             gpu, seconds = random.choice((2, 4, 8)), random.uniform(1, 8) * HOUR
             at = number // 4 * DAY + random.uniform(7, 19) * HOUR
             fleet.at(at, fleet.add, f"train{number}", 8 * gpu, gpu, seconds)
-        _add_small_jobs(fleet, random)
-        _add_crashes(fleet, seed, [f"job/web{number}/primary/main" for number in range(12)])
+        _add_small_jobs(fleet, random, seed)
         fleet.run(WEEK)
         return {
             "the bill without the reservation": fleet.bill(),
@@ -148,7 +146,7 @@ def reserved_and_spot(seed: int) -> Figures:
         }
 
 
-def _add_small_jobs(fleet: BilledFleet, random: Random) -> None:
+def _add_small_jobs(fleet: BilledFleet, random: Random, seed: int) -> None:
     for number in range(12):
         at, vcpu = random.randrange(4) * DAY + random.uniform(9, 18) * HOUR, random.choice((0.5, 1, 2))
         fleet.at(at, fleet.add, f"web{number}", vcpu, **({"migrationStrategy": "overlap"} if number % 2 else {}))
@@ -157,6 +155,7 @@ def _add_small_jobs(fleet: BilledFleet, random: Random) -> None:
     for hour in range(1, 168):
         fleet.at(hour * HOUR, fleet.add, f"report{hour}", 1, seconds=300)
         fleet.at((hour + 0.5) * HOUR, fleet.delete, f"bundle/report{hour}")
+    _add_crashes(fleet, seed, [f"job/web{number}/primary/main" for number in range(12)])
 
 
 def _add_crashes(fleet: BilledFleet, seed: int, jobs: Sequence[str], count: int = CRASHES) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -31,7 +30,6 @@ def _parse_value(text: str) -> Value:
         value = json.loads(text)
         if isinstance(value, str):
             return value
-        is_scalar = isinstance(value, int) or (isinstance(value, float) and math.isfinite(value))
-        if is_scalar and json.dumps(value) == text:
-            return value  # type: ignore[no-any-return]
+        if isinstance(value, int | float) and json.dumps(value, allow_nan=False) == text:
+            return value
     return text

@@ -47,8 +47,8 @@ def substitute(value: Any, variables: Variables, field: str = "spec") -> Any:
     def as_text(reference: re.Match[str]) -> str:
         if reference[1] is None:
             return reference[0]
-        found = look_up(reference[1])
-        return found if isinstance(found, str) else json.dumps(found)
+        variable = look_up(reference[1])
+        return variable if isinstance(variable, str) else json.dumps(variable)
 
     match value:
         case dict():

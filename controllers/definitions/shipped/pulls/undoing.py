@@ -17,7 +17,7 @@ from rmctl.controllers.providers.git_remote import Change, GitFailed
 from rmctl.resources.model import updated
 
 MAX_TRACED_FILES = 50
-"""Bounds the status. A head that has restored this many files of a repair has undone it."""
+"""Bounds the status. Only the first files of a larger repair are compared."""
 
 
 def trace_of(rule: str, changes: Sequence[Change]) -> RepairTrace:

@@ -334,7 +334,9 @@ def _spread(
         if fit.node in choices and fit.nomination is None:
             has_pulled = fit.node in pulls and pulls[fit.node].state == "applied"
             builder, _ = _ensure_image(builder, cause, fit.node, has_pulled=has_pulled, suffix=SPREADING)
-            return builder if builder.status.deferred else _ensure_program(builder, cause, fit.node), fit.node
+            if builder.status.deferred is None:
+                builder = _ensure_program(builder, cause, fit.node)
+            return builder, fit.node
     return builder, node
 
 
