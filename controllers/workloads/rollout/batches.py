@@ -282,6 +282,9 @@ class _Rollout:
                 return Halt(reason="Failed", job=member.name, message=message, group=member.group)
             if member.stuck:
                 return Halt(reason="Stuck", job=member.name, message=f"{member.label}: {member.stuck}")
+        for step in self.open_steps():
+            if step.stuck:
+                return Halt(reason="Stuck", job=step.name, message=f"{step.label}: {step.stuck}")
         if (stopped := self.find_stopped()) is not None:
             message = f"{stopped.label}: was stopped before it became ready"
             return self.progress.halt or Halt(reason="Stuck", job=stopped.name, message=message)

@@ -160,6 +160,32 @@ def test_cron_jobs_are_swapped_in_one_step_once_the_migration_has_completed(shop
     assert shop.rollout.phase == "idle"
 
 
+@pytest.mark.parametrize("way_out", ["fix", "promote", "undo"])
+def test_a_failed_step_halts_the_rollout_although_no_service_is_waiting_for_it(shop, way_out):
+    def release(version, code):
+        migrate = entry(version, "migrate", {"onRuntimeFailure": "drop", "essential": False}, runToCompletion=True)
+        shop.apply(migrate, entry(1, after={"migrate": "completed"}))
+        finish(code)
+
+    def finish(code):
+        shop.fleet.advance(10)
+        shop.fleet.exit("job/shop/primary/migrate", code)
+        shop.fleet.advance(10)
+
+    release(1, 0)
+    release(2, 1)
+    assert shop.fleet.condition(SHOP)[0] == "RolloutFailed"
+    assert (shop.rollout.halt.job, shop.rollout.fallen_back, shop.running) == ("shop.primary.migrate", (), [1])
+    if way_out == "fix":
+        release(3, 0)
+    elif way_out == "promote":
+        shop.user.promote(SHOP)
+    else:
+        shop.user.undo(SHOP)
+        finish(0)
+    assert (shop.rollout.phase, shop.running) == ("idle", [1])
+
+
 def test_cron_jobs_do_not_wait_if_nothing_else_has_changed(shop):
     shop.deploy(entry(1), cron(1, "bill"))
     shop.apply(entry(1), cron(1, "invoice"))
