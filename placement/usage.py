@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import chain
 from typing import NamedTuple
 
 from rmctl.placement.amounts import Amounts
@@ -43,8 +45,8 @@ class PoolUsage:
         """The sum of `_jobs`, by project."""
         self._jobs: defaultdict[str, dict[str, _Group]] = defaultdict(dict)
         """The claims of jobs outside reservations, by project and `group_of`."""
-        self._reserved: defaultdict[str, dict[str, tuple[Claim, Demand]]] = defaultdict(dict)
-        """The claims of reservations and of the jobs inside them, by project and allocation."""
+        self._reserved: defaultdict[str, dict[str, list[tuple[Claim, Demand]]]] = defaultdict(dict)
+        """The claims of reservations and of the jobs inside them, with their charges, by project and `group_of`."""
 
     def touch(self, name: str) -> None:
         self._stale.add(name)
@@ -81,7 +83,7 @@ class PoolUsage:
             if len(staying := list(filter(stays, claims))) < len(claims):
                 total -= charge[resource] - (charge_of(staying, node)[resource] if staying else 0)
         holds = [Hold(total)]
-        for claim, demand in self._reserved[project].values():
+        for claim, demand in chain.from_iterable(self._reserved[project].values()):
             if until is not None and claim.start is not None and claim.start > until:
                 continue
             if claim.borrowed and exempt and exempt(claim.owner):
@@ -126,7 +128,7 @@ class PoolUsage:
             name = self._stale.pop()
             before, after = self._counted.pop(name, None), self._members.get(name)
             if before is not None and after is not None and before.stamp is after.stamp:
-                self._remove(claim for key, claim in before.claims.items() if after.claims.get(key) is not claim)
+                self._remove((old for key, old in before.claims.items() if after.claims.get(key) is not old), before)
                 self._add((claim for key, claim in after.claims.items() if before.claims.get(key) is not claim), after)
             else:
                 self._replace_node(before, after)
@@ -136,7 +138,7 @@ class PoolUsage:
     def _replace_node(self, before: NodeView | None, after: NodeView | None) -> None:
         if before is not None:
             self._capacity.subtract(_capacity_of(before))
-            self._remove(before.claims.values())
+            self._remove(before.claims.values(), before)
         if after is not None:
             self._capacity.update(_capacity_of(after))
             self._add(after.claims.values(), after)
@@ -148,13 +150,16 @@ class PoolUsage:
                 group = self._take_group(project, key)
                 self._put_group(project, key, (claim,) if group is None else (*group.claims, claim), node)
             else:
-                self._reserved[project][key] = claim, charge_of([claim], node)
+                others = [other for other, _ in self._reserved[project].get(key, ())]
+                self._reserved[project][key] = _charge_each([*others, claim], node)
 
-    def _remove(self, claims: Iterable[Claim]) -> None:
+    def _remove(self, claims: Iterable[Claim], node: NodeView) -> None:
         for claim in filter(_counts, claims):
             project, key = project_of(claim.owner), group_of(claim)
             if claim.reservation is not None:
-                del self._reserved[project][key]
+                charged = self._reserved[project].pop(key)
+                if left := [other for other, _ in charged if other.allocation != claim.allocation]:
+                    self._reserved[project][key] = _charge_each(left, node)
             elif (group := self._take_group(project, key)) is not None:
                 others = tuple(other for other in group.claims if other.allocation != claim.allocation)
                 self._put_group(project, key, others, group.node)
@@ -175,13 +180,27 @@ def _counts(claim: Claim) -> bool:
     return not (claim.service or claim.nominated)
 
 
+def _charge_each(claims: Iterable[Claim], node: NodeView) -> list[tuple[Claim, Demand]]:
+    """Split a group's charge. A shared device is charged to the claim that lasts longest."""
+    charges, paid = [], set[str]()
+    for claim in sorted(claims, key=lambda claim: math.inf if claim.end is None else claim.end, reverse=True):
+        unpaid = tuple((device, units) for device, units in claim.devices if device not in paid)
+        charges.append((claim, charge_of([claim._replace(devices=unpaid)], node)))
+        paid.update(dict(unpaid))
+    return charges
+
+
 def group_of(claim: Claim) -> str:
     """Return a key that is equal for those of a project's claims whose charges may overlap.
 
     It includes the node, because an allocation that has moved may be added to one node before it leaves the other.
     """
-    may_overlap = claim.personal and claim.reservation is None and (claim.exclusive or claim.devices)
-    return overlap_group(claim.node) if may_overlap else f"{claim.allocation}@{claim.node}"
+    if claim.personal and (claim.exclusive or claim.devices):
+        if claim.reservation is None:
+            return overlap_group(claim.node)
+        if claim.inside and not (claim.borrowed or claim.exclusive):
+            return f"{claim.reservation}@{claim.node}"
+    return f"{claim.allocation}@{claim.node}"
 
 
 def overlap_group(node: str) -> str:

@@ -64,7 +64,7 @@ class Charges:
     def of_placement(self, assignments: Sequence[Assignment]) -> Demand:
         if not self.is_whole:
             return demand_of(assignment.request for assignment in assignments)
-        claims = (claim_for(request, placed.node, "", placed.devices) for request, _, placed, _ in assignments)
+        claims = (claim_for(request, at.node, "", at.devices, at.inside) for request, _, at, _ in assignments)
         launched = (node_of(assignment.machine) for assignment in assignments if assignment.machine is not None)
         return self.of_claims((claim._replace(personal=True) for claim in claims), launched)
 

@@ -11,6 +11,7 @@ from rmctl.controllers.scheduling import charges
 from rmctl.store.capacity import ledger
 from rmctl.store.db import meta
 from tests.support.array_fleet import array_fleet
+from tests.support.member_bookings import ADMIN, BEN, LIMITS, book, jobs_on
 from tests.support.queue_stage import QueueStage, a_gpu_bundle, ready
 
 pytestmark = pytest.mark.slow
@@ -27,7 +28,8 @@ def lab(tmp_path, clouds):
         fleet.hold_tasks()
 
         def build(*sizes, **limits):
-            stage = QueueStage(fleet, {"backfill": True, "projects": {"*": {"limits": limits}}}, nodes=0)
+            queue = {"backfill": True, "projects": {"*": {"limits": limits}}, "memberReservations": LIMITS}
+            stage = QueueStage(fleet, queue, nodes=0)
             for number, gpus in enumerate(sizes, 1):
                 stage.join(f"n{number}", gpus, runs_owners=True)
             return stage
@@ -68,6 +70,26 @@ def test_a_device_that_a_members_jobs_share_counts_once(lab, work):
     stage = lab(4, 4, gpu=1)
     stage.submit("user--ben/a", requirements=shares(250), **work)
     assert (used(stage), len(held(stage))) == ({"user--ben": 1}, 4)
+
+
+@pytest.mark.parametrize("work", [{"count": 5}, {"tasks": 9, "count": 5}])
+def test_a_shared_device_counts_once_inside_the_members_reservation(lab, work):
+    stage = lab(4, gpu=1)
+    book(stage, 1, "user--ben/r", BEN)
+    stage.submit("user--ben/a", requirements=shares(250), **work)
+    assert (used(stage), jobs_on(stage, "user--ben")) == ({"user--ben": 1}, 4)
+
+
+def test_a_device_in_a_reservation_counts_until_its_last_job_has_left(lab):
+    stage = lab(4, gpu=1)
+    book(stage, 2, "shop/r", ADMIN, forProject=True, sharedWith=["user--ben"])
+    for name, units in (("a", 500), ("b", 500), ("c", 600)):
+        stage.submit(f"user--ben/{name}", requirements=shares(units))
+    assert stage.states("user--ben/a", "user--ben/b", "user--ben/c") == ["n1", "n1", "Queued"]
+    stage.finish("user--ben/a")
+    assert (stage.states("user--ben/c"), used(stage)["user--ben"]) == (["Queued"], 1)
+    stage.finish("user--ben/b")
+    assert stage.states("user--ben/c") == ["n1"]
 
 
 def test_a_device_counts_until_its_last_job_has_left(lab):
