@@ -86,4 +86,6 @@ class WaitingChangeLaws(Laws):
         halt = owner.status.rollout.halt
         if halt is None or halt.reason != "Failed" or halt.job == job.name:
             return False
+        if job.name in owner.status.rollout.fallen_back:  # its change leads back to the last good version
+            return False
         return any(other.name == halt.job and same_group(job, other) for other in self.world.watcher.jobs.values())

@@ -15,8 +15,9 @@ from rmctl.resources.kinds.edge import Edge
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.job_fields.references import Place, reference_of
 from rmctl.resources.kinds.node import Node
+from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.route import HTTP, Route
-from rmctl.resources.names import job_key
+from rmctl.resources.names import bundle_of, job_key, job_ref
 from rmctl.resources.records.allocation import DRAINING
 from rmctl.resources.records.effect import EffectRecord
 from rmctl.resources.records.floating import address_driver
@@ -161,9 +162,10 @@ class TrafficLaws(Laws):
 
     def committed(self, notes: Sequence[object]) -> None:
         for route in (route for route in self._routes.values() if not route.deleting):
-            role = active_role(self.world.watcher.owners.get(route.owner or ""))
-            if any(_role_of(place) != role for place in route.spec.backends):
-                self.world.fail(f"{route.ref} leads to {route.spec.backends}, but {role} is active")
+            for place in route.spec.backends:  # those of the former bundle, too, if the route has been taken over
+                role = active_role(self._owner_named(bundle_of(job_ref(place.job)).name))
+                if _role_of(place) != role:
+                    self.world.fail(f"{route.ref} leads to {place}, but {role} is active")
         for note in notes:
             match note:
                 case ResourceWritten(resource=Job() as job, before=before):
@@ -175,11 +177,14 @@ class TrafficLaws(Laws):
 
     def _check_peers(self, job: Job, before: Job | None) -> None:
         for key, places in job.spec.peers.items():
-            owners = reversed(self.world.watcher.owners.values())  # deleted bundles of the same name come first
-            used = next((owner for owner in owners if owner.name == reference_of(key).bundle), None)
+            used = self._owner_named(reference_of(key).bundle)
             is_new = before is None or before.spec.peers.get(key) != places
             if used is not None and is_new and not all(self._was_active(used.uid, _role_of(each)) for each in places):
                 self.world.fail(f"{job.ref} is given {places}, but {active_role(used)} is active")
+
+    def _owner_named(self, name: str | None) -> Bundle | NodeService | None:
+        owners = reversed(self.world.watcher.owners.values())  # deleted bundles of the same name come first
+        return next((owner for owner in owners if owner.name == name), None)
 
     def _was_active(self, bundle: str | None, role: str) -> bool:
         return role == active_role(self.world.watcher.owners.get(bundle or "")) or (bundle, role) in self._former_roles
