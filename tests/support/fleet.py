@@ -76,11 +76,17 @@ class Fleet:
 
     def server(self, *flags: str) -> Process:
         """Start the server. With RMCTL_POSTGRES=1, it uses PostgreSQL unless `flags` choose a store."""
-        if os.environ.get("RMCTL_POSTGRES") == "1" and not any(flag.startswith("--store") for flag in flags):
-            from tests.support import postgres
-
-            flags = (*flags, "--store", postgres.url_of(self.directory))
+        if not any(flag.startswith("--store") for flag in flags):
+            flags = (*flags, *self.store_flags())
         return self._start("server", *flags)
+
+    def store_flags(self) -> tuple[str, ...]:
+        """Return the options with which `restore` fills the store that `server` will open."""
+        if os.environ.get("RMCTL_POSTGRES") != "1":
+            return ()
+        from tests.support import postgres
+
+        return "--store", postgres.url_of(self.directory)
 
     def agent(self, name: str, *flags: str) -> Process:
         """Start a new agent, which joins with its own token."""

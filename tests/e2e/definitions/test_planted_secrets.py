@@ -305,7 +305,7 @@ def test_code_reads_its_secrets_back_and_no_reader_sees_one(site: Site, tmp_path
     fleet.stop_processes()
     with a_fleet() as other:
         restored = Site(other, tmp_path)
-        restored.run("restore", str(backup))
+        restored.run("restore", str(backup), *other.store_flags())
         restored.start()
         restored.apply(("plant", "main", {"mode": "main", "text": f"{LOOK_ALIKE} again"}))
         restored.expect_exact_values(generation=2)

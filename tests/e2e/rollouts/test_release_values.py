@@ -15,6 +15,7 @@ from tests.compatibility.releases import PREVIOUS, released
 from tests.support import container_engine
 from tests.support.container_engine import CONTAINER_PROGRAMS, Site
 from tests.support.fleet import Fleet, a_fleet
+from tests.support.stores import ON_POSTGRES
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.needs(*CONTAINER_PROGRAMS)
@@ -143,7 +144,9 @@ def test_a_finished_rotation_stands(shop: Project) -> None:
     until(lambda: not shop.files_with("first-password"), timeout=90)
 
     shop.run("secret delete shop-compose web.RELEASE --force --reason leaked")
-    assert "web.RELEASE" not in (shop.fleet.directory / "secrets/default/shop-compose.json").read_text()
+    assert "web.RELEASE" not in shop.run("secret list")
+    if not ON_POSTGRES:  # there, the values are encrypted rows
+        assert "web.RELEASE" not in (shop.fleet.directory / "secrets/default/shop-compose.json").read_text()
 
 
 @pytest.mark.night

@@ -11,6 +11,7 @@ import pytest
 
 from rmctl.store.maintenance import key_files
 from tests.support.fleet import Fleet, a_fleet
+from tests.support.stores import ON_POSTGRES
 
 SECRET = "plum-and-damson"
 TLS = ("--agents", "tls://127.0.0.1:0")
@@ -44,13 +45,15 @@ def test_a_local_backup_restores_the_secrets_and_the_ca_into_an_empty_directory(
     result = fleet.rmctl("restore", str(file), "--data", str(restored), "-o", "json")
     assert json.loads(result.out)["missing"] == []
     assert keys_in(restored) == keys_in(fleet.directory)
-    assert {Path("tls/ca.pem"), Path("secrets/default/shop.json")} <= keys_in(restored).keys()
+    secrets = Path("secrets/key" if ON_POSTGRES else "secrets/default/shop.json")
+    assert {Path("tls/ca.pem"), secrets} <= keys_in(restored).keys()
     assert {path.stat().st_mode & 0o077 for path in restored.rglob("*")} == {0}
 
     other = tmp_path / "tuesday.db"
     assert fleet.rmctl("backup", str(other)).code == 0
     shutil.copy(keys, key_files.path_of(other))
-    keys.write_bytes(keys.read_bytes().replace(SECRET.encode(), SECRET.upper().encode()))
+    value = keys_in(restored)[secrets]
+    keys.write_bytes(keys.read_bytes().replace(value, value.swapcase()))
     for backup, problem in ((other, "belongs to another backup"), (file, "monday.db.keys: damaged")):
         refused = fleet.rmctl("restore", str(backup), "--data", str(tmp_path / "unused"))
         assert refused.code == 5
@@ -69,14 +72,14 @@ def test_a_backup_without_its_keys_is_not_green_and_names_what_it_lacks(fleet: F
     assert finding.startswith("warn")
     assert "schedule backups" in finding
 
-    lacks = (
-        f"without {file}.keys, the backup lacks the values of the secrets default/shop; the CA, if the server had one"
-    )
+    lacks = "the values of the secrets default/shop; the CA, if the server had one"
+    if ON_POSTGRES:
+        lacks = "secrets/key, which decrypts its secrets and CA"
     for options in (("--verify-only",), ("--data", str(tmp_path / "restored"))):
         result = fleet.rmctl("restore", str(file), *options)
         assert result.code == 0
-        assert lacks in result.err
+        assert f"without {file}.keys, the backup lacks {lacks}" in result.err
 
     assert fleet.rmctl("secret", "delete", "shop").code == 0
     assert fleet.rmctl("backup", str(file), "--replace").code == 0
-    assert backup_finding(fleet).startswith("ok")
+    assert backup_finding(fleet).startswith("warn" if ON_POSTGRES else "ok")  # that store always has a key
