@@ -46,11 +46,10 @@ def _list_possible(volume: Volume, history: secrets.History, recorded: Digests |
     """A backup changes the password first, so one that has failed or is still running may have changed it too."""
     status = volume.status
     attempts: Digests = set()
-    for operation in filter(None, (status.operation, *status.finished)):
-        if operation.action == "backup" and not operation.used_other_repository(volume.repository):
-            attempts |= history.digests_between(operation.started_at, operation.ended_at or now)
-            if operation.phase == "done":
-                return attempts
+    for operation in status.list_backup_attempts(volume.repository):
+        attempts |= history.digests_between(operation.started_at, operation.ended_at or now)
+        if operation.phase == "done":
+            return attempts
     if recorded is not None:
         return attempts | recorded
     if status.last_backup is None:

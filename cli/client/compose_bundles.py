@@ -9,11 +9,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rmctl.cli.client import volumes
-from rmctl.cli.client.fetching import fetch_all, find
-from rmctl.cli.client.kinds import BUNDLE, JOB, POOL, VOLUME
+from rmctl.cli.client.fetching import fetch_all, fetch_jobs, find
+from rmctl.cli.client.kinds import BUNDLE, POOL, VOLUME
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
-from rmctl.cli.client.waiting import BUNDLE_LABEL
 from rmctl.cli.compose.deployment import BUILT_FROM_ANNOTATION, DeployedImages, MountPoint
 from rmctl.cli.errors import UsageError
 from rmctl.cli.manifests.compose_options import ComposeOptions
@@ -245,7 +244,7 @@ def _find_skipped_services(session: Session, bundle: Manifest, live: Document) -
     skipped = {job: flags for job, flags in bundle.skipped_services.items() if job in job_entries(live)}
     if not skipped:
         return None
-    jobs = fetch_all(session, JOB, {"labelSelector": f"{BUNDLE_LABEL}={bundle.name}"}).items
+    jobs = fetch_jobs(session, bundle.name)
     active = (spec(job) for job in jobs if spec(job).get("active", True) and status(job).get("phase") != "completed")
     entries = {job["jobName"]: job["jobName"].removesuffix(f"-{job.get('member')}") for job in active}
     running = sorted(job for job, entry in entries.items() if entry in skipped)
@@ -313,6 +312,6 @@ def refuse_data_loss(items: Sequence[Item], *, alternative: str) -> None:
 
 def endpoint_lines(session: Session, bundle: str) -> Iterator[str]:
     """Yield the address of each port that the bundle's running jobs publish."""
-    for job in sorted(fetch_all(session, JOB, {"labelSelector": f"{BUNDLE_LABEL}={bundle}"}).items, key=name):
+    for job in sorted(fetch_jobs(session, bundle), key=name):
         for endpoint in published_endpoints(job) if spec(job).get("role") == ROLES[0] else ():
             yield f"{bundle}/{spec(job)['jobName']} is published on {endpoint}"

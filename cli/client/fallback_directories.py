@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 
-from rmctl.cli.client.fetching import fetch, fetch_all
+from rmctl.cli.client.fetching import fetch, fetch_jobs
 from rmctl.cli.client.kinds import BUNDLE, JOB
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
-from rmctl.cli.client.waiting import BUNDLE_LABEL
 from rmctl.cli.errors import CliError, Stalled
 from rmctl.cli.output.formats import label
 from rmctl.cli.output.terminal import warn
@@ -42,7 +41,7 @@ def _describe(session: Session, target: Target, project: str) -> Iterator[str]:
     if target.kind.name == JOB.name:
         jobs = [fetch(session, target)]
     else:
-        jobs = list(fetch_all(session, JOB, {"labelSelector": f"{BUNDLE_LABEL}={target.name}"}, project).items)
+        jobs = fetch_jobs(session, target.name, project)
     for job in jobs:
         if directories := status(job).get("fallbackDirectories"):
             bundle = fetch(session, Target(BUNDLE, spec(job)["bundle"], project))

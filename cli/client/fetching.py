@@ -16,6 +16,7 @@ from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.output.terminal import print_info
 from rmctl.cli.views.summary import Summary, read_table
 from rmctl.cli.views.wire import Document, metadata, name, project_and_name, status
+from rmctl.resources.labels import BUNDLE_LABEL
 from rmctl.resources.names import JobKey, job_key, label_problem
 
 RESERVATION_ORDER = 40
@@ -78,6 +79,11 @@ def fetch_all(
     response = session.client.get(paths.collection(kind, project or session.project), query)
     items = [{"apiVersion": "rmctl/v1", "kind": kind.name, **item} for item in response.get("items", ())]
     return ResourceList(items, str((response.get("metadata") or {}).get("resourceVersion", "")))
+
+
+def fetch_jobs(session: Session, bundle: str, project: str = "") -> list[Document]:
+    """List a bundle's jobs. A bundle that does not exist has none."""
+    return fetch_all(session, JOB, {"labelSelector": f"{BUNDLE_LABEL}={bundle}"}, project).items
 
 
 def with_usage(session: Session, jobs: list[Document], *, all_projects: bool) -> list[Document]:
@@ -155,7 +161,7 @@ def find_job(session: Session, *words: str) -> Target:
 
 
 def _jobs_of(session: Session, bundle: str) -> list[Target]:
-    bundle_jobs = fetch_all(session, JOB, {"labelSelector": f"rmctl/bundle={bundle}"}).items
+    bundle_jobs = fetch_jobs(session, bundle)
     if not bundle_jobs:
         if not status(fetch(session, Target(BUNDLE, bundle))).get("observedGeneration"):
             problem = f"bundle/{bundle} has no jobs yet: it is waiting to be reconciled"

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from rmctl.cli.client.fetching import fetch, fetch_all
-from rmctl.cli.client.kinds import BUNDLE, JOB, TEMPLATE
+from rmctl.cli.client.fetching import fetch, fetch_jobs
+from rmctl.cli.client.kinds import BUNDLE, TEMPLATE
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
-from rmctl.cli.client.waiting import BUNDLE_LABEL
 from rmctl.cli.manifests.one_off import OneOff
 from rmctl.cli.output.terminal import warn
 from rmctl.cli.views.wire import Document, spec, status
@@ -64,7 +63,7 @@ def _list_network_nodes(session: Session, job: Document) -> list[str]:
     """
     members = [
         member
-        for member in fetch_all(session, JOB, {"labelSelector": f"{BUNDLE_LABEL}={job['bundle']}"}).items
+        for member in fetch_jobs(session, job["bundle"])
         if spec(member)["role"] == job["role"] and spec(member).get("hostNames")
         if status(member).get("phase") in ("starting", "running") and status(member).get("startedAt")
     ]

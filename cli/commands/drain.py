@@ -35,6 +35,7 @@ from rmctl.resources.commands import command
 from rmctl.resources.instants import timestamp
 from rmctl.resources.names import JobKey
 from rmctl.resources.reasons import PROTECTED
+from rmctl.resources.records.loss_terms import qualified
 from rmctl.resources.records.messages import counted
 from rmctl.resources.records.plan_rows import describe_drained_job
 
@@ -258,8 +259,7 @@ def _print_job_warnings(preview: Document) -> None:
 
 def _label(job_name: str, job: Document) -> str:
     """A node runs the jobs of several projects, whose names may collide."""
-    project = job.get("project", "default")
-    return job_name if project == "default" else f"{job_name} (project {project})"
+    return qualified(job_name, job.get("project", ""))
 
 
 def _start(session: Session, body: Mapping[str, Any], output_format: str, *, wait: bool) -> int:

@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from rmctl.cli.client import paths
-from rmctl.cli.client.fetching import fetch, fetch_all, select_jobs
+from rmctl.cli.client.fetching import fetch, fetch_all, fetch_jobs, select_jobs
 from rmctl.cli.client.job_output import stream_output
 from rmctl.cli.client.kinds import BUNDLE, JOB
 from rmctl.cli.client.session import Session
@@ -330,7 +330,7 @@ def _resolve_jobs(session: Session, word: str, role: str | None) -> list[JobKey]
     key = JobKey(*parse_job_reference(word, role))
     if key.job:
         return [key]
-    jobs = fetch_all(session, JOB, {"labelSelector": f"rmctl/bundle={key.bundle}"}).items
+    jobs = fetch_jobs(session, key.bundle)
     if not jobs:
         _check_bundle(session, key.bundle)
     names = sorted(str(spec(job).get("jobName")) for job in jobs if spec(job).get("role") == key.role)

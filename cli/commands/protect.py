@@ -10,13 +10,12 @@ from typing import Annotated
 
 import typer
 
-from rmctl.cli.client.fetching import fetch, fetch_all
+from rmctl.cli.client.fetching import fetch, fetch_jobs
 from rmctl.cli.client.kinds import BUNDLE, JOB
 from rmctl.cli.client.name_lookup import bundle_or_targets
 from rmctl.cli.client.patching import patch_resource, print_changed
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
-from rmctl.cli.client.waiting import BUNDLE_LABEL
 from rmctl.cli.errors import UsageError
 from rmctl.cli.output.durations import parse_duration
 from rmctl.cli.output.terminal import print_info
@@ -70,7 +69,7 @@ def protect(
 def _notes(session: Session, target: Target, before: Document, end: str | None, now: float) -> Iterator[str]:
     """Say where the result differs from what the command suggests. `end` is None for `--clear`."""
     if target.kind == BUNDLE:
-        items = fetch_all(session, JOB, {"labelSelector": f"{BUNDLE_LABEL}={target.name}"}, target.project).items
+        items = fetch_jobs(session, target.name, target.project)
         jobs = related = {Target(JOB, name(job)): job for job in items}
     else:
         jobs, bundle = {target: before}, Target(BUNDLE, str(spec(before).get("bundle")))

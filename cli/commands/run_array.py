@@ -7,15 +7,13 @@ import sys
 from collections.abc import Sequence
 from itertools import islice
 
-from rmctl.cli.client.fetching import fetch_all
-from rmctl.cli.client.kinds import JOB
+from rmctl.cli.client.fetching import fetch_jobs
 from rmctl.cli.client.lifecycle import set_active
 from rmctl.cli.client.one_offs import await_end, job_of, list_tasks
 from rmctl.cli.client.outages import Deadline
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import Target
 from rmctl.cli.client.tasks import describe_result
-from rmctl.cli.client.waiting import BUNDLE_LABEL
 from rmctl.cli.errors import CliError, Stalled, UsageError
 from rmctl.cli.manifests.one_off import Array
 from rmctl.cli.output.progress import LiveProgress, open_progress
@@ -107,7 +105,7 @@ def follow_array(session: Session, bundle: Target) -> int:
 
 def stop_if_it_has_results(session: Session, bundle: Target) -> bool:
     """Stop an array in which a task has ended, so that it can be continued. Returns False if no task has ended."""
-    jobs = fetch_all(session, JOB, {"labelSelector": f"{BUNDLE_LABEL}={bundle.name}"}).items  # it may not exist yet
+    jobs = fetch_jobs(session, bundle.name)  # it may not exist yet
     counts = (status(jobs[0]).get("tasks") if jobs else None) or {}
     ended = integer(counts.get("completed")) + integer(counts.get("failed"))
     if ended:

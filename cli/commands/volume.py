@@ -12,8 +12,8 @@ import typer
 from rmctl.cli.client import paths, volumes
 from rmctl.cli.client.copying import read_output
 from rmctl.cli.client.deleting import CONFLICT
-from rmctl.cli.client.fetching import fetch, fetch_all, find
-from rmctl.cli.client.kinds import BUNDLE, JOB, NODE, VOLUME
+from rmctl.cli.client.fetching import fetch, fetch_all, fetch_jobs, find
+from rmctl.cli.client.kinds import BUNDLE, NODE, VOLUME
 from rmctl.cli.client.session import Session
 from rmctl.cli.client.targets import ALL_PROJECTS, Target, volume_target
 from rmctl.cli.client.transport.stream import ClientStream, open_stream
@@ -232,7 +232,7 @@ def _describe_protections(session: Session, targets: list[Target]) -> list[str]:
     """Return a sentence for each protected job that mounts one of the volumes."""
     users = {user for target in targets for user in status(fetch(session, target)).get("users", ())}
     bundles = sorted({user.partition("/")[0] for user in users})
-    jobs = (job for each in bundles for job in fetch_all(session, JOB, {"labelSelector": f"rmctl/bundle={each}"}).items)
+    jobs = (job for each in bundles for job in fetch_jobs(session, each))
     protected = {job_display_name(name(job)) for job in jobs if status(job).get("protection")}
     return [f"{job} is protected, but will be stopped." for job in sorted(protected & users)]
 

@@ -31,6 +31,7 @@ from rmctl.resources.kinds.pool import DEFAULT_GIVE_UP_SECONDS, DEFAULT_LOST_SEC
 from rmctl.resources.kinds.volume import Volume
 from rmctl.resources.names import BUILT_IN_PREFIX
 from rmctl.resources.persistence import keeps_by_default
+from rmctl.resources.records.loss_terms import qualified
 from rmctl.resources.records.messages import abridged
 from rmctl.resources.registry import BY_CLASS, BY_NAME
 from rmctl.resources.resource import ManagedResource
@@ -253,9 +254,9 @@ def find_affected(documents: Iterable[Document]) -> dict[ChangedDefault, list[st
     jobs = list(_list_jobs(resources))
     subjects: dict[type, list[tuple[object, str]]] = defaultdict(list)
     for resource in resources:
-        subjects[type(resource)].append((resource, _in_project(resource.display_ref, resource.project)))
-    subjects[Bundle] = [(each, _in_project(each.bundle.display_ref, each.job.project)) for each in jobs]
-    subjects[Job] = [(each, _in_project(f"{each.spec.bundle}/{each.spec.entry}", each.job.project)) for each in jobs]
+        subjects[type(resource)].append((resource, qualified(resource.display_ref, resource.project)))
+    subjects[Bundle] = [(each, qualified(each.bundle.display_ref, each.job.project)) for each in jobs]
+    subjects[Job] = [(each, qualified(f"{each.spec.bundle}/{each.spec.entry}", each.job.project)) for each in jobs]
     names = {row: {name for each, name in subjects[row.subject] if row.applies(each)} for row in CHANGED_DEFAULTS}
     return {row: sorted(own) for row, own in names.items() if own}
 
@@ -291,10 +292,6 @@ def _may_be_tied(job: Job, bundle: Bundle) -> bool:
     rule, container = rule_for(job.spec, bundle), job.spec.container
     has_paths = rule.kept_files or job.status.image_volumes or (container and container.writable_directories)
     return rule.ties and bool(has_paths) and not job.spec.keeps_data
-
-
-def _in_project(name: str, project: str) -> str:
-    return name if project in ("", "default") else f"{name} (project {project})"
 
 
 def _print_wrapped(label: str, markdown: str) -> None:

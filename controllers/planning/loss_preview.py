@@ -253,7 +253,7 @@ class _Report:
         if home is not None and job.spec.node == home.name:
             return {"reason": f"it is pinned to {home.name}"}
         if (data := job.status.undeclared_data) is not None and job.awaited_data_node == data.node:
-            return {"reason": f"it is pinned to {data.node} by its {data.describe()}"}
+            return {"reason": f"it is {data.describe_pin()}"}
         if home is not None and pool is not None and home.status.phase == "silent":
             if not restart_limit(job.spec, pool):
                 return {"reason": "its spec allows no restart"}

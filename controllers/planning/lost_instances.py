@@ -9,11 +9,10 @@ from functools import partial
 
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.scheduling.provisioner import Provisioner
-from rmctl.controllers.workloads.awaited_steps import read_awaited
+from rmctl.controllers.workloads.awaited_steps import is_finite_job
 from rmctl.placement import FleetView, Request
 from rmctl.placement.explain.suggestions import Diagnosis, Suggestion, confirm_trial
 from rmctl.resources.commands import command
-from rmctl.resources.job_classes import is_finite
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 
@@ -47,7 +46,7 @@ def _fits_without(
     view = view.copy()
     for node in nodes:
         view.remove_node(node.name)
-    saved = sum(node.spec.instance.shape.price_per_hour or 0.0 for node in nodes if node.spec.instance)
+    saved = sum(node.spec.price_per_hour or 0.0 for node in nodes)
     supply = replace(provisioner.supply, spent=provisioner.supply.spent - saved)
     diagnosis = Diagnosis(request, view, replace(provisioner, supply=supply).policy, ())
     return confirm_trial(diagnosis.trial(""), size) is not None
@@ -66,7 +65,7 @@ def _is_disposable(node: Node, reader: FleetReader) -> bool:
 
 def _is_replaceable(job: Job, reader: FleetReader) -> bool:
     """A job keeps its allocation on a lost node until it has another, in case the node returns."""
-    return job.spec.on_disconnect != "hold" and not is_finite(job.spec, read_awaited(job, reader))
+    return job.spec.on_disconnect != "hold" and not is_finite_job(job, reader)
 
 
 def _choose(nodes: Sequence[Node], suffice: Callable[[Sequence[Node]], bool]) -> list[Node]:

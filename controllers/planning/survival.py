@@ -25,11 +25,11 @@ from rmctl.controllers.planning.image_sources import ImageSources
 from rmctl.controllers.scheduling.preemption import schedule_preempting
 from rmctl.controllers.scheduling.provisioner import Provisioner
 from rmctl.controllers.scheduling.schedule import Ask, Granted, Trial, recovery_order
-from rmctl.controllers.workloads.awaited_steps import read_awaited
+from rmctl.controllers.workloads.awaited_steps import is_finite_job, read_awaited
 from rmctl.controllers.workloads.disruption.policy import co_located
 from rmctl.controllers.workloads.start_needs import find_missing_secret
 from rmctl.resources.durations import HOUR
-from rmctl.resources.job_classes import breaks_bundle, is_finite
+from rmctl.resources.job_classes import breaks_bundle
 from rmctl.resources.kinds import edge
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node_service import job_name_on
@@ -290,8 +290,7 @@ def _failure_of(stranded: Mapping[Ref, str]) -> Failure:
 
 def _must_survive(job: Job, reader: FleetReader) -> bool:
     """A job that has been waiting for another job since before the loss is not a running service."""
-    spec = job.spec
-    return not (is_finite(spec, read_awaited(job, reader)) or spec.node_service or _awaits_other_job(job))
+    return not (is_finite_job(job, reader) or job.spec.node_service or _awaits_other_job(job))
 
 
 def _awaits_other_job(job: Job) -> bool:

@@ -208,22 +208,25 @@ def request_for(
     return request
 
 
-def requests_of(job: Job, fleet: FleetView, now: float) -> list[Request]:
-    """Build a waiting job's request without regard to its siblings, once for each member of its gang."""
-    status = job.status
-    refused = {refusal.node: refusal.reason for refusal in status.recent_refusals(now)}
-    waited_in = status.waited_in_reservation
-    request = request_for(
+def request_of(job: Job, fleet: FleetView, now: float, excluded: Mapping[str, str] | None = None) -> Request:
+    """Build a job's request without regard to its siblings."""
+    return request_for(
         job.ref,
         job.spec,
         (),
         fleet,
-        excluded=refused,
+        excluded=excluded,
         now=now,
         pin=job.data_node,
-        waited_in=waited_in,
-        durable=status.needs_durable_node,
+        waited_in=job.status.waited_in_reservation,
+        durable=job.status.needs_durable_node,
     )
+
+
+def requests_of(job: Job, fleet: FleetView, now: float) -> list[Request]:
+    """Build a waiting job's request once for each member of its gang."""
+    refused = {refusal.node: refusal.reason for refusal in job.status.recent_refusals(now)}
+    request = request_of(job, fleet, now, refused)
     members = [member_request(request, number) for number in range(job.spec.gang_size or 1)]
     if job.spec.gang_size is None or not request.separate:
         return members

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from rmctl.controllers.runtime.reader import Reader
 from rmctl.controllers.workloads.dependencies import list_dependents
-from rmctl.resources.job_classes import awaited_entries
+from rmctl.resources.job_classes import awaited_entries, is_finite
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.job import Job
+
+
+def is_finite_job(job: Job, reader: Reader) -> bool:
+    return is_finite(job.spec, read_awaited(job, reader))
 
 
 def read_awaited(job: Job, reader: Reader) -> frozenset[str]:

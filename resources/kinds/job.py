@@ -393,6 +393,11 @@ class LastExit(Frozen):
             cause=row.cause or legacy_cause(row.reason, row.code),
         )
 
+    @property
+    def is_success(self) -> bool:
+        """An instance that was stopped may exit with 0 too, without having finished its work."""
+        return (self.cause, self.code) == ("exited", 0)
+
 
 VerdictReason = Literal[
     "Dropped",

@@ -86,6 +86,10 @@ class NodeSpec(Spec):
     """Restrictions on the work that the node accepts. A dedicated node accepts only its tenant's reservations, their
     jobs, and node services."""
 
+    @property
+    def price_per_hour(self) -> float | None:
+        return None if self.instance is None else self.instance.shape.price_per_hour
+
     def find_tier(self, pool: PoolSpec | None) -> Tier | None:
         """Return the tier that the node names, or the pool's fixed tier if it names none."""
         if pool is None:

@@ -383,6 +383,11 @@ class VolumeStatus(Status):
         origins = sorted({copy.lineage or copy.id for copy in self.copies})
         return (*origins, self.last_backup.id) if self.last_backup else tuple(origins)
 
+    def list_backup_attempts(self, url: str | None) -> list[Operation]:
+        """Return the running and the finished backups to this repository, newest first."""
+        operations = filter(None, (self.operation, *self.finished))
+        return [each for each in operations if each.action == "backup" and not each.used_other_repository(url)]
+
     def resolve_snapshot(self, wanted: str) -> str:
         """After a rollback, the newest backup has the data that the operator has rejected."""
         last = self.last_backup

@@ -50,9 +50,8 @@ def node_condition(node: Node, data: Sequence[NodeData]) -> Condition:
 
 def describe_price(node: Node) -> str:
     """Return a clause with the instance's price, or nothing if that is unknown."""
-    if node.spec.instance is None or (price := node.spec.instance.shape.price_per_hour) is None:
-        return ""
-    return f", at {price:g} per hour"
+    price = node.spec.price_per_hour
+    return "" if price is None else f", at {price:g} per hour"
 
 
 def pool_conditions(nodes: Iterable[Node]) -> Iterator[Condition]:

@@ -24,7 +24,7 @@ class LinkView:
     epoch: int = 0
 
     def can_set_rules(self, node: str) -> bool:
-        return node in self.inventories and any(each.id == FIREWALL for each in self.inventories[node].drivers)
+        return node in self.inventories and FIREWALL in self.inventories[node].driver_ids
 
 
 def observe_links(bundle: Bundle, jobs: Sequence[Job], reader: FleetReader) -> LinkView | None:

@@ -72,7 +72,7 @@ def _should_revert(job: Job, good: JobSpec) -> bool:
     last = job.status.last_exit
     if last is None or not _is_stranded(job) or spec_version(good) == spec_version(job.spec):
         return False
-    has_completed = (last.cause, last.code) == ("exited", 0) and completes_on_success(good, ())
+    has_completed = last.is_success and completes_on_success(good, ())
     return is_service(good) and not has_completed and good.requirements.on_runtime_failure != "drop"
 
 

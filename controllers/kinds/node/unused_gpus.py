@@ -7,10 +7,9 @@ from collections.abc import Sequence
 from rmctl.controllers.fleet.reader import FleetReader
 from rmctl.controllers.kinds.node.machine import tier_of
 from rmctl.controllers.scheduling.placement_requests import request_for
-from rmctl.controllers.workloads.awaited_steps import read_awaited
+from rmctl.controllers.workloads.awaited_steps import is_finite_job
 from rmctl.placement import PoolPolicy, Request
 from rmctl.placement.provisioning import shape_rejection
-from rmctl.resources.job_classes import is_finite
 from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
@@ -45,7 +44,7 @@ def observe(node: Node, pool: Pool | None, allocations: Sequence[Allocation], re
 def _find_movable(allocation: Allocation, reader: FleetReader) -> Request | None:
     """Return None for what a drain would not move: a reservation, a run that is using a GPU, or a pinned job."""
     job = reader.find(allocation.owner)
-    if not isinstance(job, Job) or (allocation.devices and is_finite(job.spec, read_awaited(job, reader))):
+    if not isinstance(job, Job) or (allocation.devices and is_finite_job(job, reader)):
         return None
     request = request_for(job.ref, job.spec, (), reader.fleet(), pin=job.data_node)
     return request if request.pin is None else None

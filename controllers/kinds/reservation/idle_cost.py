@@ -47,7 +47,7 @@ def report(resource: Reservation, instances: Sequence[Node], decision: Decision)
 def _describe_cost(resource: Reservation, nodes: Sequence[Node], start: float) -> str:
     per_hour = total = 0.0
     for node in nodes:
-        price = None if node.spec.instance is None else node.spec.instance.shape.price_per_hour
+        price = node.spec.price_per_hour
         if price is None:
             return format_price(None)
         per_hour += price

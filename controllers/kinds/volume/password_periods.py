@@ -27,11 +27,7 @@ def record(builder: VolumeDecisionBuilder) -> VolumeDecisionBuilder:
     if policy is None or url is None:
         return builder
     known = builder.view.password_periods.get(url)
-    backups = [
-        operation
-        for operation in filter(None, (status.operation, *status.finished))
-        if operation.action == "backup" and not operation.used_other_repository(url)
-    ]
+    backups = status.list_backup_attempts(url)
     successes = [operation.started_at for operation in backups if operation.phase == "done"]
     if status.last_backup is not None:
         successes.append(status.last_backup.at)

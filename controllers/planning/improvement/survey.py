@@ -20,7 +20,7 @@ from rmctl.controllers.kinds.drain.view import observe_jobs
 from rmctl.controllers.planning.explanation import request_of
 from rmctl.controllers.scheduling.backlog import is_unschedulable
 from rmctl.controllers.scheduling.placement_requests import asks_of, owner_of
-from rmctl.controllers.workloads.awaited_steps import read_awaited
+from rmctl.controllers.workloads.awaited_steps import is_finite_job
 from rmctl.controllers.workloads.disruption.policy import cost_of_move, is_available, is_movable
 from rmctl.placement import Claim
 from rmctl.placement.criteria import BOTH_INTERRUPTIBLE, violations
@@ -29,7 +29,6 @@ from rmctl.resources import conditions
 from rmctl.resources.commands import quoted
 from rmctl.resources.durations import HOUR
 from rmctl.resources.instants import rfc3339
-from rmctl.resources.job_classes import is_finite
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import Drain, DrainSpec
@@ -317,7 +316,7 @@ class Survey:
         if not isinstance(job, Job):
             return NoAction(f"{ref} holds capacity on it")
         spec, status = job.spec, job.status
-        if is_finite(spec, read_awaited(job, self.reader)):
+        if is_finite_job(job, self.reader):
             return NoAction(f"{ref} runs to completion")
         if not is_movable(job, may_restart=may_restart):
             advice = f"; set `movable: true` if {cost_of_move(job)}" if spec.movable is None else ""
@@ -371,18 +370,14 @@ class Survey:
         return next((NoAction(f"{ref} {obstacle.predicate}") for ref, obstacle in obstacles.items()), jobs)
 
 
-def find_price(node: Node) -> float | None:
-    return None if node.spec.instance is None else node.spec.instance.shape.price_per_hour
-
-
 def price_of(node: Node) -> float:
     """Return what terminating the instance is known to save."""
-    return find_price(node) or 0.0
+    return node.spec.price_per_hour or 0.0
 
 
 def saving_of(terminated: Node | None, launched: LaunchRequest | None) -> float:
     """Return 0 if a price is unknown. An instance in a reservation needs none."""
-    saved = 0.0 if terminated is None else find_price(terminated)
+    saved = 0.0 if terminated is None else terminated.spec.price_per_hour
     added = 0.0 if launched is None else launched.price
     if launched is not None and launched.spec["instance"].get("launchMode") == "reserved":
         added = added or 0.0

@@ -22,3 +22,6 @@ class UndeclaredData(Frozen):
             return f"data in {', '.join(self.paths)}"
         noun = "directory" if len(self.directories) == 1 else "directories"
         return f"host {noun} {', '.join(self.directories)}"
+
+    def describe_pin(self) -> str:
+        return f"pinned to {self.node} by its {self.describe()}"

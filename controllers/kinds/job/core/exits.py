@@ -35,7 +35,7 @@ def after_end(builder: DecisionBuilder, allocation: Allocation, state: InstanceS
     end = _observed_end(builder, allocation.node, state)
     if isinstance(state, Exited):
         builder = spare_crashes.record_exit(builder, state.row).with_status(ever_ran=True)
-    if (end.exit.cause, end.exit.code) == ("exited", 0) and builder.job.spec.keeps_data:
+    if end.exit.is_success and builder.job.spec.keeps_data:
         builder = builder.with_status(data_node=allocation.node)  # a short run may never have been ready
     return _with_failed_tier(recover(builder.without_instance(), end), builder.status.tier)
 

@@ -142,7 +142,7 @@ def is_recovering(status: JobStatus) -> bool:
 
 
 def completes(spec: JobSpec, last: LastExit, awaited: Collection[str]) -> bool:
-    return (last.cause, last.code) == ("exited", 0) and completes_on_success(spec, awaited)
+    return last.is_success and completes_on_success(spec, awaited)
 
 
 def after_failed_try(status: JobStatus, end: InstanceEnd, retry: Retry) -> JobStatus:

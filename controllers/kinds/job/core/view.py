@@ -23,7 +23,7 @@ from rmctl.controllers.scheduling.rivals import Rival
 from rmctl.controllers.scheduling.settings import DEFAULT_SCHEDULING, Scheduling
 from rmctl.controllers.scheduling.turn import Turn
 from rmctl.controllers.workloads.address_users import read_budget
-from rmctl.controllers.workloads.awaited_steps import read_awaited
+from rmctl.controllers.workloads.awaited_steps import is_finite_job, read_awaited
 from rmctl.controllers.workloads.dependencies import (
     Dependency,
     is_address_used_elsewhere,
@@ -47,7 +47,6 @@ from rmctl.placement import FleetView
 from rmctl.resources import conditions
 from rmctl.resources.canonical_json import Document
 from rmctl.resources.instants import earliest
-from rmctl.resources.job_classes import is_finite
 from rmctl.resources.kinds.address import Address
 from rmctl.resources.kinds.bundle import Bundle
 from rmctl.resources.kinds.drain import DRAIN_LABEL, Drain
@@ -749,7 +748,7 @@ def _awaited_until(node: Node, reader: FleetReader) -> float | None:
     if not node.status.unlisted:
         return due
     # The listing may be wrong, so it must not cut short the wait for work that cannot simply start again.
-    if any(job.status.protection or is_finite(job.spec, read_awaited(job, reader)) for job in jobs):
+    if any(job.status.protection or is_finite_job(job, reader) for job in jobs):
         return min(due, _give_up_at(node, lost_at, reader))
     return lost_at
 

@@ -137,8 +137,7 @@ def _with_outcome(builder: DecisionBuilder, launch: Launch) -> Launch:
     if last is None or last.node != launch.node:
         return launch
     rule = RULES[last.cause]
-    succeeded = (last.cause, last.code) == ("exited", 0)
-    if rule is LOSS or (rule is FAILURE and (builder.job.spec.single_use or not succeeded)):
+    if rule is LOSS or (rule is FAILURE and (builder.job.spec.single_use or not last.is_success)):
         return Launch(node=launch.node, used_up_at=builder.now, lost=rule is LOSS, spare=launch.spare)
     has_completed = completes(builder.job.spec, last, builder.view.awaited_entries)
     if launch.spare and rule.backoff and not has_completed:  # its restart may take the next one

@@ -102,7 +102,7 @@ def describe_left_behind(builder: DecisionBuilder, move: Move) -> str | None:
     """Return why a move must not go on. Some programs write their files only when they are told to stop."""
     data = builder.status.undeclared_data
     if data is not None and builder.status.data_node == data.node == move.source_node:
-        return f"it is pinned to {data.node} by its {data.describe()}"
+        return f"it is {data.describe_pin()}"
     jobs = (job for job in builder.view.sibling_jobs if builder.job.spec.is_colocated_with(job.spec))
     pinned = next((job for job in jobs if job.status.undeclared_data and job.data_node == move.source_node), None)
     return None if pinned is None else f"{job_display_name(pinned.name)} has data on {move.source_node}"

@@ -241,7 +241,7 @@ def describe_misplacement(builder: DecisionBuilder, node: str) -> str | None:
         return "the node is lost"  # only a connected node can end that wait
     data = builder.status.undeclared_data
     if data is not None and builder.status.data_node == data.node != node:
-        return f"it is pinned to {data.node} by its {data.describe()}"
+        return f"it is {data.describe_pin()}"
     homes = _homes(builder)
     moved = _new_home(builder)
     if not homes and moved is not None and moved.node is not None:
