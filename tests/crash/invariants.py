@@ -20,7 +20,7 @@ from tests.support.ledger_totals import sum_claims
 
 
 def settled(life: ServerRun) -> bool:
-    """Return whether no key is ready, claimed or failing, no effect is pending, and every job is ready."""
+    """Return whether no key is ready, claimed or failing, no effect is pending, and every bundle and job is ready."""
     assert life.store is not None
     with life.store.read() as tx:
         names = {*NODES, *(node.name for node in resources.list_all(tx, "node"))}
@@ -32,7 +32,8 @@ def settled(life: ServerRun) -> bool:
         open_effects = [record for record in effects.list_all(tx) if not record.final]
         stored = _all(tx)
         busy = any(row.errors or row.expires_at is not None or row.available_at <= now + 0.6 for row in rows)
-        waiting = any(_ready(resource) != "True" for resource in stored if resource.ref.kind in ("job", "spare-pool"))
+        awaited = (resource for resource in stored if resource.ref.kind in ("bundle", "job", "spare-pool"))
+        waiting = any(_ready(resource) != "True" for resource in awaited)
         launched = [node for node in stored if isinstance(node, Node) and is_managed(node)]
         idle = any(node.status.phase != "running" or not (node.status.jobs or node.is_spare) for node in launched)
     unobserved = any(r.status.observed_generation != r.generation for r in stored)
