@@ -2,6 +2,7 @@
 
 1. Responses halt only a version that fails requests, even during an outage that hits every version.
 2. The rollout of a version that fails every request does not complete, if the server has had reports of both versions.
+3. A rollout whose version has been found worse halts.
 """
 
 from __future__ import annotations
@@ -81,6 +82,9 @@ def release_under_traffic(mix: Mix) -> None:
             if is_comparable and clients.reported[True] > CONVINCING_STEPS:
                 world.fail(f"{BUNDLE} has rolled out a version that fails every request: {rollout.traffic}")
             break
+    else:
+        if outcome == "Worse" and not rollout.promoted:
+            world.fail(f"{BUNDLE} has not halted a version that it finds worse: {rollout.traffic}")
     world.counts[f"{case} releases judged as {outcome}"] += 1
     mix.update.clear()
     mix.update.update(update)
