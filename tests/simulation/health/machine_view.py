@@ -14,6 +14,7 @@ from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.node_service import NodeService
 from rmctl.resources.kinds.route import HTTP, Route
 from rmctl.resources.kinds.volume import Volume
+from rmctl.resources.names import job_display_name
 from rmctl.resources.records.proxies import CONFIG
 from rmctl.resources.resource import ManagedResource
 from rmctl.resources.status.health import health_of
@@ -197,6 +198,9 @@ class MachineView:
         backends = [job for job in self._services if (job.owner, job.spec.entry) == (route.owner, route.spec.job)]
         if not backends:
             return ""
+        if route.spec.takeover is not None:  # the former bundle serves the route until the new one can
+            former = {place.job for place in route.spec.takeover.backends}
+            backends += [job for job in self._services if job_display_name(job.name) in former]
         proxies = self._proxies(route.spec.proxy)
         if not proxies:
             return "a client reaches no ready proxy"
