@@ -137,7 +137,7 @@ def test_files_outside_dump_path_are_backed_up_too(site: DatabaseSite, path: str
     listing = f"cd /data; busybox find . -exec busybox stat -c '%A %u %N' {{}} + | busybox sort; busybox cat {files}"
     before = shell(site, listing)
     shell(site, "echo 1 >'/data/18/d[b]/pid'")
-    dump = {"job": "db", "tar": True, "command": ["/bin/busybox", "tar", f"-C{path}", "--exclude=pid", "-c", "."]}
+    dump = {"job": "db", "tar": True, "command": ["/bin/busybox", "tar", f"-C{path}", "-c", "base"]}  # without pid
     site.back_up_with(dump=dump)
     assert "set dump.path to /data/18/d[b]" in fail(site, *BACK_UP)
     site.back_up_with(dump=dump | {"path": path})
