@@ -1,6 +1,8 @@
 /* Preloaded into a program, adds the nanoseconds in the file WALL_CLOCK to its wall clock; the others stay. */
 #define _GNU_SOURCE
+#include <dlfcn.h>
 #include <fcntl.h>
+#include <semaphore.h>
 #include <stdint.h>
 #include <stdlib.h>
 #include <sys/mman.h>
@@ -48,4 +50,11 @@ time_t time(time_t *into) {
     if (into != NULL)
         *into = now.tv_sec;
     return now.tv_sec;
+}
+
+/* A Python without sem_clockwait gives its locks wall clock deadlines, which the kernel reads unshifted. */
+int sem_timedwait(sem_t *restrict semaphore, const struct timespec *restrict deadline) {
+    int (*wait)(sem_t *, const struct timespec *) = dlsym(RTLD_NEXT, "sem_timedwait");
+    int64_t due = deadline->tv_sec * second + deadline->tv_nsec - (ahead == NULL ? 0 : *ahead);
+    return wait(semaphore, &(struct timespec){due / second, due % second});
 }
