@@ -103,11 +103,12 @@ def _outcomes(tx: Tx, drain: Drain, *, abort_moves: bool) -> Iterator[UncordonOu
         )
         if move is None and not drain.is_active:
             continue
+        is_evicted = ref in drain_jobs and drain_jobs[ref].status == "terminated"
         if move is not None:
             yield _migration_outcome(drain, ref, move, abort_moves=abort_moves)
         elif ref not in on_node:
             yield UncordonOutcome(ref, f"has left the node: {drain_jobs[ref].reason}")
-        elif job.status.phase == "stopping" or (ref in drain_jobs and drain.should_stop_jobs(tx.now)):
+        elif job.status.phase == "stopping" or (is_evicted and drain.should_stop_jobs(tx.now)):
             yield UncordonOutcome(ref, "has already been told to stop, which cannot be undone")
         else:
             yield UncordonOutcome(ref, f"stays on {node}")

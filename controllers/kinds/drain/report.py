@@ -87,7 +87,7 @@ def _ready(drain: Drain, status: DrainStatus, view: DrainView, problem: str) -> 
             return condition("Ready", False, "Migrating", f"is moving jobs{until}: {progress}{address}")
         case "waiting":
             return condition("Ready", False, "Waiting", f"is waiting{until} for {_describe_remaining(status, view)}")
-        case "terminating" if any(job.status in ("terminated", "migrating") for job in status.jobs):
+        case "terminating" if any(job.status in ("terminated", "migrating", "stuck") for job in status.jobs):
             return condition("Ready", False, "Terminating", _describe_eviction(drain, view))
         case "terminating" if keep_machine:
             return condition("Ready", False, "Terminating", f"{node} is empty")

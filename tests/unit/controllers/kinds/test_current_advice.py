@@ -73,7 +73,7 @@ def force_a_drain_of_a_disconnected_node(fleet, seconds, entry):
     return agent
 
 
-@variants(("seconds", "entry"), (20, {}), (600, {}), (20, {"runToCompletion": True}))
+@variants(("seconds", "entry"), (20, {"runToCompletion": True}), (20, {}), (600, {}))
 def test_a_forced_drain_says_that_it_is_waiting_for_an_unresponsive_node(fleet, seconds, entry):
     force_a_drain_of_a_disconnected_node(fleet, seconds, entry)
     assert fleet.condition("drain/a")[1] == (
@@ -85,7 +85,7 @@ def test_a_forced_drain_says_that_it_is_waiting_for_an_unresponsive_node(fleet, 
     assert fleet.condition("drain/a")[0] == "Done"
 
 
-@variants(("seconds", "entry"), (20, {}), (600, {}), (20, {"runToCompletion": True}))
+@variants(("seconds", "entry"), (20, {}), (600, {}), (20, {"runToCompletion": True, "requeue": True}))
 def test_an_uncordon_does_not_claim_to_spare_a_job_that_has_been_evicted(fleet, seconds, entry):
     agent = force_a_drain_of_a_disconnected_node(fleet, seconds, entry)
     evicted = fleet.get(WEB).status.instance_id
@@ -93,6 +93,14 @@ def test_an_uncordon_does_not_claim_to_spare_a_job_that_has_been_evicted(fleet, 
     assert [job["message"] for job in response["jobs"]] == ["has already been told to stop, which cannot be undone"]
     reconnect(fleet, agent)
     assert not agent.instances[evicted].alive
+
+
+def test_an_uncordon_spares_a_run_whose_eviction_was_waiting_for_its_node(fleet):
+    agent = force_a_drain_of_a_disconnected_node(fleet, 20, {"runToCompletion": True})
+    response = fleet.store.write(lambda tx: uncordon(tx, "a", WriteOptions("test"), "ana", abort_moves=False))
+    assert [job["message"] for job in response["jobs"]] == ["stays on a"]
+    reconnect(fleet, agent)
+    assert [instance.alive for instance in agent.instances.values()] == [True]
 
 
 def test_forcing_is_not_the_first_advice_for_the_last_ready_job(fleet):
