@@ -209,7 +209,7 @@ def test_two_swapped_steps_are_detected(checkout, capsys):
     [
         ("cli", "is being restarted", "is restarting", r"restart --no-wait app\n  stdout\[0\]\n.*\n.*is restarting"),
         ("cli", "REFUSED = 3", "REFUSED = 9", r"start absent\n  code\n    old: 3\n    new: 9"),
-        ("api", r'sealed}", 303', 'sealed}", 302', r"POST /ui/bundle/app/undo\n  status\n    old: 303\n    new: 302"),
+        ("api", r"sealed\), 303", "sealed), 302", r"POST /ui/bundle/app/undo\n  status\n    old: 303\n    new: 302"),
     ],
 )
 def test_an_edit_that_no_test_notices_is_detected(checkout, capsys, directory, old, new, difference):
@@ -219,6 +219,7 @@ def test_an_edit_that_no_test_notices_is_detected(checkout, capsys, directory, o
 
 
 @pytest.mark.night
+@pytest.mark.timeout(1200)
 def test_moved_modules_renamed_classes_and_regrouped_tests_change_nothing(checkout, capsys):
     (checkout / "controllers/fleet/changes.py").rename(checkout / "controllers/writes.py")
     substitute(checkout, r"controllers\.fleet\.changes\b", "controllers.writes")

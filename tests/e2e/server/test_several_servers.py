@@ -182,10 +182,10 @@ def test_a_rotated_secret_is_on_no_server_and_in_no_later_backup(servers: Server
 
     a.server()
     run(a, "secret", "set", "visits", "password", stdin=SECRET)
-    run(a, "backup", a.directory / "move.db")
+    run(a, "backup", tmp_path / "move.db")
     run(a, "server", "stop")
     shutil.copytree(a.directory / "secrets", b.directory / "secrets")
-    run(a, "restore", a.directory / "move.db", "--store", servers.url)
+    run(a, "restore", tmp_path / "move.db", "--store", servers.url)
     servers.start("a", "--config", str(settings))
     servers.start("b", "--config", str(settings))
     run(b, "secret", "set", "visits", "password", stdin="rotated-" + SECRET)

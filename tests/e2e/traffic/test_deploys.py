@@ -158,6 +158,7 @@ def test_a_lone_job_finishes_its_open_request_and_its_successor_serves_the_held_
 
 @pytest.mark.night
 def test_updates_a_restart_and_a_drain_fail_no_request(site):
+    site.bundle["persistentVolumes"] = False  # both nodes have the host directory, which would otherwise pin the job
     site.deploy(0)
     with steady_clients(site, "/", "/3") as results:
         for version in (1, 2, 3):
