@@ -55,7 +55,7 @@ def _standing(job: Job) -> object:
         return None
     closing = spec.is_demoted and (bool(status.pending_stops), status.observed_generation, is_about_to_stop(job))
     instance = is_serving(job), status.instance_id, status.node
-    return instance, status.ended, spec.replica, spec.address, job.deleting, closing
+    return instance, status.ended, spec.scaled_to_zero, spec.replica, spec.address, job.deleting, closing
 
 
 class AddressController:

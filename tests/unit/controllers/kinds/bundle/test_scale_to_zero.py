@@ -393,6 +393,14 @@ def test_its_address_is_unused(shop: Shop) -> None:
         assert shop.fleet.condition("address/vip")[0] == reason
 
 
+def test_its_address_is_a_problem_once_it_is_scaled_up_and_cannot_start(shop: Shop) -> None:
+    shop.fleet.apply("address/vip", {"ip": IP})
+    for count, reason in ((0, "Unused"), (1, "NoBackend")):
+        shop.deploy(count=count, address="vip", nodeSelector="rack=none")
+        shop.fleet.advance(5)
+        assert shop.fleet.condition("address/vip")[0] == reason
+
+
 def test_its_route_knows_why_it_has_no_backend(shop: Shop) -> None:
     shop.deploy(count=0, routes=[{"host": "shop.test", "tls": False}], requirements={"requiredHostPorts": ["80/tcp"]})
     (route,) = shop.fleet.list("route")
