@@ -74,6 +74,7 @@ def _release_abandoned_allocations(builder: DecisionBuilder) -> DecisionBuilder:
     """Release the allocations of ended instances that are no longer needed after a move."""
     keep = builder.protected_instances
     ended = builder.with_ended_allocations().ended_allocations
-    return builder.adding(
-        ledger_changes=tuple(Release(allocation.id) for allocation in ended if allocation.instance not in keep)
-    )
+    abandoned = [allocation for allocation in ended if allocation.instance not in keep]
+    if any(allocation.node == builder.status.awaited_node for allocation in abandoned):
+        builder = builder.requeue_at(builder.now)  # the next move is waiting for this capacity
+    return builder.adding(ledger_changes=tuple(Release(allocation.id) for allocation in abandoned))
