@@ -181,7 +181,12 @@ def _reconcile(bundle: Bundle, view: BundleView, cache: ExpansionCache, now: flo
         children=(*children, *routes.changes),
         texts=texts_of(children, expected),
         events=(*_events(bundle, status, children), *data.events, *failover.events, *versions.events, *routes.events),
-        enqueue=(*data.enqueue, *plan.surplus.enqueue, *changed_volumes(bundle, data.replicas)),
+        enqueue=(
+            *data.enqueue,
+            *plan.surplus.enqueue,
+            *changed_volumes(bundle, data.replicas),
+            *view.handovers.successors,
+        ),
         requeue_after=requeue_after,
     )
 

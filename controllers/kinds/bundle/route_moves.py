@@ -23,6 +23,8 @@ class Handovers:
     incoming: Sequence[Route] = ()
     outgoing: frozenset[str] = frozenset()
     """The names of the routes that another bundle has yet to take over."""
+    successors: Sequence[Ref] = ()
+    """The bundles that will do so when they are next reconciled. Until then, nothing updates those routes."""
     former_jobs: Sequence[Job] = ()
     """The jobs of other bundles that the routes still lead to, or may return to."""
     withheld: Sequence[Route] = ()
@@ -59,11 +61,12 @@ def read_handovers(bundle: Bundle, own: Sequence[Route], reader: FleetReader) ->
         if route.spec.may_return_to(bundle.name) or _claimants(route, reader) == [bundle.name]
     ]
     withheld = [route for route in foreign if route not in incoming]
-    outgoing = frozenset(route.name for route in own if route.name not in claimed and _claimants(route, reader))
+    outgoing = {route.name: to for route in own if route.name not in claimed and (to := _claimants(route, reader))}
+    successors = sorted({Ref("bundle", names[0], bundle.project) for names in outgoing.values() if len(names) == 1})
     listed = {job for route in (*own, *incoming) for job in route.spec.possible_jobs}
     names = list_foreign_backends(listed, bundle.name)
     jobs = (reader.by_name(Job, job_ref(name).name, bundle.project) for name in sorted(names))
-    return Handovers(incoming, outgoing, [job for job in jobs if job is not None], withheld)
+    return Handovers(incoming, frozenset(outgoing), successors, [job for job in jobs if job is not None], withheld)
 
 
 def _claimants(route: Route, reader: FleetReader) -> list[str]:

@@ -32,7 +32,7 @@ from rmctl.resources.records.event import Event
 from rmctl.resources.status.health import ROUTE_FAILING, SERVER_ERRORS, is_outdated
 
 HANDOVER_RECHECK_SECONDS = 5.0
-"""Nothing enqueues a bundle when another one makes or gives up a claim that concerns its routes."""
+"""Only a route's owner enqueues other bundles when a claim on it changes."""
 
 
 class RoutePlan(NamedTuple):
