@@ -1,5 +1,7 @@
 """Runs the tests that depend on the engine on Docker's two image stores and a current Podman: `./dev night engines`.
 
+Arguments select from `containerd`, `classic` and `podman`. The night runs one of them.
+
 The engines come from Debian's unstable packages. They are unpacked into `.engines`, and nothing is installed on the
 machine. Delete that directory to get newer ones. Needs root.
 """
@@ -10,6 +12,7 @@ import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Sequence
 from itertools import chain
 from pathlib import Path
 
@@ -27,17 +30,17 @@ TESTS = (
 # The patchelf in unstable breaks Go programs. The later release's libraries overwrite the earlier one's.
 PACKAGES = {"bookworm": ["patchelf"], "sid": ["docker.io", "docker-cli", "docker-buildx", "podman"]}
 PROGRAMS = ("dockerd", "docker", "docker-proxy", "containerd", "containerd-shim-runc-v2", "podman", "docker-buildx")
-DOCKER_STORES = {"Docker, containerd store": "containerd", "Docker, classic store": "classic", "Podman": ""}
+DOCKER_STORES = {"containerd": "containerd", "classic": "classic", "podman": ""}
 
 
-def main() -> int:
+def main(names: Sequence[str]) -> int:
     programs = ensure_programs()
     print(output_of(programs / "dockerd", "--version"), output_of(programs / "podman", "--version"), sep="", flush=True)
     variables = {"PATH": f"{programs}:{os.environ['PATH']}", "RMCTL_WHOLE": "1", "RMCTL_PODMAN_NETWORK": "netavark"}
     outcomes = {}
-    for name, store in DOCKER_STORES.items():
+    for name in names or DOCKER_STORES:
         command = [sys.executable, "-m", "pytest", "-q", "-n", "0", "--all", *TESTS]
-        environment = os.environ | variables | {"RMCTL_DOCKER_STORE": store}
+        environment = os.environ | variables | {"RMCTL_DOCKER_STORE": DOCKER_STORES[name]}
         outcomes[name] = (
             "FAILED" if subprocess.run(command, cwd=ROOT, env=environment, check=False).returncode else "ok"
         )
@@ -67,4 +70,4 @@ def ensure_programs() -> Path:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(sys.argv[1:]))

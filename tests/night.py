@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import psutil
 
-from tests import defects, mutants, python_versions, restic_versions
+from tests import defects, engine_versions, mutants, python_versions, restic_versions
 from tests.explore.fleets import FLEETS
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -62,6 +62,7 @@ def suites(day: int, seed: int) -> list[Suite]:
     some_files = list_test_files()[day % NIGHTS_PER_TEST_CYCLE :: NIGHTS_PER_TEST_CYCLE]
     some_backups = restic_versions.list_tests()[day % NIGHTS_PER_RESTIC_CYCLE :: NIGHTS_PER_RESTIC_CYCLE]
     some_fleets = list(FLEETS)[day % NIGHTS_PER_FLEET_CYCLE :: NIGHTS_PER_FLEET_CYCLE]
+    engines = list(engine_versions.DOCKER_STORES)
     some_releases = RELEASE_CYCLE[day % len(RELEASE_CYCLE)]
     journeys = list_journeys()
     lap, journey = divmod(day, len(journeys))
@@ -88,7 +89,7 @@ def suites(day: int, seed: int) -> list[Suite]:
         Suite("everything", IN_BACKGROUND, ("tests.simulation", "--seeds", "10", "0", str(seed), "everything")),
         Suite("week", IN_BACKGROUND, ("tests.week",)),
         Suite("month", IN_BACKGROUND, ("tests.month",)),
-        Suite("engines", IN_BACKGROUND, ("tests.engine_versions",)),
+        Suite("engines", IN_BACKGROUND, ("tests.engine_versions", engines[day % len(engines)])),
         Suite("slurm", 5, ("tests.slurm",)),
         # This soak keeps one core busy. The suites below it tolerate that.
         Suite("soak-server", IN_BACKGROUND, ("tests.soak", "server", "--jobs", "10000")),
