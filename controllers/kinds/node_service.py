@@ -285,7 +285,8 @@ def _roll_out(service: NodeService, view: NodeServiceView, expected: ExpectedJob
     )
     status = _with_conditions(service, status, view, held=len(batch.held), wait=describe_wait(batch, policy, service))
     missing = [name for name in nodes if name not in view.jobs]
-    good = _find_good_job(service, view, progress) if missing and cause is not None and progress.is_in_doubt else None
+    is_unproven = progress.is_in_doubt or bool(policy.canary and batch.held and not progress.promoted)
+    good = _find_good_job(service, view, progress) if missing and cause is not None and is_unproven else None
     copies, texts = [], expected.texts
     if good is not None and good.labels.get(VERSION_LABEL) != version:
         copies, missing = [_copy_to(service, nodes[name], good) for name in missing], []

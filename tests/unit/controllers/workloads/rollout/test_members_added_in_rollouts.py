@@ -297,7 +297,7 @@ def outcomes(fleet, name, *, promoted=False):
         return [job.outcome for job in previews.run_previews(sandbox, ref_of(name))]
 
 
-@variants(("crashes", "nodes"), (True, ""), (True, "b"), (False, "b"))
+@variants(("crashes", "nodes"), (False, "b"), (True, ""), (True, "b"))
 def test_a_node_that_joins_gets_the_last_good_version(fleet, user, crashes, nodes):
     for node in nodes:
         fleet.join(node)
@@ -308,7 +308,7 @@ def test_a_node_that_joins_gets_the_last_good_version(fleet, user, crashes, node
     assert (started_with(fleet), outcomes(fleet, SERVICE)) == (["new"] + ["good"] * (count - 1), ["runs"] * count)
     assert outcomes(fleet, SERVICE, promoted=True) == ["runs"] + ["restarts"] * (count - 1)
     user.promote(SERVICE)
-    fleet.advance(4)
+    fleet.advance(10)
     assert started_with(fleet) == ["new"] * count
 
 
