@@ -371,9 +371,13 @@ IMPOSSIBLE = {
     ("addresses", "UpdateBlocked"),  # it applies only to a job without a kept spec
 }
 """The last test covers these."""
+HELD_BY_BUNDLE = {("scaleDown", "Protected"): W}
+"""The bundle keeps such a job as surplus, so the policy is not asked."""
 IN_CI = {"update", "move", "scheduledBackup", "volumeMove", "jobRestart"}
 CASES = [
-    pytest.param(cause, rule, expected, marks=[] if cause in IN_CI else [pytest.mark.night])
+    pytest.param(
+        cause, rule, HELD_BY_BUNDLE.get((cause, rule), expected), marks=[] if cause in IN_CI else [pytest.mark.night]
+    )
     for cause, row in EXPECTED.items()
     for rule, expected in zip(RULES, row, strict=True)
     if (cause, rule) not in IMPOSSIBLE

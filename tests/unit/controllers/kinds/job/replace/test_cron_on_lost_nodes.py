@@ -20,4 +20,5 @@ def test_no_run_starts_while_an_earlier_one_may_be_running(fleet, rule, overlap)
         fleet.advance(5, step=5)
         has_stopped = rule == "stop" and fleet.get("node/a").status.phase == "lost"
         assert has_stopped or not fleet.agents["b"].starts
-    assert bool(fleet.agents["b"].starts) == (rule == "stop")
+    # With `skip`, even a run that has stopped itself counts until its node returns or is given up.
+    assert bool(fleet.agents["b"].starts) == ((rule, overlap) == ("stop", "replace"))
