@@ -170,13 +170,25 @@ def test_a_fleet_from_the_previous_setup_keeps_its_jobs_and_its_effective_settin
     assert job_processes(site) == jobs
 
 
+REPLACE_PYTHON = """
+if [ -e /usr/local/bin/python3 ]; then  # the tests' Python is not Debian's
+    mkdir /srv/python-next
+    mount --bind /srv/python /srv/python-next
+    umount --lazy /srv/python
+    sed -i 's,/srv/python,&-next,' /usr/local/bin/python3
+else
+    cd /usr/bin; mv $(readlink python3) python-next; ln -sf python-next python3
+fi
+"""
+
+
 @pytest.mark.night
 def test_a_server_is_repaired_and_then_restored_from_a_file_despite_interruptions(site: Site) -> None:
     laptop = site["laptop"]
     set_up(site, "a b --yes")
     deploy(site, SLEEPER | {"count": 2})
     jobs = job_processes(site)
-    site["a"].ok("root", "cd /usr/bin; mv $(readlink python3) python-next; ln -sf python-next python3")
+    site["a"].ok("root", REPLACE_PYTHON)
     site["a"].run("root", "systemctl restart rmctl-server rmctl-agent")
     assert "name them too: b" in set_up(site, "a --yes", code=3).err
     set_up(site, "a b --yes")

@@ -105,7 +105,7 @@ def test_install_repeat_and_resume_an_interrupted_upgrade(site: Site) -> None:
 def test_the_problems_of_all_hosts_are_reported_before_any_change(site: Site) -> None:
     site.add("c")
     site["b"].ok("root", "ip route add prohibit 10.77.0.1")
-    site["c"].ok("root", "rm -f /usr/bin/python3*")
+    site["c"].ok("root", "rm -f /usr/bin/python3* /usr/local/bin/python3")
     before = snapshot(site)
     errors = set_up(site, "a b c root@a --yes", code=3).err
     assert "b: cannot reach the server at 10.77.0.1:7444" in errors
