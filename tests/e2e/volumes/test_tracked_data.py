@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from rmctl.resources.records.image_volumes import mount_name, stored_name
-from tests.architecture.tree import PACKAGES, ROOT
+from tests.compatibility.releases import unpack
 from tests.support.database_site import (
     BASE_BACKUP,
     IMAGE,
@@ -172,11 +172,10 @@ def test_an_archive_of_a_subdirectory_needs_dump_path(
 
 
 @night
-def test_the_data_of_a_released_agent_is_listed_and_kept_after_an_upgrade(tmp_path: Path) -> None:
-    archive = subprocess.check_output(["git", "archive", UNTRACKED_RELEASE, *PACKAGES, "migrations"], cwd=ROOT)
-    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive, check=True)
+def test_the_data_of_a_released_agent_is_listed_and_kept_after_an_upgrade() -> None:
     with a_database_site() as site:
-        site.command, site.environment["PYTHONPATH"] = (sys.executable, "-P", "-m", "rmctl"), str(tmp_path)
+        site.command = (sys.executable, "-P", "-m", "rmctl")
+        site.environment["PYTHONPATH"] = str(unpack(UNTRACKED_RELEASE))
         site.server()
         deploy(site, 17, HOME)
         pid = site.status(JOB)["pid"]

@@ -7,7 +7,6 @@ import io
 import json
 import shutil
 import signal
-import subprocess
 import sys
 import tarfile
 from concurrent.futures import ThreadPoolExecutor
@@ -17,7 +16,7 @@ from threading import Event
 
 import pytest
 
-from tests.architecture.tree import PACKAGES, ROOT
+from tests.compatibility.releases import unpack
 from tests.fixtures.databases import empty_database_site, filled_database_site  # noqa: F401
 from tests.support.database_site import (
     BASE_BACKUP,
@@ -67,13 +66,10 @@ def test_a_database_survives_its_bundle_and_is_restored_from_a_backup(site: Data
 
 
 @night
-def test_an_upgraded_compose_project_becomes_persistent_without_a_restart(empty: DatabaseSite, tmp_path: Path) -> None:
-    site, archive = (
-        empty,
-        subprocess.check_output(["git", "archive", SCOPED_RELEASE, *PACKAGES, "migrations"], cwd=ROOT),
-    )
-    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive, check=True)
-    site.command, site.environment["PYTHONPATH"] = (sys.executable, "-P", "-m", "rmctl"), str(tmp_path)
+def test_an_upgraded_compose_project_becomes_persistent_without_a_restart(empty: DatabaseSite) -> None:
+    site = empty
+    site.command = (sys.executable, "-P", "-m", "rmctl")
+    site.environment["PYTHONPATH"] = str(unpack(SCOPED_RELEASE))
     site.server()
     site.add_node("a")
     site.apply(a_compose_file())
