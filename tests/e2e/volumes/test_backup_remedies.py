@@ -148,12 +148,12 @@ def test_files_outside_dump_path_are_backed_up_too(site: DatabaseSite, path: str
 
 
 @night
-@pytest.mark.parametrize(("file", "policy", "code"), [("log", {}, 8), ("log", {"stop": False}, 0), ("db/1", {}, 0)])
-def test_a_file_that_changes_outside_dump_path_needs_consent(site: DatabaseSite, file, policy, code) -> None:
+@pytest.mark.parametrize(("file", "stop", "code"), [("log", None, 8), ("log", False, 0), ("db/1", None, 0)])
+def test_a_file_that_changes_outside_dump_path_needs_consent(site: DatabaseSite, file, stop, code) -> None:
     deploy(site, {"/data": "pg_data"})
     shell(site, "cd /data; busybox mkdir db; busybox touch db/1 log")
     command = ["/bin/sh", "-c", f"echo 1 >>/data/{file}; busybox tar -C/data/db -c ."]
-    site.back_up_with(dump={"job": "db", "tar": True, "path": "/data/db", "command": command}, **policy)
+    site.back_up_with(dump={"job": "db", "tar": True, "path": "/data/db", "command": command}, stop=stop)
     result = site.rmctl(*BACK_UP)
     assert result.code == code, result
     assert ("the file log changed" in result.err) == bool(code)
