@@ -16,7 +16,6 @@ from rmctl.cli.errors import ApiStatusError, UsageError
 from rmctl.cli.output.terminal import print_info
 from rmctl.cli.views.summary import Summary, read_table
 from rmctl.cli.views.wire import Document, metadata, name, project_and_name, status
-from rmctl.resources.labels import BUNDLE_LABEL
 from rmctl.resources.names import JobKey, job_key, label_problem
 
 RESERVATION_ORDER = 40
@@ -83,7 +82,7 @@ def fetch_all(
 
 def fetch_jobs(session: Session, bundle: str, project: str = "") -> list[Document]:
     """List a bundle's jobs. A bundle that does not exist has none."""
-    return fetch_all(session, JOB, {"labelSelector": f"{BUNDLE_LABEL}={bundle}"}, project).items
+    return fetch_all(session, JOB, {"labelSelector": f"rmctl/bundle={bundle}"}, project).items
 
 
 def with_usage(session: Session, jobs: list[Document], *, all_projects: bool) -> list[Document]:

@@ -1,7 +1,5 @@
 """The node on which `run --like` joins a job's network."""
 
-from types import SimpleNamespace
-
 import pytest
 
 from rmctl.cli.client import job_settings
@@ -17,5 +15,5 @@ def a_member(node, spec, **status):
 @pytest.mark.parametrize(("placement", "first"), [({}, "a"), (APP, "b"), ({"node": "b"}, "b")])
 def test_a_constraint_comes_before_the_node_with_the_data(monkeypatch, placement, first):
     web, database = a_member("b", placement), a_member("a", {}, dataNode="a")
-    monkeypatch.setattr(job_settings, "fetch_all", lambda *_: SimpleNamespace(items=[web, database]))
+    monkeypatch.setattr(job_settings, "fetch_jobs", lambda *_: [web, database])
     assert job_settings._list_network_nodes(None, web["spec"])[0] == first
