@@ -129,8 +129,11 @@ def _state(builder: VolumeDecisionBuilder) -> tuple[VolumeState, str]:
     if current is None and status.is_mounted_file:
         return "New", "holds no changes; its job starts with the file's source"
     if current is None or not current.created:
-        retired = sum(copy.state == "retired" for copy in status.copies)
-        adopt = f"; {quoted('volume adopt', Name(builder.volume.ref))} brings back its retired data" if retired else ""
+        is_placed = any(job.status.node for job in builder.view.users)
+        can_adopt = not is_placed and any(copy.state == "retired" for copy in status.copies)
+        adopt = (
+            f"; {quoted('volume adopt', Name(builder.volume.ref))} brings back its retired data" if can_adopt else ""
+        )
         return "New", f"will start empty{adopt}" if current is None else f"is being created on {current.node}"
     if users := builder.view.users:
         return "InUse", f"is on {current.node}, for {counted(len(users), 'job')}"
