@@ -116,7 +116,8 @@ class IdleLaws:
         retained = _is_true(node, "Retained") and _is_true(self._pool, "Retained")
         failing = node.status.machine is not None and node.status.machine.trouble is not None
         degraded = conditions.find(self._pool.status.conditions, "ProviderDegraded")
-        failing |= node.status.terminate is not None and degraded is not None and degraded.reason == "Throttled"
+        is_throttled = degraded is not None and degraded.reason in ("Throttled", "TerminateFailed")
+        failing |= node.status.terminate is not None and is_throttled
         agent = self._world.find_node(node.name)
         has_copies = agent is not None and bool(agent.machine.volumes.reports())
         has_data = has_copies or bool(self._jobs_with_data_on(node.name))

@@ -51,14 +51,15 @@ class InstanceLaws:
     def _compare(self, planned: Node, node: Node, pool: Pool | None) -> None:
         """A booted node matches both its planned node and its tier's spec at the launch.
 
-        If the tier's rollout had halted, it may match an earlier version of the tier instead.
+        If the tier's rollout had halted, or any tier's instance had not joined, it may match an earlier version.
         """
         assert pool is not None
         tier = pool.spec.tier(node.spec.tier or "")
         assert tier is not None
         self._world.counts["booted as planned"] += 1
         rollouts = () if pool.status.improvement is None else pool.status.improvement.rollouts
-        if any(rollout.tier == tier.name and rollout.halt for rollout in rollouts):
+        has_timed_out = any(each.failed_boot and each.backoff for each in pool.status.tiers)
+        if any(rollout.tier == tier.name and (rollout.halt or has_timed_out) for rollout in rollouts):
             hardware = TYPES[planned.spec.instance_type or ""]
             earlier = [each for each in self._tiers if each.name == tier.name]
             earlier += [updated(tier, machine=each.machine) for each in earlier]

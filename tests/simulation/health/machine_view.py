@@ -35,7 +35,7 @@ class MachineView:
     def __init__(self, world: World, resources: Collection[AnyResource]) -> None:
         self._world = world
         self._edges = [resource for resource in resources if isinstance(resource, Edge)]
-        self._nodes = {resource.name for resource in resources if isinstance(resource, Node)}
+        self._nodes = {each.name for each in resources if isinstance(each, Node) and each.status.phase != "booting"}
         self._volumes = {(each.project, each.name): each for each in resources if isinstance(each, Volume)}
         self._ready: dict[str, list[Process]] = defaultdict(list)
         for process in world.processes():
@@ -106,7 +106,7 @@ class MachineView:
         return self.absent_data_node(resource)
 
     def _is_absent(self, name: str | None) -> bool:
-        """Whether a machine that has booted, and whose node still exists, is out of reach."""
+        """Whether a machine that has joined, and whose node still exists, is out of reach."""
         return name in self._nodes and self._world.find_node(name) is not None and not self._is_in_touch(name)
 
     def _uses(self, job: Job, address: Address) -> bool:

@@ -74,6 +74,10 @@ class Machines:
                 self.keep_lost_seconds = KEEP_UNLISTED_SECONDS
             self.cloud_laws = CloudLaws(world, self.cloud) if world.profile.mixed else None
 
+    @property
+    def max_boot_seconds(self) -> float:
+        return 0.0 if self.cloud is None else self.cloud.odds.boot_seconds
+
     def begin(self) -> None:
         if self.cloud is not None:
             self._world.outside.spawn("machines", self.boot_agents)

@@ -7,6 +7,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -49,7 +50,7 @@ LATENCY_SECONDS = 4.0
 class PredictionLaws:
     def __init__(self, world: World, settle: Callable[[], None]) -> None:
         self._world, self._settle, self._pick = world, settle, lambda *choices: world.random.choice(choices)
-        self._at_preview = 0, 0
+        self._at_preview = 0, 0, 0
 
     def run(self) -> None:
         if self._is_quiet():
@@ -83,7 +84,8 @@ class PredictionLaws:
 
     def _check_drain(self) -> None:
         node, existing = self._pick(*self._nodes()), set(self._nodes())
-        drain = {"timeoutMs": round((DRAIN_SECONDS + self._max_boot_seconds()) * 1000), "whenEmpty": "keep"}
+        seconds = DRAIN_SECONDS + self._world.machines.max_boot_seconds
+        drain = {"timeoutMs": round(seconds * 1000), "whenEmpty": "keep"}
         spec = DrainSpec.model_validate({"node": node, **drain})
         preview = self._predict(lambda sandbox: preview_drain(sandbox, [node], spec))
         stories.write(self._world, lambda tx: drains.request(tx, node, drain))
@@ -113,7 +115,7 @@ class PredictionLaws:
             world.node(name).reboot(wiped=False)
         world.disturb()
         longest = max((job.get("backAfterSeconds", 0) for job in loss["jobs"]), default=0)
-        deadline = lost_at + max(longest, world.lost_seconds) + self._max_boot_seconds() + QUIET_SECONDS
+        deadline = lost_at + max(longest, world.lost_seconds) + world.machines.max_boot_seconds + QUIET_SECONDS
         while world.scheduler.monotonic < deadline:
             world.scheduler.sleep(1.0)
             for name, job in self._jobs().items():
@@ -158,7 +160,7 @@ class PredictionLaws:
 
     def _preview(self, read: Callable[[Sandbox], Any], documents: Any = None, **options: Any) -> Any:
         def run(server: Any) -> Any:
-            head, self._at_preview = _head(server), self._count_refusals_and_victims()
+            head, self._at_preview = _head(server), self._count_delays()
             with sandbox_of(server.store, server.manager.fleet, documents, **options) as sandbox:
                 result = read(sandbox)
                 self._expect("the sandbox's problem", "", sandbox.problem)
@@ -182,19 +184,16 @@ class PredictionLaws:
         with self._world.committed() as tx:
             return [node.name for node in resources.list_all(tx, "node") if node.status.phase == "running"]
 
-    def _max_boot_seconds(self) -> float:
-        """A preview assumes that a launch takes `placementLeadMs`, which the simulated tiers set to 0."""
-        cloud = self._world.machines.cloud
-        return 0.0 if cloud is None else cloud.odds.boot_seconds
-
-    def _count_refusals_and_victims(self) -> tuple[int, int]:
-        cloud = self._world.machines.cloud
-        return 0 if cloud is None else cloud.refusals, self._world.counts["preemptions"]
+    def _count_delays(self) -> tuple[int, int, int]:
+        """Count the refused launches, the stops with an open request, and the victims of preemption."""
+        world, cloud = self._world, self._world.machines.cloud
+        slow_stops = world.counts["stops that wait for requests"] if world.request_seconds else 0
+        return 0 if cloud is None else cloud.refusals, slow_stops, world.counts["preemptions"]
 
     def _have_assumptions_held(self) -> bool:
-        """A preview assumes that instances are in stock, and that several victims of preemption exit together."""
-        (refusals, victims), (refusals_before, victims_before) = self._count_refusals_and_victims(), self._at_preview
-        return refusals == refusals_before and victims <= victims_before + 1
+        """A preview assumes that instances are in stock, that a stop takes no time, and that victims exit together."""
+        refusals, slow_stops, victims = map(operator.sub, self._count_delays(), self._at_preview)
+        return not refusals and not slow_stops and victims <= 1
 
     def _expect(self, subject: str, predicted: object, actual: object) -> None:
         if predicted != actual and self._have_assumptions_held():

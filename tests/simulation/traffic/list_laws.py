@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 RELOAD_TIMEOUT_SECONDS = 10.0 - 0.002
+RELOAD_SECONDS = 2.0
+"""Nothing waits for a list on a silent node, which needs this long to be reloaded when the node returns."""
 ENDPOINT = re.compile(r"10\.[01]\.0\.[0-9]+:[0-9]+")
 
 
@@ -69,6 +71,8 @@ class ListLaws:
                 self._world.counts["stops after a reload timeout"] += 1
             elif instance not in self._ever_ready:
                 self._world.counts["stops of an instance in a fallback list"] += 1
+            elif self._world.node(user.status.node or "").connected_for() <= RELOAD_SECONDS:
+                self._world.counts["stops just after a list's node returned"] += 1
             elif self._ready_addresses(user, known_to=job) and not is_evicted:
                 self._world.fail(f"{job.ref} issues {command.description}, but {user.ref} still lists it: {listed}")
 

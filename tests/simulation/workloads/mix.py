@@ -223,7 +223,8 @@ class Mix:
         for node in world.nodes:
             self.movers.uncordon(node.name)
         node_name = self.pick(*jobs).status.node or ""
-        document = {"timeoutMs": FINAL_DRAIN_SECONDS * 1000, "whenEmpty": "keep"}
+        seconds = FINAL_DRAIN_SECONDS + world.machines.max_boot_seconds
+        document = {"timeoutMs": round(seconds * 1000), "whenEmpty": "keep"}
         world.client.write(lambda tx: drains.request(tx, node_name, document))
         while (drain := world.watcher.drains.latest(node_name)).is_active:
             world.scheduler.sleep(1.0)
