@@ -465,7 +465,7 @@ def find_successor(job: Job, others: Sequence[Job]) -> Job | None:
         other.spec.entry: other for other in vital if is_available(other) and other.spec.active and not other.deleting
     }
     peers = peers_of(job, others, with_stopped=False)
-    is_covered = any(peer.spec.role == job.spec.role and is_available(peer) for peer in peers)
+    is_covered = any(peer.spec.role == job.spec.role and peer.spec.active and is_available(peer) for peer in peers)
     if is_covered or any(other.spec.entry not in available for other in vital):
         return None
     return available.get(job.spec.entry)
