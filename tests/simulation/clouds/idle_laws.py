@@ -9,6 +9,7 @@ from rmctl.controllers.providers.agent_commands import StartJob
 from rmctl.resources import conditions
 from rmctl.resources.kinds.drain import Drain
 from rmctl.resources.kinds.interruption import Interruption
+from rmctl.resources.kinds.job import Job
 from rmctl.resources.kinds.node import Node
 from rmctl.resources.kinds.pool import Pool
 from rmctl.resources.resource import ManagedResource
@@ -53,6 +54,8 @@ class IdleLaws:
                 self._drains[resource.name] = resource
                 if resource.spec.when_empty == "terminate" and resource.spec.reason != "no jobs":
                     self._condemned.add(resource.name)
+            case Job() if resource.status.phase == "running" and resource.uid in self._last_started_on:
+                self._last_started_on[resource.uid] = resource.status.node or ""  # not the target of an aborted move
             case Interruption():
                 self._condemned.add(resource.name)
             case _:

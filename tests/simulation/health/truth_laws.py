@@ -189,10 +189,13 @@ class TruthLaws(Laws):
         return not any(process.command.devices for process in agent.machine.alive())
 
     def _lacks_capacity(self, resource: AnyResource, node: str) -> bool:
-        """A job that would not fit even if its node returned has a fault of its own."""
+        """A job has a fault of its own if, together with those that share its data, it would not fit on its node."""
         agent = self.world.find_node(node)
         if not isinstance(resource, Job) or agent is None:
             return False
         claims = (claim for claim in self.world.watcher.allocations.values() if claim.owner.kind == "job")
         used = sum(claim.capacity_milli for claim in claims if claim.node == node and claim.uid != resource.uid)
-        return used + round(resource.spec.requirements.required_capacity * 1000) > agent.inventory.capacity_milli
+        waiting = (job for job in self.world.watcher.jobs.values() if job.status.phase == "pending")
+        mates = (job for job in waiting if job.owner == resource.owner and job.spec.data_node == node)
+        needed = {job.uid: job.spec.requirements.required_capacity for job in (resource, *mates)}
+        return used + round(sum(needed.values()) * 1000) > agent.inventory.capacity_milli

@@ -69,7 +69,7 @@ class WaitingChangeLaws(Laws):
     def _applied(self, before: Job, job: Job, change: WaitingChange) -> None:
         restarts, facts = before.status.restarts, change.process.facts
         has_restarts_left = restarts.ceiling is not None and restarts.last_hour < restarts.ceiling
-        has_completed = facts.code == 0 and facts.cause == "exited"
+        has_completed = job.status.ended or (facts.code == 0 and facts.cause == "exited")
         is_restart = before.status.move is None and has_restarts_left and not has_completed
         if is_restart and change.is_halted and self._has_failed_on_peer(job):
             self.world.fail(f"{job.ref} restarts with a version that has failed on a peer")
