@@ -31,20 +31,20 @@ def measure(megabytes: int = 1000) -> Iterator[BenchmarkResult]:
         site.insert(1000)
         site.add_node("b")
         site.back_up_with()
-        site.ok("volume", "backup", "shop/pg")  # otherwise the first backup could save some of the files early
+        site.ok("volume", "backup", "shop/pg_data")  # otherwise the first backup could save some of the files early
         source = _fill(site, megabytes)
         processes = [psutil.Process(process.popen.pid) for process in (server, *site.agents.values())]
         repository, restored, moved = (site.backups / name for name in ("bare", "restored", "moved"))
         create_repository(repository)
         restic, rsync = f"restic -q --no-cache -r {repository}", f"rsync -aHXS --numeric-ids --delete {source}/ {moved}"
         for name, command, script in (
-            ("backup", "volume backup shop/pg", f"cd {source} && {restic} backup ."),
+            ("backup", "volume backup shop/pg_data", f"cd {source} && {restic} backup ."),
             (
                 "restore",
-                "volume restore shop/pg --yes --to a",
+                "volume restore shop/pg_data --yes --to a",
                 f"{restic} restore latest --verify -t {restored} && sync -f {restored}",
             ),
-            ("move", "migrate volume/shop/pg --to b", f"{rsync} && {rsync} --checksum && sync -f {moved}"),
+            ("move", "migrate volume/shop/pg_data --to b", f"{rsync} && {rsync} --checksum && sync -f {moved}"),
         ):
             environment = {**os.environ, "RESTIC_PASSWORD": PASSWORD}
             bare, _ = _timed(partial(subprocess.run, ["sh", "-c", script], env=environment, check=True), [])
@@ -60,14 +60,14 @@ def measure(megabytes: int = 1000) -> Iterator[BenchmarkResult]:
             yield BenchmarkResult(
                 f"memory for the {name}", text, f"≤ {MAX_GROWTH_MIB} MiB", max(growth) <= MAX_GROWTH_MIB
             )
-        move = site.status("volume/shop/pg")["finished"][0]
+        move = site.status("volume/shop/pg_data")["finished"][0]
         downtime = instant(move["endedAt"]) - instant(move["stoppedAt"])
         yield BenchmarkResult("the downtime of that move", f"{downtime:.1f} s")
 
 
 def _fill(site: DatabaseSite, megabytes: int) -> Path:
     """Add incompressible files to the volume, and return its directory."""
-    (copy,) = site.status("volume/shop/pg")["copies"]
+    (copy,) = site.status("volume/shop/pg_data")["copies"]
     directory = Path(json.loads(site.hosts["a"].podman("volume", "inspect", copy["name"]))[0]["Mountpoint"])
     (directory / "files").mkdir()
     for number in range(megabytes * 1_000_000 // FILE_BYTES):
