@@ -445,3 +445,11 @@ def test_the_policy_gives_the_same_answers_for_every_cause():
         return tuple(W if isinstance(verdict, Wait) else G for verdict in verdicts.values())
 
     assert {cause: row(cause) for cause in get_args(Cause)} == {cause: EXPECTED[cause] for cause in get_args(Cause)}
+
+
+@pytest.mark.parametrize(("is_active", "waits"), [(True, False), (False, True)])
+def test_a_peer_that_is_serving_after_a_stop_does_not_spare_the_switch(is_active, waits):
+    job, standby = invoking("Active")
+    replica = {"failoverSeconds": 2, "replica": {"state": "active", "term": 1, "vital": True}}
+    peer = a_peer("ch.primary.web-2", spec=replica | {"active": is_active})
+    assert isinstance(may_disrupt(job, [peer, *standby], Request("update"), Budget()), Wait) == waits
