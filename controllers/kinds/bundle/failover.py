@@ -12,7 +12,13 @@ from typing import NamedTuple
 
 from rmctl.controllers.kinds.bundle.view import SCHEDULED_PHASES, BundleView, ready_of
 from rmctl.controllers.runtime.pausing import was_paused
-from rmctl.controllers.workloads.disruption.policy import Budget, is_available, is_serving, protection_in_force
+from rmctl.controllers.workloads.disruption.policy import (
+    Budget,
+    is_available,
+    is_preparing_update,
+    is_serving,
+    protection_in_force,
+)
 from rmctl.controllers.workloads.expansion.bundle_jobs import ExpectedJob
 from rmctl.controllers.workloads.expansion.traffic_fields import is_service
 from rmctl.controllers.workloads.move_phases import handover_grace_ends_at
@@ -211,8 +217,8 @@ class _Replicas:
 
         If both replicas have an update, the standby's goes first. Each switch would restart its preparation.
         """
-        deferrals = (job.status.deferred for job in self.jobs(role) if job.spec.entry in self.vital)
-        if cause == "update" and any(deferred and deferred.reason == "Pulling" for deferred in deferrals):
+        vital = (job for job in self.jobs(role) if job.spec.entry in self.vital)
+        if cause == "update" and any(map(is_preparing_update, vital)):
             return False
         is_settled = all(job.status.observed_generation == job.generation for job in self._jobs)
         return is_settled and all(any(map(is_available, self.jobs(role, entry))) for entry in self.vital)

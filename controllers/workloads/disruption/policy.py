@@ -422,7 +422,7 @@ def pending_change_of(job: Job, *, is_observed: bool) -> PendingChange:
     """`is_observed` is True if the job's status reflects its current spec."""
     status = job.status
     if is_observed:
-        is_preparing = status.deferred is not None and meaning_of("job", status.deferred.reason).is_preparation
+        is_preparing = is_preparing_update(job)
     else:
         is_preparing = status.run_fingerprint not in ("", run_fingerprint(job.spec))
     if is_preparing:
@@ -430,6 +430,10 @@ def pending_change_of(job: Job, *, is_observed: bool) -> PendingChange:
     if status.deferred is not None and status.deferred.halted:
         return "halted"
     return "blocked" if _is_update_blocked(job) else "none"
+
+
+def is_preparing_update(job: Job) -> bool:
+    return job.status.deferred is not None and meaning_of("job", job.status.deferred.reason).is_preparation
 
 
 def _is_update_blocked(job: Job) -> bool:

@@ -48,7 +48,7 @@ def _find_wait(builder: DecisionBuilder, drain: Drain) -> Wait | None:
     view = builder.view
     is_forced = disruption.is_forced(drain)
     standby = [other for other in view.sibling_jobs if other.spec.is_standby and disruption.is_vital(other)]
-    if any(map(_is_preparing_update, standby)):
+    if any(job.status.observed_generation != job.generation or disruption.is_preparing_update(job) for job in standby):
         return None  # it would ask to switch back, and each switch restarts its preparation
     drains = filter(None, (view.sibling_drains.get(other.status.node or "") for other in standby))
     if any(disruption.is_forced(other) or not is_forced for other in drains):
@@ -74,11 +74,6 @@ def _find_wait(builder: DecisionBuilder, drain: Drain) -> Wait | None:
         if disruption.is_protected(peer) or (isinstance(own, Wait) and own.reason == PROTECTED):
             return None
     return verdict
-
-
-def _is_preparing_update(job: Job) -> bool:
-    deferred = job.status.deferred
-    return job.status.observed_generation != job.generation or (deferred is not None and deferred.reason == "Pulling")
 
 
 def _is_leaving_too(builder: DecisionBuilder, other: Job) -> bool:
