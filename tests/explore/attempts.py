@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from rmctl.controllers.providers.agent_commands import StartJob
+from rmctl.resources.kinds.job_fields.survivor import StartStamp
 from rmctl.resources.records.task_report import Task, TaskResult
 from tests.simulation.laws import Laws
 from tests.simulation.model.agent import SimAgent
@@ -49,6 +50,10 @@ class Attempt:
     @property
     def version(self) -> str:
         return self.process.command.spec.parameters["version"]
+
+    @property
+    def restarted_at(self) -> float | None:
+        return StartStamp.model_validate_json(self.process.command.stamp).restarted_at
 
     def __str__(self) -> str:
         task = "" if self.task is None else f" task {self.task}"

@@ -44,7 +44,9 @@ def failed_version_does_not_spread(scene: Scene) -> Iterator[str]:
         if not earlier or not attempt.version.startswith("crash"):
             continue
         old = earlier[-1]
-        if old.version.startswith("good") and attempt.version in old.known_failures:
+        tries = (each for each in earlier if each.version == attempt.version)
+        is_retried = any(each.restarted_at != attempt.restarted_at for each in tries)  # after a fallback, on request
+        if old.version.startswith("good") and attempt.version in old.known_failures and not is_retried:
             yield f"{attempt} was started after {old.version}"
 
 
