@@ -137,11 +137,15 @@ def ensure_locked_wheels(source: Path = ROOT) -> Path:
     cached = ROOT / ".wheels" / f"{hashlib.sha256(lock.read_bytes()).hexdigest()[:12]}-{sys.implementation.cache_tag}"
     if not cached.exists():
         pip = find_pip_wheel()
-        with tempfile.TemporaryDirectory() as scratch:
+        cached.parent.mkdir(exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=cached.parent) as scratch:
             wheels = Path(scratch, "wheels")
             download = ("download", "-q", "--no-deps", "--only-binary", ":all:", "-d", wheels, "-r", lock)
             subprocess.run([sys.executable, pip / "pip", *download], check=True)
             shutil.copy(pip, wheels)
-            cached.parent.mkdir(exist_ok=True)
-            shutil.move(wheels, cached)
+            try:
+                wheels.rename(cached)
+            except OSError:
+                if not cached.exists():  # otherwise, another journey was quicker
+                    raise
     return cached
