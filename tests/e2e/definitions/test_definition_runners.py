@@ -142,7 +142,10 @@ def test_a_reconcile_that_ignores_its_deadline_is_killed_with_its_children(
     ref = harness.create("deaf", "d", {"directory": str(tmp_path)})
     harness.run()
     started = [int(pid) for pid in (tmp_path / "pids").read_text().split()]
-    assert list(map(has_exited, started)) == [True] * 3
+    survivors = [pid for pid in started if not has_exited(pid)]
+    for pid in survivors:  # they would outlive the test by an hour
+        os.kill(pid, signal.SIGKILL)
+    assert (len(started), survivors) == (3, [])
     assert harness.errors(ref) == 1
     assert not list((tmp_path / "data" / "runners").iterdir())
 
