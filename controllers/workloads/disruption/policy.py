@@ -422,7 +422,7 @@ def pending_change_of(job: Job, *, is_observed: bool) -> PendingChange:
     """`is_observed` is True if the job's status reflects its current spec."""
     status = job.status
     if is_observed:
-        is_preparing = is_preparing_update(job)
+        is_preparing = _is_deferred_to_prepare(job)
     else:
         is_preparing = status.run_fingerprint not in ("", run_fingerprint(job.spec))
     if is_preparing:
@@ -433,6 +433,11 @@ def pending_change_of(job: Job, *, is_observed: bool) -> PendingChange:
 
 
 def is_preparing_update(job: Job) -> bool:
+    """Return True if a switch would make the update begin again. It does not once the update's move has begun."""
+    return _is_deferred_to_prepare(job) and conditions.find(job.status.conditions, "Moving") is None
+
+
+def _is_deferred_to_prepare(job: Job) -> bool:
     return job.status.deferred is not None and meaning_of("job", job.status.deferred.reason).is_preparation
 
 

@@ -21,6 +21,8 @@ from tests.simulation.model.cloud import SimInstance
 from tests.support.builders import a_bundle, a_job_entry
 from tests.support.cloud_sites import Reservation
 from tests.support.cloud_stage import Clouds
+from tests.support.disrupted_shop import FAILOVER, drain
+from tests.support.disruptions import active_role
 from tests.support.elastic_fleet import SMALL, ZONES, ElasticFleet, a_tier, elastic_fleet, ref_of
 from tests.support.improving import findings, state, sweep
 
@@ -567,3 +569,16 @@ def test_a_shortage_is_not_put_down_to_a_full_reservation(fleet: ElasticFleet) -
         add_channel(fleet, name)
     fleet.advance(STEP_SECONDS, step=STEP_SECONDS)
     assert fleet.condition(POOL, "CapacityShort")[0] == "OutOfStock"
+
+
+def test_a_forced_drain_switches_while_the_standbys_update_is_waiting_for_a_boot(fleet):
+    set_tiers(fleet, "cloud")
+    add_channel(fleet, "a", **FAILOVER)
+    fleet.advance(BOOT_SECONDS + STEP_SECONDS, step=STEP_SECONDS)
+    add_channel(fleet, "a", restartedAt=rfc3339(int(fleet.clock.time)), **FAILOVER)
+    fleet.advance(2)
+    standby = fleet.get("job/a/backup/web").status
+    assert (standby.deferred.reason, standby.move.phase) == ("Replacing", "preparing")
+    drain(fleet, "job/a/primary/web", force=True)
+    fleet.advance(3)
+    assert active_role(fleet, "bundle/a") == ("backup", "Planned")
