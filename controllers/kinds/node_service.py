@@ -12,7 +12,7 @@ from rmctl.controllers.messages import fix_and_restart
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.watches import Hooks, Owns, Watches, referring
 from rmctl.controllers.scheduling.placement_requests import request_for
-from rmctl.controllers.workloads.disruption.policy import is_serving
+from rmctl.controllers.workloads.disruption.policy import is_held_by_halt, is_serving
 from rmctl.controllers.workloads.expansion.bundle_jobs import (
     INSTANCE_FINALIZER,
     JOB_LABEL,
@@ -425,7 +425,7 @@ def _with_conditions(
         running=len(nodes) - len(down),
         waiting=tuple(WaitingNode(node=name, reason=_problem(job)) for name, job in down[:MAX_LISTED]),
     )
-    stalled = _stalled(service, status, problem, held)
+    stalled = _stalled(service, status, problem, held + sum(map(is_held_by_halt, view.jobs.values())))
     looping = _crash_looping(list(nodes.items()), len(nodes))
     stopped = len(jobs) - len(nodes)
     worst = _find_worst(service, [job for _, job in down if job is not None])

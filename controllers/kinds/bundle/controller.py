@@ -40,6 +40,7 @@ from rmctl.controllers.kinds.bundle.view import BundleView, observe
 from rmctl.controllers.kinds.bundle.watches import BUNDLE_WATCHES
 from rmctl.controllers.runtime.decision import Apply, Decision, Delete, Facts
 from rmctl.controllers.runtime.watches import Hooks
+from rmctl.controllers.workloads.disruption.policy import is_held_by_halt
 from rmctl.controllers.workloads.expansion.bundle_jobs import JOBS_FINALIZER, ExpectedJob, KeptJob
 from rmctl.controllers.workloads.job_troubles import find_culprit
 from rmctl.controllers.workloads.one_offs import jobs_in_force
@@ -246,7 +247,7 @@ def _with_cause(bundle: Bundle, view: BundleView, plan: RolloutPlan) -> RolloutP
         plan.failed,
         bundle,
         cause,
-        has_held_jobs=bool(plan.held or plan.withheld),
+        has_held_jobs=bool(plan.held or plan.withheld) or any(map(is_held_by_halt, view.jobs)),
         is_condemned=plan.rollout.is_condemned,
         is_guarded=view.change.guarded,
     )

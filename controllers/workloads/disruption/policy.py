@@ -427,9 +427,14 @@ def pending_change_of(job: Job, *, is_observed: bool) -> PendingChange:
         is_preparing = status.run_fingerprint not in ("", run_fingerprint(job.spec))
     if is_preparing:
         return "preparing"
-    if status.deferred is not None and status.deferred.halted:
+    if is_held_by_halt(job):
         return "halted"
     return "blocked" if _is_update_blocked(job) else "none"
+
+
+def is_held_by_halt(job: Job) -> bool:
+    """Return True if the job has received the new spec, but a halt keeps it from applying it."""
+    return job.status.deferred is not None and job.status.deferred.halted
 
 
 def is_preparing_update(job: Job) -> bool:
