@@ -10,7 +10,7 @@ from rmctl.store import resources
 from rmctl.store.auth import secrets
 from tests.support.api_user import ApiUser
 from tests.support.builders import a_bundle, a_job_entry
-from tests.support.disruptions import protect
+from tests.support.disruptions import pause, protect
 from tests.support.elastic_fleet import ref_of
 from tests.support.failover_bundle import first_alert_item
 from tests.support.routed_site import SHOP, Site
@@ -463,3 +463,34 @@ def test_without_failover_the_first_job_of_the_primary_gets_the_verdict(site):
     site.finish()
     site.run(10)
     assert (site.versions, site.fleet.get(f"{WEB}-2").status.instance_id) == ([1] * 4, second)
+
+
+def test_a_halt_suggests_promote_if_it_holds_a_job_that_already_has_the_new_spec(shop):
+    shop.deploy(entry(1, count=2))
+    shop.apply(entry(2, count=2))
+    shop.fleet.advance(2)
+    pause(shop.fleet, f"{WEB}-2")
+    shop.crash(times=1)
+    pause(shop.fleet, f"{WEB}-2", paused=False)
+    assert shop.fleet.get(f"{WEB}-2").status.deferred.halted
+    assert "or continue anyway with `rmctl promote bundle/shop`" in shop.fleet.condition(SHOP, "Stalled")[1]
+    shop.user.promote(SHOP)
+    shop.fleet.wait(lambda: not shop.rollout.is_active, 30)
+    assert shop.running == [2, 2]
+
+
+@pytest.mark.parametrize(("restarted", "version"), [(SHOP, 2), (WEB, 1)])
+def test_only_a_restart_of_the_bundle_retries_the_version_that_fell_back(shop, restarted, version):
+    shop.deploy(entry(1))
+    shop.apply(entry(2))
+    shop.crash()
+    shop.fleet.advance(2)
+    assert shop.running == [1]
+    before = len(shop.starts)
+    shop.fleet.write(lambda tx: restart(tx, resources.get(tx, ref_of(restarted))))
+    shop.fleet.advance(10)
+    assert (shop.running, len(shop.starts) - before) == ([version], 1)
+
+
+def restart(tx, resource):
+    resources.replace(tx, resource, document=resource.document | {"restartedAt": rfc3339(int(tx.now) + 1)})
