@@ -187,7 +187,9 @@ def _remedy(builder: VolumeDecisionBuilder) -> str:
     since = f" of {rfc3339(int(backup.at))}"
     if backup.kind == "dump":
         return f"{reset}, and load the dump{since} that {quoted('volume export', ref, '--from', backup.id[:8])} prints"
-    choice = () if unknown is None else ("--from", unknown.id[:8])
+    newest = () if catch_up is None else (catch_up.latest or {}).values()
+    is_ambiguous = unknown is not None or any(each.id != backup.id and each.at >= backup.at for each in newest)
+    choice = ("--from", backup.id[:8]) if is_ambiguous else ()
     return f"{quoted('volume restore', ref, *choice)} for the backup{since}, or {reset}"
 
 
