@@ -41,7 +41,7 @@ netns = "host"
 runtime = "runc"
 cgroup_manager = "cgroupfs"
 events_logger = "file"
-exit_command_delay = 1
+exit_command_delay = 3
 lock_type = "file"
 tmp_dir = "{directory}/state"
 [network]
