@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from rmctl.cli.compose.conversion import convert
@@ -98,6 +98,7 @@ def test_a_password_in_a_health_check_becomes_a_reference(shop: Shop) -> None:
 
 @settings(max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.lists(st.sampled_from(["$", "{", "}", "${", "env.A", " ", PASSWORD]), max_size=8))
+@example(["$", PASSWORD])
 def test_the_container_receives_the_argument_that_compose_would_pass(shop: Shop, pieces: list[str]) -> None:
     word = "".join(pieces)
     written = word.replace("$", "$$").replace(PASSWORD, "${DB_PASSWORD}")
