@@ -314,6 +314,12 @@ def test_one_of_two_projects_gets_a_host(lan: Lan) -> None:
     assert sorted(result.code for result in results) == [0, 3]
 
 
+def leads_to_two_nodes_from_every_edge(route) -> bool:
+    status, nodes = route["status"], {backend["node"] for backend in route["spec"]["backends"]}
+    is_current = status["observedGeneration"] == route["metadata"]["generation"]
+    return is_current and len(nodes) == 2 and len(status["edges"]) == 3
+
+
 @pytest.mark.night
 def test_the_edge_address_fails_over_without_the_server(lan: Lan) -> None:
     join(lan, "abc", FRONT)
@@ -325,6 +331,7 @@ def test_the_edge_address_fails_over_without_the_server(lan: Lan) -> None:
     until(lambda: lan.holders(FRONT), lambda names: len(names) == 1 and names != [first])
     lan.ok("uncordon", first)
     until(lambda: list(lan.get("address/front")["status"]["ranks"].values()) == [100] * 3)
+    until(lambda: lan.get(f"route/{HOST}"), leads_to_two_nodes_from_every_edge)  # the moved job may still be starting
     (holder,) = lan.holders(FRONT)
     lan.serving.popen.kill()
     lan.cut(holder)
