@@ -18,7 +18,7 @@ class OpenRequests(NamedTuple):
     """By route UID, lineup and instance."""
     instances: frozenset[str] = frozenset()
     listed_at: float = 0.0
-    """When the proxy loaded these instances, in Unix seconds."""
+    """When the proxy was given these instances, in Unix seconds. It may have loaded them later."""
 
 
 def read_load_time(directory: Path) -> float:

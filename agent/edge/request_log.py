@@ -60,7 +60,7 @@ class RequestCounter:
         """Count the new lines in the proxy's log directory, including the last ones of an instance that has exited."""
         interval, self._sampled_at = Interval(self._sampled_at, now), now
         if open_requests is not None:
-            self._note_open_requests(open_requests)
+            self._note_open_requests(open_requests, interval)
         files = logs.list_files(directory)
         self._positions = {
             instance: self._count([file for file in files if file.instance == instance], interval)
@@ -74,10 +74,11 @@ class RequestCounter:
             self._recent.popleft()
         return self._to_wire()
 
-    def _note_open_requests(self, open_requests: OpenRequests) -> None:
+    def _note_open_requests(self, open_requests: OpenRequests, interval: Interval) -> None:
+        """A slow proxy loads an instance long after it was given it, and serves none of its requests meanwhile."""
         self._waiting = open_requests.waiting
-        listed_at = max(open_requests.listed_at, self._started_at)
-        recent = {tag for interval in self._recent for _, _, tag in interval.responses}
+        listed_at = max(open_requests.listed_at, interval.began)
+        recent = {tag for earlier in self._recent for _, _, tag in earlier.responses}
         self._listed_at = {tag: self._listed_at.get(tag, listed_at) for tag in open_requests.instances | recent}
 
     def _count(self, files: list[LogFile], interval: Interval) -> str:

@@ -212,6 +212,14 @@ def test_an_instance_is_counted_from_its_first_request_if_reloads_have_hidden_it
     assert sample.counted_seconds == {"new": START + 40 - next(parse_requests(line)).at}
 
 
+@pytest.mark.parametrize("while_reloading", [None, OpenRequests(listed_at=START + 1)])
+def test_an_instance_is_not_counted_while_a_slow_proxy_is_loading_it(tmp_path, while_reloading):
+    counter = RequestCounter(START)
+    counter.sample(tmp_path / "logs", START + 20, while_reloading)
+    loaded = OpenRequests(instances=frozenset({"new"}), listed_at=START + 1)
+    assert counter.sample(tmp_path / "logs", START + 22, loaded).counted_seconds == {"new": 2}
+
+
 def count(tmp_path, lines):
     a_log(tmp_path, keep=80_000).write(b"".join(lines))
     listed = OpenRequests(instances=frozenset({"new"}), listed_at=START)
