@@ -422,7 +422,7 @@ def _judge(
     if overall.new.failures and overall.old.requests and overall.new.has_higher_rate_than(overall.old):
         return overall.verdict("Inconclusive"), baseline
     if evidence.period.may_be_refusing(evidence.expected):
-        return overall.verdict("Inconclusive"), baseline
+        return updated(overall.verdict("Inconclusive"), refused=overall.new.others), baseline
     if any(each.certain.is_sufficient for each in comparisons):
         return overall.verdict("Passed"), baseline
     if previous.outcome == "Passed":

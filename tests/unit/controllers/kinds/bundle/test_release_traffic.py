@@ -9,6 +9,7 @@ from random import Random
 import pytest
 
 from rmctl.resources.status.health import health_of
+from rmctl.resources.status.traffic_verdict import describe_traffic
 from tests.support.edge_traffic import Response
 from tests.support.routed_site import ROUTE, SHOP, STEP_SECONDS, Site
 from tests.support.traffic_fleet import traffic_fleet
@@ -142,6 +143,13 @@ def test_a_healthy_release_completes(site, count, kinds):
 def test_a_quiet_release_with_too_few_failures_for_a_verdict_is_not_said_to_have_passed(site):
     release(site, 1, per_second=0.4, fault=(0.3, HANG))
     assert site.outcome == ("idle", "Inconclusive")
+
+
+def test_a_quiet_release_that_may_be_refusing_its_visitors_says_so(site):
+    release(site, 1, per_second=0.25, fault=(1, MISSING))
+    assert site.outcome == ("idle", "Inconclusive")
+    (verdict,) = site.rollout.traffic.values()
+    assert "answered 14 of 14 requests with 4xx" in describe_traffic(verdict.model_dump(by_alias=True))
 
 
 def test_a_route_fails_while_its_pages_hang_although_its_polls_are_answered(site):
