@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import sys
 import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
+from rmctl.resources.records.responses import PROMPT_SECONDS
 from tests.releases.cases import BUSY, Case, Harm
 from tests.releases.edge import Edge
 from tests.releases.traffic import Request, Traffic
@@ -25,6 +27,8 @@ DRAIN_SECONDS = 30
 SETUP_TIMEOUT = "--timeout=300s"
 RECOVERY_SECONDS = 90
 RECOVERED_PAGES = 5
+REPORT_SECONDS = 3
+"""How long the edge takes to report a request during a rollout."""
 EXIT_STALLED = 8
 
 
@@ -47,6 +51,8 @@ class Result:
     """How many jobs have run the new version."""
     failed_pages: int = 0
     pages: int = 0
+    has_shown_harm: bool = False
+    """Whether a page was bad early enough for the verdict. A quiet site's visitors may miss every broken path."""
     output: str = ""
 
     @property
@@ -62,7 +68,7 @@ class Result:
             return "must reach only one job" if self.reached > 1 and self.case.rate == BUSY else None
         if self.case.must_fall_back:
             return "must fall back"
-        return "must not pass" if self.verdict == "Passed" else None
+        return "must not pass" if self.verdict == "Passed" and self.has_shown_harm else None
 
 
 class Trial:
@@ -113,6 +119,7 @@ class Trial:
             reached=len({job for _, job, version, _ in self._read_member_events() if version == "new"}),
             failed_pages=len(failed),
             pages=len(pages),
+            has_shown_harm=any(turns_bad_at(page) < returned_at - REPORT_SECONDS for page in pages),
             output=applied.out + applied.err,
         )
         if self._options.recordings:
@@ -199,6 +206,12 @@ class Trial:
         lines = (json.dumps(row) + "\n" for row in (summary, *changes, *self._rollouts, *requests))
         (directory / f"{self._case.name}.edge.log").write_bytes(self._edge.read_request_log(route["metadata"]["uid"]))
         (directory / f"{self._case.name}.jsonl").write_text("".join(lines))
+
+
+def turns_bad_at(page: Request) -> float:
+    if page.header_seconds is None or page.header_seconds >= PROMPT_SECONDS:
+        return page.start + min(page.seconds or math.inf, PROMPT_SECONDS)
+    return page.start + page.header_seconds if page.has_failed else math.inf
 
 
 def specifies_new_version(bundle: Any) -> bool:
