@@ -198,6 +198,11 @@ class _Evidence(NamedTuple):
         return self.period.prompt < (1 - MISSING_ANSWERS_SHARE) * self.expected.scaled_to(self.period.seconds).prompt
 
     @property
+    def is_still_slow(self) -> bool:
+        """Whether every answer has been slow, unlike the usual ones. Only a prompt one shows that a warm-up is over."""
+        return bool(self.period.slow) and not self.period.prompt and self.expected.prompt > self.expected.slow
+
+    @property
     def settled_share(self) -> float:
         """A request that hangs is not counted for its first seconds, so the counts are complete only before those."""
         return 1 - PROMPT_SECONDS / max(self.seconds, PROMPT_SECONDS)
@@ -423,6 +428,8 @@ def _judge(
         return overall.verdict("Inconclusive"), baseline
     if evidence.period.may_be_refusing(evidence.expected):
         return updated(overall.verdict("Inconclusive"), refused=overall.new.others), baseline
+    if evidence.is_still_slow:
+        return overall.verdict("Inconclusive"), baseline
     if any(each.certain.is_sufficient for each in comparisons):
         return overall.verdict("Passed"), baseline
     if previous.outcome == "Passed":

@@ -88,8 +88,8 @@ def site(tmp_path, clouds):
         yield site
 
 
-def release(site, count, **traffic):
-    Visitors(site, Random(1), **traffic)
+def release(site, count, seed=1, **traffic):
+    Visitors(site, Random(seed), **traffic)
     site.start(count, {})
     site.run(50)
     site.release(0)
@@ -138,6 +138,12 @@ def test_a_broken_release_halts(site, count, per_second, fault, kinds):
 def test_a_healthy_release_completes(site, count, kinds):
     release(site, count, kinds=frozenset(kinds))
     assert (site.rollout.phase, site.versions) == ("idle", [2] * count)
+
+
+@pytest.mark.parametrize(("seed", "seconds"), [(0, 10), (7, 7), (1, 7)])
+def test_a_slow_release_halts_even_if_no_visitor_is_waiting_when_its_warm_up_ends(site, seed, seconds):
+    release(site, 1, seed, per_second=0.4, fault=(1, Response(200, seconds)))
+    assert (site.outcome, site.versions) == (("stopped", "Worse"), [1])
 
 
 def test_a_quiet_release_with_too_few_failures_for_a_verdict_is_not_said_to_have_passed(site):
