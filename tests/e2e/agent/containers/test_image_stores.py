@@ -164,6 +164,11 @@ def test_a_pull_that_lacks_space_removes_the_unused_images_and_the_deploy_procee
         with Engine(socket) as engine:
             return {tag for image in engine.list_images() for tag in image.tags}
 
+    def in_use():
+        with Engine(socket) as engine:
+            used = engine.list_used_images()
+            return {tag for image in engine.list_images() if image.id in used for tag in image.tags}
+
     by_hand, named, running = (publish(name, 0) for name in ("by-hand", "named", "running"))
     unused = [publish(name, 8) for name in ("old", "older")]
     large, too_large = publish("large", 15), publish("too-large", 30)
@@ -177,6 +182,7 @@ def test_a_pull_that_lacks_space_removes_the_unused_images_and_the_deploy_procee
             for image in (named, *unused, running, large):
                 result = deploy(image)
                 assert result.code == 0, result.err
+                until(in_use, lambda tags, image=image: tags == {image})  # the previous container lingers briefly
             assert stored() == {by_hand, named, running, large}
             assert "the container engine's disk is full" in deploy(too_large).err
             assert stored() == {by_hand, named, large}
