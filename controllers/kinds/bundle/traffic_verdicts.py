@@ -440,8 +440,11 @@ def _judge(
 
 
 def _suggests_an_outage(new: Tally, concurrent: Sequence[_Comparison]) -> bool:
-    """A version that has matched the old jobs beside it is not blamed for a minority of later failures."""
-    return any(each.is_alike for each in concurrent) and not new.is_mostly_bad
+    """A version that has matched the old jobs beside it is blamed only for failing most requests, if they did not."""
+    peers = [each.old for each in concurrent if each.is_alike]
+    if new.is_mostly_bad:
+        return any(old.is_mostly_bad for old in peers)
+    return bool(peers)
 
 
 def _find_gap(responses: EdgeResponses) -> tuple[TrafficOutcome, str] | None:

@@ -198,6 +198,18 @@ def test_an_outage_that_hits_both_versions_halts_nothing(site, after_seconds):
     assert site.outcome == ("idle", "SharedErrors")
 
 
+@pytest.mark.parametrize("seed", [2, 12])
+def test_an_outage_that_began_before_the_rollout_halts_nothing(site, seed):
+    """The minute before is then too good for the new version, but not good enough to reveal the outage."""
+    site.start(3, WATCH, failing=0.05)
+    site.run(60)
+    site.random, site.outage = Random(seed), lambda: 0.7
+    site.run(24)
+    site.release(0.05)
+    site.finish()
+    assert (site.rollout.phase, site.versions) == ("idle", [2, 2, 2])
+
+
 @pytest.mark.night
 @pytest.mark.timeout(900)
 def test_two_hundred_healthy_rollouts_halt_at_most_once(site):
