@@ -159,11 +159,12 @@ def _begin(
     standby: Role,
 ) -> _Draft:
     version = _version(expected)
-    before = _with_changed_replicas(bundle.status.rollout, expected, version)
-    first = before.first if before.is_active and before.target == version.target else standby
     jobs = {job.name: job for job in view.jobs}
     desired = {job.key.wire: _desired_spec(job, documents[job.key.wire]) for job in expected}
     members = [_member(bundle, job, desired[job.key.wire], jobs.get(job.key.wire), view, now) for job in expected]
+    before = _with_changed_replicas(bundle.status.rollout, expected, version)
+    before = _with_changed_probes(before, expected, members, jobs, version)
+    first = before.first if before.is_active and before.target == version.target else standby
     outdated = ((jobs[member.name].spec, desired[member.name]) for member in members if member.state == "outdated")
     policy = policy_of(bundle, view.change, outdated)
     return _Draft(bundle, view, now, version, policy, first, jobs, desired, before, members)
@@ -465,6 +466,26 @@ def _with_changed_replicas(before: Rollout, expected: Sequence[ExpectedJob], ver
         return before
     primaries = [job for job in expected if job.spec.role == "primary"]
     earlier = _version(primaries if len(primaries) < len(expected) else [*primaries, *primaries])
+    return _continued(before, earlier, version)
+
+
+def _with_changed_probes(
+    before: Rollout,
+    expected: Sequence[ExpectedJob],
+    members: Sequence[RolloutMember],
+    jobs: Mapping[str, Job],
+    version: Version,
+) -> Rollout:
+    """A probe changes the version digests too, but the canaries keep running, so it is no reason for new ones."""
+    if before.target == version.target or not before.is_paused:
+        return before
+    canaries = {m.group: jobs[m.name].document for m in members if m.state not in ("missing", "outdated")}
+    earlier = _version([changed(job, document=canaries.get(job.spec.entry, job.document)) for job in expected])
+    return _continued(before, earlier, version)
+
+
+def _continued(before: Rollout, earlier: Version, version: Version) -> Rollout:
+    """Carry whatever progress was made with the `earlier` version over to this one."""
     groups = {
         entry: updated(group, version=version.groups[entry])
         for entry, group in before.groups.items()

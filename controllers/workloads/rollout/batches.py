@@ -252,6 +252,8 @@ class _Rollout:
             current = [m for m in group_members if not (m.state in ("missing", "outdated") or m.exempt or m.starts)]
             if policy.skips_down:
                 ignored |= {member.name for member in current if not member.serving} - suspects
+            if name in previous.groups:  # a changed probe restarts no job, so those on trial have yet to pass
+                current = [m for m in current if m.name not in suspects or m.name in previous.fallen_back]
             groups[name] = GroupProgress(version=digest, unchanged=sum(m.name not in ignored for m in current))
             if name in previous.groups and any(member.only_restarts for member in group_members):
                 groups[name] = updated(groups[name], held_by=previous.groups[name].held_by)

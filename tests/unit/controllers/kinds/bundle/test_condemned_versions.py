@@ -91,6 +91,36 @@ def test_a_job_that_is_added_while_the_version_is_retried_gets_the_good_one(site
     assert site.versions == [2, 1, 1]
 
 
+def test_a_changed_probe_does_not_end_the_trial_of_the_first_job(site):
+    site.start(3, WATCH)
+    site.per_second = 0
+    site.release(1)
+    site.run(4)
+    change_probe(site)
+    site.per_second = 10
+    site.finish()
+    assert (site.outcome, site.count_jobs_that_ran(2), site.versions) == (("stopped", "Worse"), 1, [1, 1, 1])
+
+
+def test_a_changed_probe_adds_no_canary(site):
+    site.start(3, {"canary": 1})
+    site.release(0)
+    site.finish()
+    change_probe(site)
+    site.run(40)
+    assert (site.rollout.is_paused, site.versions) == (True, [2, 1, 1])
+
+
+def test_the_old_spec_replaces_the_canary_without_a_promotion(site):
+    site.start(3, {"canary": 1})
+    site.release(0)
+    site.finish()
+    site.version = 0
+    site.release(0.0)
+    site.finish()
+    assert (site.rollout.phase, site.versions) == ("idle", [1, 1, 1])
+
+
 def test_a_fix_needs_no_promotion_on_a_quiet_site(site):
     condemn(site)
     site.per_second = 0
