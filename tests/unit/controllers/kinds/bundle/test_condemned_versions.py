@@ -163,4 +163,5 @@ def test_no_condemned_version_spreads_however_the_reports_arrive(site, seed):
         random.choice((restart, change_probe, add_member, lambda site: site.fleet.restart_server()))(site)
         assert site.count_jobs_that_ran(2) == updated
     site.run(100)
+    site.finish()
     assert (site.outcome, site.count_jobs_that_ran(2), set(site.versions)) == (("stopped", "Worse"), updated, {1})
