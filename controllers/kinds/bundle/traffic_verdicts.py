@@ -199,8 +199,8 @@ class _Evidence(NamedTuple):
 
     @property
     def is_still_slow(self) -> bool:
-        """Whether every answer has been slow, unlike the usual ones. Only a prompt one shows that a warm-up is over."""
-        return bool(self.period.slow) and not self.period.prompt and self.expected.prompt > self.expected.slow
+        """Whether most answers have been slow, unlike the usual ones. Only prompt ones show that a warm-up is over."""
+        return self.period.slow > self.period.prompt and self.expected.prompt > self.expected.slow
 
     @property
     def settled_share(self) -> float:

@@ -140,9 +140,9 @@ def test_a_healthy_release_completes(site, count, kinds):
     assert (site.rollout.phase, site.versions) == ("idle", [2] * count)
 
 
-@pytest.mark.parametrize(("seed", "seconds"), [(0, 10), (7, 7), (1, 7)])
-def test_a_slow_release_halts_even_if_no_visitor_is_waiting_when_its_warm_up_ends(site, seed, seconds):
-    release(site, 1, seed, per_second=0.4, fault=(1, Response(200, seconds)))
+@pytest.mark.parametrize(("seed", "share", "seconds"), [(0, 1, 10), (7, 1, 7), (1, 1, 7), (8, 0.7, 7)])
+def test_a_slow_release_halts_even_if_no_visitor_is_waiting_when_its_warm_up_ends(site, seed, share, seconds):
+    release(site, 1, seed, per_second=0.4, fault=(share, Response(200, seconds)))
     assert (site.outcome, site.versions) == (("stopped", "Worse"), [1])
 
 
