@@ -144,8 +144,8 @@ def wait(builder: DecisionBuilder, cause: DisruptionCause, verdict: Wait) -> Dec
     message = disruption.explain(verdict, cause)
     if verdict.reason == "WaitingForJob" and verdict.subject.rollout_hold == "halted":
         message += f", because {builder.view.halted_by} does not work with the new spec"
-        # The failure of any peer can make this job the last ready one.
-        on.update(other.ref for other in builder.view.sibling_jobs if disruption.is_same_group(job, other))
+        # A peer's failure can make this job the last ready one, and a wait for any other sibling can hide that.
+        on.update(other.ref for other in builder.view.sibling_jobs)
     if verdict.address_of is not None and (protection := verdict.job.status.protection) is not None:
         # The protection may have ended since it was observed, and `waiting` ignores a time that has passed.
         builder = builder.waiting(verdict.stored_as, until=protection.until).requeue_at(protection.until)
