@@ -26,6 +26,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.needs(*NETWORK_PROGRAMS)
 PORT = 18180
 PASSWORD, NEW_PASSWORD, API_KEY = "correct-horse", "battery-staple", "key-from-a-file"
+EXTERNAL_KEY = "key-from-the-server"
 SHOP = """\
 x-httpd: &httpd
   image: {image}
@@ -258,10 +259,10 @@ def test_passwords_reach_only_their_service_and_a_new_one_restarts_it(fleet: Con
 
 @pytest.mark.night
 def test_a_service_reads_an_external_secret(shop: Project) -> None:
-    assert shop.rmctl("secret", "set", "api-key", "value", stdin=API_KEY).code == 0
+    assert shop.rmctl("secret", "set", "api-key", "value", stdin=EXTERNAL_KEY).code == 0
     shop.write(db="secrets: [api_key]", rest="secrets: {api_key: {external: true}}")
     shop.apply()
-    script = f'test "$(cat /run/secrets/api_key)" = "{API_KEY}"'
+    script = f'test "$(cat /run/secrets/api_key)" = "{EXTERNAL_KEY}"'
     assert shop.rmctl("exec", "-i", "shop/db", "--", "sh", stdin=script).code == 0
 
 
