@@ -70,7 +70,7 @@ class RolloutView:
     rejections: Sequence[Rejection] = ()
     """The starts that unused new instances have rejected for lack of a program."""
     stranded: Sequence[Job] = ()
-    """During a halt, the pool's jobs for which no node has room."""
+    """During a halt, the pool's jobs that are unschedulable, or queued for capacity."""
     disposable: frozenset[str] = frozenset()
     """During a halt, the new instances without jobs, data, or any cordon but the halt's."""
     previous_settings: Mapping[str, LastGoodSettings] = field(default_factory=dict)
@@ -244,12 +244,12 @@ def _with_halts(view: RolloutView, pool: Pool, reader: FleetReader) -> RolloutVi
     return replace(
         view,
         jobs={**view.jobs, **jobs},
-        stranded=[job for job in jobs.values() if _lacks_room(job) and not job.spec.node_service],
+        stranded=[job for job in jobs.values() if _lacks_capacity(job) and not job.spec.node_service],
         disposable=frozenset(name for name in unused if not reader.data_on(name)),
     )
 
 
-def _lacks_room(job: Job) -> bool:
+def _lacks_capacity(job: Job) -> bool:
     """Reopening an instance may only move an unschedulable job into the queue, which is no reason to close it again."""
     queue = job.status.queue
     return is_unschedulable(job) or (queue is not None and queue.limit is None)
