@@ -81,7 +81,8 @@ def test_a_lost_server_is_reported_and_everything_else_moves_to_the_other(server
     with ExitStack() as stack:
         url, calls = stack.enter_context(a_hook())
         run(b, "secret", "set", "chat", "hook", stdin=url)
-        client = stack.enter_context(start_client(b, "exec", JOB, "--", "sleep", forwarded))
+        client = stack.enter_context(start_client(b, "exec", JOB, "--", "sh", "-c", f"echo; exec sleep {forwarded}"))
+        assert client.stdout.readline() == b"\n", "the command may start before its stream is forwarded"
         stack.enter_context(start_client(a, "exec", JOB, "--", "sleep", direct))
         until(lambda: find_processes(forwarded) and find_processes(direct))
         getattr(servers, failure)("a")
