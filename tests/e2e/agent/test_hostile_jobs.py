@@ -42,7 +42,9 @@ def apply(fleet: Fleet, name: str, **fields: Any) -> str:
     """Apply a single-job bundle and return the job's name."""
     result = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(a_document(name, **fields)))
     assert result.code == 0, result.err
-    return f"job/{name}/primary/main"
+    job = f"job/{name}/primary/main"
+    fleet.await_jobs(job)
+    return job
 
 
 @pytest.mark.req("B53")
