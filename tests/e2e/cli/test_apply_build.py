@@ -347,7 +347,7 @@ def test_ten_concurrent_applies_from_two_checkouts_each_deploy_their_own_content
     errors = {key: run.communicate()[1] for key, run in runs.items()}
     for key in keys:
         # The registry rewrites a layer's link file in place, so another push of that layer can find it empty.
-        if runs[key].returncode and "blob unknown to registry" in errors[key]:
+        if runs[key].returncode and re.search("blob unknown to registry|digest invalid", errors[key]):
             runs[key] = start(*key)
             errors[key] = runs[key].communicate()[1]
     for (checkout, project), run in runs.items():
