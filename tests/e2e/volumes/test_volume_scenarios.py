@@ -311,9 +311,9 @@ def test_the_first_backup_creates_the_repository_and_a_killed_one_does_not_block
     until(lambda: "sleep 4242" not in site.hosts["a"].podman("top", site.status(JOB)["instanceId"], "args"))
     for _ in range(2):
         assert "warning" not in site.ok("volume", "backup", "shop/pg_data")
-    assert [set(snapshot["tags"]) for snapshot in snapshots_in(repository)] == [
-        {"good", "dump", "bytes=3", "manual"}
-    ] * 2
+    *aborted, first, second = (set(snapshot["tags"]) for snapshot in snapshots_in(repository))
+    assert first == second == {"good", "dump", "bytes=3", "manual"}
+    assert aborted in ([], [{"dump"}]), "restic may save a snapshot before it is killed, but that one is never good"
     shutil.rmtree(repository)
     assert "lacks the earlier backups" in site.ok("volume", "backup", "shop/pg_data")
 
