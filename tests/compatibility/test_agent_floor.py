@@ -64,7 +64,7 @@ def test_an_old_agent_keeps_its_job_and_gets_new_work_once_it_is_upgraded() -> N
 
         assert await_reason(current, "node/box", "AgentTooOld").endswith("Upgrade it with `rmctl setup`")
         output(current, "apply", "-f", "-", stdin=SLEEPER.replace("NAME", "second"))
-        current.await_jobs("job/second/primary/main")
+        current.await_creation("job/second/primary/main")
         output(current, "wait", "job/second/primary/main", "--for=condition=Unschedulable")
         assert "running an old agent" in current.rmctl("why", "job/second/primary/main").out
         assert "the agent on box is too old" in current.rmctl("exec", job, "--", "true").err

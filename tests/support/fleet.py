@@ -68,9 +68,9 @@ class Fleet:
             errors.seek(0)
             return CliResult(code, out, errors.read())
 
-    def await_jobs(self, *jobs: str) -> None:
+    def await_creation(self, job: str) -> None:
         """A job exists only once its bundle has been reconciled, which may be after `apply` has returned."""
-        result = self.rmctl("wait", *jobs, "--for=create")
+        result = self.rmctl("wait", job, "--for=create")
         assert result.code == 0, result.err
 
     def _spawn(self, args: Sequence[str], stdin: IO[str], stderr: IO[str]) -> Popen:

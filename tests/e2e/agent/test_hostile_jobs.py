@@ -43,7 +43,7 @@ def apply(fleet: Fleet, name: str, **fields: Any) -> str:
     result = fleet.rmctl("apply", "-f", "-", stdin=json.dumps(a_document(name, **fields)))
     assert result.code == 0, result.err
     job = f"job/{name}/primary/main"
-    fleet.await_jobs(job)
+    fleet.await_creation(job)
     return job
 
 

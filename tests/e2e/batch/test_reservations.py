@@ -132,7 +132,7 @@ def test_a_job_runs_in_its_reservation_and_shares_the_node_when_it_expires(fleet
     assert fleet.rmctl("logs", "train/fit").out == "GPU-0,GPU-1\n"
     assert "in reservation night until" in fleet.rmctl("why", "job/train/primary/fit").out
     assert fleet.rmctl("apply", "-f", "-", stdin=training("stranger", 2)).code == 0
-    fleet.await_jobs("job/stranger/primary/fit")
+    fleet.await_creation("job/stranger/primary/fit")
     unschedulable = fleet.rmctl("wait", "job/stranger/primary/fit", "--for=condition=Unschedulable")
     assert unschedulable.code == 0, unschedulable.err
     assert "has 1 gpu free, 2 needed" in fleet.rmctl("why", "job/stranger/primary/fit").out

@@ -119,7 +119,7 @@ def test_an_unschedulable_job_waits_and_reports_why(fleet: Fleet) -> None:
     assert "job/big/primary/clock  pending" in plan.out
     assert fleet.rmctl("apply", "-f", "-", stdin=big).code == 0
     job = "job/big/primary/clock"
-    fleet.await_jobs(job)
+    fleet.await_creation(job)
     assert fleet.rmctl("wait", job, "--for=condition=Unschedulable").code == 0
     why = fleet.rmctl("why", job).out
     described = fleet.rmctl("describe", job).out

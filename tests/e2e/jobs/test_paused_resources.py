@@ -90,7 +90,7 @@ def test_pausing_a_pool_pauses_its_nodes_and_bundles(fleet: Fleet) -> None:
 def test_a_paused_server_reconciles_but_applies_no_effects(held: Fleet) -> None:
     assert held.rmctl("pause", "server", "--reason", "a storm").out == "server paused: no new effects will start\n"
     assert held.rmctl("apply", "-f", "-", stdin=SLEEPER.replace("NAME", "calm")).code == 0
-    held.await_jobs("job/calm/primary/main")
+    held.await_creation("job/calm/primary/main")
     assert held.rmctl("wait", "job/calm/primary/main", "--for=jsonpath={.status.node}=mybox").code == 0
     warnings = held.rmctl("get", "resources").err.splitlines()
     assert [line.partition("`rmctl")[0] for line in warnings] == [

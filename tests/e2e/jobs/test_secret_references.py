@@ -183,7 +183,7 @@ def test_a_container_gets_the_value_and_an_engine_error_does_not_quote_it(site: 
         assert fleet.rmctl("wait", "node/mybox").code == 0
         assert fleet.rmctl("secret", "set", "shop", "password", stdin=PASSWORD).code == 0
         assert fleet.rmctl("apply", "-f", "-", stdin=CONTAINERS.replace("IMAGE", image)).code == 0
-        fleet.await_jobs("job/boxed/primary/db")
+        fleet.await_creation("job/boxed/primary/db")
         assert fleet.rmctl("wait", "job/boxed/primary/db").code == 0
         reason = ("get", "job/boxed/primary/typo", "-o", "jsonpath={.status.lastExit.reason}")
         until(lambda: "***" in fleet.rmctl(*reason).out)

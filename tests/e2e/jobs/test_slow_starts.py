@@ -53,7 +53,7 @@ def test_a_job_that_becomes_ready_late_is_neither_restarted_nor_counted() -> Non
         server = fleet.server()
         fleet.agent("mybox", "--capacity", "4")
         assert fleet.rmctl("apply", "-f", "-", stdin=SLOW).code == 0
-        fleet.await_jobs("job/slow/primary/web")
+        fleet.await_creation("job/slow/primary/web")
         wait(fleet, "job/slow/primary/web", "jsonpath={.status.phase}=running")
         before = status(fleet, "slow/primary/web")
         server.popen.kill()

@@ -65,7 +65,7 @@ async def test_all_jobs_run_despite_a_black_hole_node(manner: Behavior) -> None:
                 assert result.code == 0, result.err
                 more = json.dumps(manifest("more", 1, 3))
                 assert (await asyncio.to_thread(fleet.rmctl, "apply", "-f", "-", stdin=more)).code == 0
-                await asyncio.to_thread(fleet.await_jobs, "job/more/primary/j0")
+                await asyncio.to_thread(fleet.await_creation, "job/more/primary/j0")
                 result = await asyncio.to_thread(
                     fleet.rmctl, "wait", "job/more/primary/j0", "--for=condition=Unschedulable", "--timeout=300s"
                 )

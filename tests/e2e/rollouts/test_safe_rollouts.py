@@ -55,9 +55,10 @@ def is_ready_in_history(fleet: Fleet, ref: str) -> list[bool]:
 def test_a_fix_reaches_all_crashing_jobs_in_one_step(fleet: Fleet) -> None:
     assert apply(fleet, "bundle", "crashing", bundle(command=["false"])).code == 0
     assert fleet.rmctl("wait", "bundle/crashing", "--for=create").code == 0
-    for job in ("web", "web-2", "web-3"):
-        for goal in ("create", "jsonpath={.status.lastExit.code}=1"):
-            assert fleet.rmctl("wait", f"job/crashing/primary/{job}", f"--for={goal}").code == 0
+    for name in ("web", "web-2", "web-3"):
+        job = f"job/crashing/primary/{name}"
+        fleet.await_creation(job)
+        assert fleet.rmctl("wait", job, "--for=jsonpath={.status.lastExit.code}=1").code == 0
     gate = fleet.directory / "fixed"
     fix = bundle(command=FIXED, readiness={"exec": ["test", "-e", str(gate)], "periodSeconds": 1})
     assert apply(fleet, "bundle", "crashing", fix).code == 0

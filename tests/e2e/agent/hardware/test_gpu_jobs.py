@@ -73,7 +73,7 @@ def test_a_job_gets_the_linked_gpus_and_their_ids(fleet: Fleet, tmp_path: Path) 
     assert fleet.rmctl("logs", "pair/train").out == "GPU-1,GPU-2 1\n"
     second = apply(fleet, tmp_path, "other", PAIR)
     assert second.code == 0, second.err
-    fleet.await_jobs("job/other/primary/train")
+    fleet.await_creation("job/other/primary/train")
     waited = fleet.rmctl("wait", "job/other/primary/train", "--for=condition=Unschedulable")
     assert waited.code == 0, waited.err
     why = fleet.rmctl("why", "job/other/primary/train").out
@@ -130,7 +130,7 @@ def test_replaying_a_logged_decision_gives_the_same_result(fleet: Fleet, tmp_pat
     result = apply(fleet, tmp_path, "again", HALF, "--wait")
     assert result.code == 0, result.err
     assert apply(fleet, tmp_path, "big", "devices: [{class: gpu, count: 9}]").code == 0
-    fleet.await_jobs("job/big/primary/train")
+    fleet.await_creation("job/big/primary/train")
     assert fleet.rmctl("wait", "job/big/primary/train", "--for=condition=Unschedulable").code == 0
     for name, outcome in (("again", "placed"), ("big", "unschedulable")):
         replayed = fleet.rmctl("dev", "replay", f"job/{name}/primary/train", "-o", "json")

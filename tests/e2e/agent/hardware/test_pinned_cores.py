@@ -17,7 +17,7 @@ def test_describe_shows_a_jobs_pinned_cpus_or_why_it_is_not_pinned() -> None:
         for node, capacity in (("exact", cpus), ("overcommitted", cpus + 1)):
             fleet.agent(node, "--capacity", str(capacity))
             fleet.rmctl("run", "--detach", "--name", node, "--node", node, "--cores", "1", "--", "sh", "-c", SHOW_CPUS)
-            fleet.await_jobs(f"job/{node}/primary/run")
+            fleet.await_creation(f"job/{node}/primary/run")
         assert fleet.rmctl("wait", "job/exact/primary/run", "job/overcommitted/primary/run").code == 0
         variable, cpu = until(lambda: fleet.rmctl("logs", "exact").out).split()
         assert (variable, cpu.isdecimal()) == (f"<{cpu}>", True)

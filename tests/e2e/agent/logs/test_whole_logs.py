@@ -47,7 +47,7 @@ def apply(fleet: Fleet, name: str, program: str, **fields: Any) -> None:
     document = {"apiVersion": "rmctl/v1", "kind": "bundle", "metadata": {"name": name}}
     result = fleet.rmctl("apply", "-f", "-", stdin=json.dumps({**document, "spec": {"pool": "default", "jobs": [job]}}))
     assert result.code == 0, result.err
-    fleet.await_jobs(f"job/{name}/primary/main")
+    fleet.await_creation(f"job/{name}/primary/main")
 
 
 def test_logs_prints_the_tail_and_the_remaining_size_by_default(fleet: Fleet) -> None:
