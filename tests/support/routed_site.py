@@ -32,6 +32,7 @@ class Site:
         """Replaces the steady traffic. Returns a step's requests, each a function of the job and its version."""
         self.loaded_config = None
         """The configuration that a slow edge is still using."""
+        self.starts_slowly = False
         fleet.set_up(1)
         fleet.apply("edge/edge", {"nodes": ""})
 
@@ -39,6 +40,10 @@ class Site:
         self.bundle["update"], self.entry["count"] = update, count
         self.release(failing)
         self.run(20)
+
+    def slow_down_starts(self):
+        """Make each job take one step to become ready. Otherwise, all later batches are replaced instantly."""
+        self.starts_slowly, self.fleet.becomes_ready = True, False
 
     def release(self, failing, **options):
         self.version += 1
@@ -59,7 +64,14 @@ class Site:
                 self.sampled_at = now
                 if report := self.edit_report(self.traffic.report(now)):
                     fleet.facts.responses("a", report)
+            if self.starts_slowly:
+                self._finish_starts()
             fleet.advance(STEP_SECONDS, STEP_SECONDS)
+
+    def _finish_starts(self):
+        for agent in self.fleet.agents.values():
+            for name in [name for name, instance in agent.instances.items() if instance.state == "running"]:
+                agent.report(name, state="ready", ready_at=self.fleet.clock.time)
 
     def _send(self):
         fleet = self.fleet

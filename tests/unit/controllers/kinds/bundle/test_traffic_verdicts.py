@@ -216,6 +216,7 @@ def test_two_hundred_healthy_rollouts_halt_at_most_once(site):
     """Every third one meets an outage, which begins before the first job's watch is over."""
     clock, random, halts = site.fleet.clock, Random(2), []
     site.start(3, WATCH, failing=0.05)
+    site.slow_down_starts()
     for number in range(200):
         begins = clock.time + 60 + random.uniform(-30, 30)
         outage = (begins, begins + random.uniform(10, 120), random.choice((0.3, 0.7, 1)) if number % 3 == 0 else 0)
