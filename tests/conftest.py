@@ -8,6 +8,7 @@ import logging
 import os
 import signal
 import socket
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -62,6 +63,12 @@ def pytest_collection_finish() -> None:
     gc.freeze()
     gc.set_threshold(20_000)
     gc.enable()
+
+
+def pytest_sessionfinish() -> None:
+    """A worker that takes ten seconds to exit is killed, and its remaining exit handlers never run."""
+    if postgres := sys.modules.get("tests.support.postgres"):
+        postgres.close_shared()
 
 
 @pytest.fixture(scope="session", autouse=True)

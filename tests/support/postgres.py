@@ -119,9 +119,14 @@ def refusing_connections(url: str) -> Iterator[None]:
 @cache
 def shared() -> Postgres:
     """The server shared by all tests in this process. Tests must not stop it."""
-    server = Postgres("fsync = off")
-    atexit.register(server.close)
-    return server
+    return Postgres("fsync = off")
+
+
+@atexit.register
+def close_shared() -> None:
+    if shared.cache_info().currsize:
+        shared().close()
+        shared.cache_clear()
 
 
 def create_with_tables() -> str:
