@@ -70,8 +70,9 @@ class Site:
 
     def _finish_starts(self):
         for agent in self.fleet.agents.values():
-            for name in [name for name, instance in agent.instances.items() if instance.state == "running"]:
-                agent.report(name, state="ready", ready_at=self.fleet.clock.time)
+            for name, instance in list(agent.instances.items()):
+                if instance.state == "running":
+                    agent.report(name, state="ready", ready_at=self.fleet.clock.time)
 
     def _send(self):
         fleet = self.fleet
